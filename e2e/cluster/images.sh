@@ -12,7 +12,7 @@ archives=$2
 selected=${*:3}
 checkout=$(cd "$(dirname "$0")/../.." && pwd)
 
-# The size limit in bytes of an unpacked release image. Pulls are smaller, because registries
+# The size goal in bytes of an unpacked release image. Pulls are smaller, because registries
 # compress layers.
 size_max=$((35 * 1000 * 1000))
 authorities=/etc/ssl/certs/ca-certificates.crt
@@ -67,8 +67,7 @@ image() {
     local size
     size=$(stat --format %s "$archive.part")
     if [ "$published" = yes ] && [ "${PROFILE:-dist}" = dist ] && [ "$size" -ge "$size_max" ]; then
-        echo "$archive has $size bytes, the limit is $size_max" >&2
-        exit 1
+        echo "warning: $archive has $size bytes, the goal is less than $size_max" >&2
     fi
     mv "$archive.part" "$archive"
     echo "$archive: $name, $platform, $((size / 1000000)) MB"

@@ -198,7 +198,9 @@ impl FaultProxy {
 
     /// Works like [`Self::hold_at`], but counts and holds only requests of this kind.
     pub fn hold_call_at(&self, call: S3Operation, number: u64, side: HoldPoint) {
-        self.set_hold(Some(HoldRule { call: Some(call), path: |_| true, number, side }));
+        // The requests with which a Writer probes its store do not count.
+        let path = |path: &str| !path.contains("/probe-");
+        self.set_hold(Some(HoldRule { call: Some(call), path, number, side }));
     }
 
     /// Holds all further requests of this kind whose path and query match `path`.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
 use pyramid_protocol::{SystemEntropy, Threads, create_directory};
-use pyramid_storage::object_store::{Error as StoreError, ProbeError};
+use pyramid_storage::object_store::{Error as StoreError, Occasion, ProbeError};
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
 use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};
 use pyramid_writer::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
@@ -135,7 +135,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     }
     let store = settings.open().await.context(verify::StoreUnwritableError)?;
     if let Some(probe) = settings.probe(&store, &prefix)? {
-        with_progress(|_| async { probe.run().await.map_err(explain_probe_error) }).await?;
+        with_progress(|_| async { probe.run(Occasion::Write).await.map_err(explain_probe_error) })
+            .await?;
     }
     let report = match job.build(store, &args).await {
         Ok(report) => report,

@@ -34,21 +34,24 @@ pub use self::{
     },
     directory::DirectoryStore,
     layer::{StoreLayer, StoreOperation, StoreRequest},
-    probe::{Probe, ProbeError, ProbedStore, Property, check_access},
+    probe::{Occasion, Probe, ProbeError, ProbedStore, Property, check_access},
     retrying::RetryingStore,
     settings::{
         BucketSettings, Endpoint, OpenError, Provider, SettingsError, StoreOptions, StoreSettings,
     },
 };
-use crate::{Fetcher, HttpSettings};
+use crate::{Fetcher, HttpSettings, transport::client::invalid_proxy_variable};
 
 impl StoreSettings {
     /// Opens the store without contacting the bucket. [`Self::probe`] checks the connection.
     ///
     /// # Errors
     ///
-    /// Fails if the directory, the CA file or the region is unusable.
+    /// Fails if the directory, the CA file, the region or a proxy variable is unusable.
     pub async fn open(&self) -> Result<Arc<dyn ObjectStore>, OpenError> {
+        if let (Self::Bucket(_), Some(variable)) = (self, invalid_proxy_variable()) {
+            return Err(OpenError::Proxy { variable });
+        }
         match self {
             Self::Directory(directory) => {
                 let store = DirectoryStore::open(directory).await.map_err(OpenError::Directory)?;

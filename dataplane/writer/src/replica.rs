@@ -34,7 +34,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock, Entropy, SystemClock, SystemEntropy, Threads, open_files};
 use pyramid_storage::ObjectStore;
-use pyramid_storage::object_store::{ProbeError, ProbedStore};
+use pyramid_storage::object_store::{Occasion, ProbeError, ProbedStore, check_access};
 use pyramid_tls::Tls;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
@@ -60,8 +60,11 @@ use crate::ops::Ops;
 /// How long shutdown waits for connections to drain.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the first start waits for the probe of the object store.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the first start waits for the object store's first responses.
+const STORE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the first start waits for the probe of an object store that responds.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the replica until `shutdown`. Calls `on_ready` once it accepts requests, or once an empty
 /// directory is waiting to be bootstrapped.
@@ -286,12 +289,16 @@ async fn open_store(
         return Ok(store);
     };
     let store = Arc::new(ProbedStore::new(probe));
-    if !config.read_only && !config.data_dir.join(data_dir::IDENTITY_FILE).exists() {
-        // Other failures are reported, and retried, when the Writer claims the objects.
-        let probed = timeout(PROBE_TIMEOUT, store.ensure_probed()).await;
-        if let Ok(Err(error @ ProbeError::Missing { .. })) = probed {
-            return Err(error.into());
-        }
+    if config.read_only || config.data_dir.join(data_dir::IDENTITY_FILE).exists() {
+        return Ok(store);
+    }
+    // Other failures are reported, and retried, when the Writer claims the objects.
+    let access = timeout(STORE_RESPONSE_TIMEOUT, check_access(&*store, &config.object_prefix));
+    if let Ok(Ok(_)) = access.await
+        && let Ok(Err(error @ ProbeError::Missing { .. })) =
+            timeout(PROBE_TIMEOUT, store.ensure_probed(Occasion::FirstStart)).await
+    {
+        return Err(error.into());
     }
     Ok(store)
 }

@@ -24,7 +24,7 @@ spec:
         status.conditions.exists(c, c.type == 'Stalled' && c.status == 'True')
       current: >-
         status.conditions.exists(c, c.type == 'Ready' && c.status == 'True') &&
-        !status.conditions.exists(c, c.type in ['Progressing', 'Degraded'] && c.status == 'True')
+        !status.conditions.exists(c, c.type in ['Progressing', 'Degraded', 'Paused'] && c.status == 'True')
     - apiVersion: pyramid.dev/v1alpha1
       kind: Stream
       inProgress: *outdated

@@ -15,7 +15,9 @@ spec:
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
-          # Without credentialsSecretRef, use the Writer's service account instead:
+          # Without credentialsSecretRef, use the Writer's service account instead, and remove
+          # PYRAMID_STORE_CREDENTIALS and the volume "s3". On AKS, also give this Pod the label
+          # azure.workload.identity/use: "true".
           # serviceAccountName: default-writer
           securityContext:
             runAsNonRoot: true
@@ -28,6 +30,7 @@ spec:
               image: localhost/pyramid:0.1.0
               args: ["recover", "--dry-run", "--verify"]
               env:
+                # For gs://BUCKET or az://ACCOUNT/CONTAINER, remove PYRAMID_S3_REGION.
                 - {name: PYRAMID_OBJECT_STORE, value: "s3://my-events"}
                 - {name: PYRAMID_OBJECT_PREFIX, value: pyramid-system/default}
                 - {name: PYRAMID_S3_REGION, value: eu-north-1}

@@ -1,25 +1,19 @@
 //! A store that ignores conditional writes is refused.
 
 use pyramid_e2e::fault_proxy::FaultProxy;
-use pyramid_e2e::process::{TestDir, log_line, wait_until};
+use pyramid_e2e::process::{TestDir, log_line};
 use pyramid_storage::object_store::contract::{get_whole_object, list_all};
 use pyramid_storage::object_store::{Condition, StoreOptions};
 
 use crate::life_cycle::Installation;
-use crate::test_env::{Bucket, DEADLINE, StoreConfig};
+use crate::test_env::{Bucket, StoreConfig};
 
 const MISSING_PROPERTY: &str = "conditional writes";
 
 pub(crate) async fn check_first_start_is_refused(config: StoreConfig) {
     let installation = Installation::new(config.clone(), Vec::new());
-    let mut refusal = None;
-    // A Writer also starts if the probe is slow, as on a busy machine. It then refuses to write.
-    let is_refused = async || {
-        refusal = installation.writer_spec().start().await.err();
-        Ok(refusal.is_some())
-    };
-    wait_until("the Writer refuses to start", DEADLINE, is_refused).await.unwrap();
-    let error = format!("{:#}", refusal.unwrap());
+    let refusal = installation.writer_spec().start().await.err();
+    let error = format!("{:#}", refusal.expect("the Writer refuses to start"));
     assert!(error.contains(MISSING_PROPERTY), "{error}");
     log_line(error.lines().last().unwrap());
     let objects = list_all(&*config.open().await, "").await;

@@ -129,6 +129,14 @@ writerNetworkPolicy:
 defaultWriter:
   create: {{ .Values.defaultWriter.create }}
   {{- with .Values.defaultWriter.spec }}
+  {{- $store := .objectStorage | default dict }}
+  {{- $provider := $store.provider | default "S3" }}
+  {{- if ne (eq $provider "Azure") (not (empty $store.account)) }}
+  {{- fail "defaultWriter.spec.objectStorage.account is required for the provider Azure, and not allowed for others" }}
+  {{- end }}
+  {{- if and $store.region (ne $provider "S3") }}
+  {{- fail "defaultWriter.spec.objectStorage.region applies only to the provider S3; remove it" }}
+  {{- end }}
   spec:
     {{- if not (hasKey . "replicas") }}
     replicas: 3

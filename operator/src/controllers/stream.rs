@@ -394,7 +394,15 @@ impl<'a> StreamReconciliation<'a> {
         match api.create(&params, &default).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
-            Err(source) => Err(Error::kube("create the default Writer")(source)),
+            Err(source) => {
+                let note = format!(
+                    "Cannot create the default Writer; check the chart value defaultWriter.spec: {}",
+                    crate::kubernetes::error_message(&source)
+                );
+                let reason = "DefaultWriterRefused";
+                self.cache.publish_event(self.stream, EventType::Warning, reason, &note).await;
+                Err(Error::kube("create the default Writer")(source))
+            }
         }
     }
 

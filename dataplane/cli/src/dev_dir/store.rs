@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use pyramid_storage::ObjectStore;
-use pyramid_storage::object_store::{Error, Probe, ProbeError, check_access};
+use pyramid_storage::object_store::{Error, Occasion, Probe, ProbeError, check_access};
 use pyramid_writer::config::ObjectArgs;
 use tokio::time::timeout;
 
@@ -185,7 +185,8 @@ impl SelectedStore {
         };
         bail!(
             "cannot use object store {}: data directory {} stores its chunks in {previous}; {flag} \
-             as before, choose another --data-dir, or add --take-over if the chunks were copied",
+             as before, choose another --data-dir, or add --take-over if the chunks were copied \
+             or none was stored yet",
             self.recorded_name,
             data_dir.display()
         );
@@ -211,7 +212,7 @@ impl SelectedStore {
         }
         let checking = async {
             match probe {
-                Some(probe) => probe.run().await,
+                Some(probe) => probe.run(Occasion::FirstStart).await,
                 None => check_access(store, &self.objects.object_prefix).await.map(drop),
             }
         };

@@ -271,7 +271,7 @@ impl<S: Service> ObjectStore for CloudStore<S> {
     }
 
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        let named = if prefix.is_empty() { "all keys" } else { prefix };
+        let named = if prefix.is_empty() { "all objects" } else { prefix };
         let listing = self.read_listing(prefix, after.map(ObjectKey::as_str)).await;
         listing.map_err(|failure| self.error("list", named, &failure))
     }

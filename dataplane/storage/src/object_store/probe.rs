@@ -8,7 +8,11 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pyramid_protocol::{Entropy, SystemEntropy, text::error_chain};
-use tokio::{sync::Mutex, task::JoinSet, time::sleep};
+use tokio::{
+    sync::Mutex,
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 
 use super::{
     Condition, Error, ObjectKey, ObjectStore, RetryingStore, StoreLayer, StoreOperation,
@@ -36,6 +40,9 @@ const URL_LIFETIME: Duration = Duration::from_secs(300);
 /// not valid yet.
 const URL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// How long a missing property is remembered, so that retries of a put do not flood the store.
+const REFUSAL_TTL: Duration = Duration::from_secs(30);
+
 /// A property that Pyramid needs from an object store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Property {
@@ -52,14 +59,6 @@ pub enum Property {
 }
 
 impl Property {
-    /// Returns whether acknowledged records can be lost without this property.
-    fn protects_records(self) -> bool {
-        match self {
-            Self::ConditionalWrites | Self::ConsistentReads | Self::ConsistentListings => true,
-            Self::SignedUrls | Self::Deletion => false,
-        }
-    }
-
     fn missing(self, detail: impl fmt::Display) -> ProbeError {
         ProbeError::Missing { property: self, detail: detail.to_string() }
     }
@@ -132,6 +131,15 @@ pub async fn check_access(store: &dyn ObjectStore, prefix: &str) -> Result<bool,
     }
 }
 
+/// When a probe runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Occasion {
+    /// A Writer without a log is starting, so a refusal puts no record at risk.
+    FirstStart,
+    /// A Writer or a recovery has records to store.
+    Write,
+}
+
 /// A test of one store, which can be run any number of times.
 #[derive(Clone, Debug)]
 pub struct Probe {
@@ -149,13 +157,13 @@ impl Probe {
 
     /// Tests every [`Property`].
     ///
-    /// If the prefix already holds objects, a lack of signed URLs or deletion is only logged. It
-    /// loses no records, and must not keep a Writer from archiving or from being recovered.
+    /// A lack of signed URLs or deletion loses no records, and must not keep a Writer from archiving
+    /// or from being recovered. It is only logged, unless a first start finds an unused prefix.
     ///
     /// # Errors
     ///
     /// Fails if a request fails repeatedly or a property is missing.
-    pub async fn run(&self) -> Result<(), ProbeError> {
+    pub async fn run(&self, occasion: Occasion) -> Result<(), ProbeError> {
         let store = Arc::new(RetryingStore::new(Arc::clone(&self.store), TRIES_MAX));
         let is_unused = check_access(&*store, &self.prefix).await?;
         let mut random = [0; 8];
@@ -165,15 +173,17 @@ impl Probe {
         let keys = [first?, second?, third?];
         let run = ProbeRun { store, fetcher: &self.fetcher, directory: format!("{own}/"), keys };
         let tested = run.test().await;
-        match tested.and(run.delete().await) {
-            Err(error @ ProbeError::Missing { property, .. })
-                if !is_unused && !property.protects_records() =>
-            {
-                tracing::warn!("{error}");
-                Ok(())
+        let signed = if tested.is_ok() { run.read_signed().await } else { Ok(()) };
+        let deleted = run.delete().await;
+        tested?;
+        for error in [signed, deleted].into_iter().filter_map(Result::err) {
+            let is_missing = matches!(error, ProbeError::Missing { .. });
+            if is_missing && is_unused && occasion == Occasion::FirstStart {
+                return Err(error);
             }
-            other => other,
+            tracing::warn!(error = error_chain(&error), "part of the object store probe failed");
         }
+        Ok(())
     }
 }
 
@@ -186,8 +196,11 @@ struct ProbeRun<'a> {
 }
 
 impl ProbeRun<'_> {
+    /// Tests the properties without which records can be lost.
     async fn test(&self) -> Result<(), ProbeError> {
         let [replaced, raced, signed] = &self.keys;
+        // Replacing an object needs its own permission, and a retention policy forbids it.
+        self.write(signed, "replaced", Condition::None).await?;
         self.write(signed, "0123456789", Condition::None).await?;
         let first = self.write(replaced, "first", Condition::Absent).await?;
         self.refuse(replaced, Condition::Absent, "an object was created twice").await?;
@@ -199,8 +212,7 @@ impl ProbeRun<'_> {
             return Err(Property::ConsistentReads.missing("a range returned other bytes"));
         }
         self.list(None, &self.keys).await?;
-        self.list(Some(replaced), &self.keys[1..]).await?;
-        self.read_signed(signed).await
+        self.list(Some(replaced), &self.keys[1..]).await
     }
 
     /// Makes a write whose condition holds, reads it back, and returns its version.
@@ -215,8 +227,9 @@ impl ProbeRun<'_> {
             Ok(_) => false,
             // A retry conflicts with a first attempt whose response was lost.
             Err(Error::ConditionFailed { .. }) => true,
-            // An unconditional write has succeeded before, so the condition is the cause.
             Err(error @ Error::Refused { .. }) if is_conditional => {
+                // The condition is the cause only if the same write succeeds without it.
+                self.store.put(key, Bytes::from(content), Condition::None).await?;
                 return Err(Property::ConditionalWrites.missing(error));
             }
             Err(error) => return Err(error.into()),
@@ -268,14 +281,22 @@ impl ProbeRun<'_> {
     }
 
     async fn list(&self, after: Option<&ObjectKey>, keys: &[ObjectKey]) -> Result<(), ProbeError> {
-        let listing = self.store.list(&self.directory, after).await?;
+        let listing = match self.store.list(&self.directory, after).await {
+            Ok(listing) => listing,
+            // The prefix was listed before, so the store has refused an unsorted listing.
+            Err(error @ Error::Refused { .. }) => {
+                return Err(Property::ConsistentListings.missing(error));
+            }
+            Err(error) => return Err(error.into()),
+        };
         if listing.objects.iter().map(|object| &object.key).eq(keys) {
             return Ok(());
         }
         Err(Property::ConsistentListings.missing("a listing differed from the written objects"))
     }
 
-    async fn read_signed(&self, key: &ObjectKey) -> Result<(), ProbeError> {
+    async fn read_signed(&self) -> Result<(), ProbeError> {
+        let [.., key] = &self.keys;
         let read = || async {
             let url = self.store.locate(key, 2..8, URL_LIFETIME).await?;
             let (mut body, mut bytes) = (self.fetcher.open(&url, 1..4).await?, Vec::new());
@@ -295,8 +316,10 @@ impl ProbeRun<'_> {
             Ok(bytes) if bytes == b"345" => Ok(()),
             Ok(_) => Err(Property::SignedUrls.missing("a range returned other bytes")),
             Err(Error::Expired { reason, .. }) => {
-                Err(Property::SignedUrls.missing(format!("{reason}; check the local clock")))
+                let advice = "check the permissions, --store-endpoint and the local clock";
+                Err(Property::SignedUrls.missing(format!("{reason}; {advice}")))
             }
+            Err(error @ Error::Unavailable { .. }) => Err(error.into()),
             Err(error) => Err(Property::SignedUrls.missing(error)),
         }
     }
@@ -319,34 +342,48 @@ impl ProbeRun<'_> {
 #[derive(Debug)]
 pub struct ProbedStore {
     probe: Probe,
-    /// The running probe, if any, or `None` once one has passed. It is a task, because on a slow
-    /// link it outlasts the timeout of the put that started it.
-    pending: Mutex<Option<JoinSet<Result<(), ProbeError>>>>,
+    state: Mutex<ProbeState>,
+}
+
+#[derive(Debug, Default)]
+struct ProbeState {
+    /// The running probe, if any. It is a task, because on a slow link it outlasts the timeout of
+    /// the put that started it.
+    task: JoinSet<Result<(), ProbeError>>,
+    /// The result of the last probe, and when it ended.
+    last: Option<(Result<(), ProbeError>, Instant)>,
 }
 
 impl ProbedStore {
     /// Wraps the store that `probe` tests.
     #[must_use]
     pub fn new(probe: Probe) -> Self {
-        Self { probe, pending: Mutex::new(Some(JoinSet::new())) }
+        Self { probe, state: Mutex::default() }
     }
 
     /// Runs the probe unless it has passed. A cancelled call leaves it running for the next one.
     ///
     /// # Errors
     ///
-    /// Fails like [`Probe::run`]. The next call probes again.
-    pub async fn ensure_probed(&self) -> Result<(), ProbeError> {
-        let mut pending = self.pending.lock().await;
-        let Some(task) = &mut *pending else { return Ok(()) };
+    /// Fails like [`Probe::run`]. A missing property is tested again after 30 s at the earliest.
+    pub async fn ensure_probed(&self, occasion: Occasion) -> Result<(), ProbeError> {
+        let ProbeState { task, last } = &mut *self.state.lock().await;
+        match last {
+            Some((Ok(()), _)) => return Ok(()),
+            Some((Err(error @ ProbeError::Missing { .. }), at)) if at.elapsed() < REFUSAL_TTL => {
+                return Err(error.clone());
+            }
+            Some(_) | None => {}
+        }
         if task.is_empty() {
             let probe = self.probe.clone();
-            task.spawn(async move { probe.run().await });
+            task.spawn(async move { probe.run(occasion).await });
         }
         let Some(Ok(result)) = task.join_next().await else {
             return Err(Error::unavailable("probe", &self.probe.prefix, "it was aborted").into());
         };
-        result.inspect(|()| *pending = None)
+        *last = Some((result.clone(), Instant::now()));
+        result
     }
 }
 
@@ -361,7 +398,7 @@ impl StoreLayer for ProbedStore {
         forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, Error> {
         if request.operation == StoreOperation::Put {
-            self.ensure_probed().await.map_err(|error| match error {
+            self.ensure_probed(Occasion::Write).await.map_err(|error| match error {
                 ProbeError::Store(error @ (Error::Unavailable { .. } | Error::Refused { .. })) => {
                     error
                 }
@@ -391,6 +428,7 @@ mod tests {
         IgnoresAbsent,
         IgnoresVersion,
         RejectsConditions,
+        ForbidsReplacing,
         LosesResponses,
         ChecksBeforeWriting,
         IgnoresRangeStart,
@@ -398,6 +436,7 @@ mod tests {
         IgnoresListingStart,
         CannotSign,
         CannotDelete,
+        FailsToDelete,
     }
 
     #[derive(Debug)]
@@ -416,6 +455,9 @@ mod tests {
                 | (Defect::IgnoresVersion, Condition::Unchanged(_)) => true,
                 (Defect::RejectsConditions, Condition::Absent) => {
                     return Err(Error::refused("put", key.as_str(), "not implemented"));
+                }
+                (Defect::ForbidsReplacing, _) if self.0.get(key, 0..1).await.is_ok() => {
+                    return Err(Error::refused("put", key.as_str(), "retention policy"));
                 }
                 (Defect::LosesResponses, Condition::Absent | Condition::Unchanged(_)) => {
                     self.0.put(key, bytes, on).await?;
@@ -448,6 +490,9 @@ mod tests {
         async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
             if self.1 == Defect::CannotDelete {
                 return Err(Error::refused("delete", key.as_str(), "grant it"));
+            }
+            if self.1 == Defect::FailsToDelete {
+                return Err(Error::unavailable("delete", key.as_str(), "503"));
             }
             self.0.delete(key).await
         }
@@ -483,6 +528,7 @@ mod tests {
         for (defect, property) in [
             (Defect::None, None),
             (Defect::LosesResponses, None),
+            (Defect::FailsToDelete, None),
             (Defect::RejectsConditions, Some(Property::ConditionalWrites)),
             (Defect::IgnoresAbsent, Some(Property::ConditionalWrites)),
             (Defect::IgnoresVersion, Some(Property::ConditionalWrites)),
@@ -496,15 +542,27 @@ mod tests {
             let (probe, memory) = probe(defect);
             // The second run must not mistake the objects of the first for a Writer's.
             for _ in 0..2 {
-                assert_eq!(missing(&probe.run().await), property, "{defect:?}");
+                assert_eq!(missing(&probe.run(Occasion::FirstStart).await), property, "{defect:?}");
             }
             let is_clean = list_all(&*memory, "").await.is_empty();
-            assert_eq!(is_clean, defect != Defect::CannotDelete, "{defect:?}");
+            assert_eq!(
+                is_clean,
+                !matches!(defect, Defect::CannotDelete | Defect::FailsToDelete),
+                "{defect:?}"
+            );
 
+            let for_records =
+                property.filter(|it| ![Property::SignedUrls, Property::Deletion].contains(it));
+            assert_eq!(missing(&probe.run(Occasion::Write).await), for_records, "{defect:?}");
             memory.tamper(&key("dev", "cluster.json").unwrap(), Bytes::from("{}"));
-            let in_use = property.filter(|property| property.protects_records());
-            assert_eq!(missing(&probe.run().await), in_use, "{defect:?}");
+            assert_eq!(missing(&probe.run(Occasion::FirstStart).await), for_records, "{defect:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retention_policy_is_not_blamed_on_conditions() {
+        let result = probe(Defect::ForbidsReplacing).0.run(Occasion::FirstStart).await;
+        assert!(matches!(result, Err(ProbeError::Store(Error::Refused { .. }))), "{result:?}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -516,6 +574,8 @@ mod tests {
             let error = store.put(&file, Bytes::new(), Condition::Absent).await.unwrap_err();
             assert!(error.to_string().contains("does not provide conditional writes"), "{error}");
             assert_eq!(list_all(&*memory, "").await, []);
+            // This would fail a further probe, but the refusal is remembered.
+            memory.fail_next(StoreOperation::Get, Fault::Refuse);
         }
 
         let (sound, memory) = probe(Defect::None);

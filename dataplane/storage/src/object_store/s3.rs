@@ -338,7 +338,7 @@ impl ObjectStore for S3Store {
                 .max_keys(i32::try_from(remaining).unwrap_or(1))
                 .set_start_after(after.map(|key| key.as_str().to_owned()))
                 .set_continuation_token(token.take());
-            let named = if prefix.is_empty() { "all keys" } else { prefix };
+            let named = if prefix.is_empty() { "all objects" } else { prefix };
             let page = self.call("list", named, list.send()).await?;
             for found in page.contents() {
                 // Skip keys that Pyramid cannot have written, for example in a shared bucket.

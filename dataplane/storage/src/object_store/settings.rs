@@ -148,6 +148,12 @@ pub enum OpenError {
     /// The bucket is on AWS, but no region is configured.
     #[error("cannot determine the region of bucket {bucket}; set --s3-region or AWS_REGION")]
     NoRegion { bucket: String },
+    /// A proxy variable is malformed. Its value may contain a password, so it is not shown.
+    #[error(
+        "{variable} is not a valid URL; use http://USER:PASSWORD@HOST:PORT without a line break, \
+         and percent-encode the password"
+    )]
+    Proxy { variable: &'static str },
     /// The cargo feature for the provider is disabled in this build.
     #[error(
         "this program was built without support for this object store: build it with the cargo \

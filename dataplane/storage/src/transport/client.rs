@@ -116,6 +116,19 @@ impl<B: Body<Data: Send, Error: Into<BoxError>> + Send + Unpin + 'static> Client
     }
 }
 
+/// Returns the name of a proxy variable that is not a valid URL. The HTTP clients would ignore it,
+/// or take a part of its password for the host.
+pub(crate) fn invalid_proxy_variable() -> Option<&'static str> {
+    ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"].into_iter().find(|name| {
+        std::env::var_os(name).is_some_and(|value| !value.to_str().is_some_and(is_proxy_value))
+    })
+}
+
+fn is_proxy_value(text: &str) -> bool {
+    let has_only_authority = |uri: Uri| uri.host().is_some() && uri.path().len() <= 1;
+    text.is_empty() || !text.contains(['#', '?']) && text.parse().is_ok_and(has_only_authority)
+}
+
 /// Decides where the connection for a URL goes.
 #[derive(Clone)]
 struct Routes {
@@ -270,6 +283,16 @@ impl Write for Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn proxy_must_be_a_url_without_a_path() {
+        for valid in ["", "http://proxy:3128", "http://user:p%2Fw@proxy:3128/", "proxy:3128"] {
+            assert!(is_proxy_value(valid), "{valid:?}");
+        }
+        for invalid in ["http://proxy:3128\n", "http://user:1/w@proxy", "http://user:1#w@proxy"] {
+            assert!(!is_proxy_value(invalid), "{invalid:?}");
+        }
+    }
 
     #[test]
     fn metadata_services_are_reached_directly_and_only_for_credentials() {

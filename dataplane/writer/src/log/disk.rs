@@ -125,12 +125,13 @@ pub struct RealDisk {
 
 impl Volume {
     /// Returns the capacity of the volume that holds `directory`.
+    #[allow(clippy::useless_conversion, reason = "block counts have 32 bits on macOS")]
     pub fn of(directory: &Path) -> io::Result<Self> {
         let volume = nix::sys::statvfs::statvfs(directory)?;
         let bytes = |blocks: u64| blocks.saturating_mul(volume.fragment_size());
         Ok(Self {
-            total_bytes: bytes(volume.blocks()),
-            free_bytes: bytes(volume.blocks_available()),
+            total_bytes: bytes(volume.blocks().into()),
+            free_bytes: bytes(volume.blocks_available().into()),
         })
     }
 }

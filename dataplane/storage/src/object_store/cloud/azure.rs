@@ -73,6 +73,7 @@ impl Service for Azure {
         bucket: "container",
         roles: "Storage Blob Data Contributor on the container and Storage Blob Delegator on the \
                 storage account",
+        variables: "the AZURE_ variables",
         identity: "link the Pod's service account to a managed identity",
     };
 

@@ -13,6 +13,9 @@ use crate::{
 /// The longest `Retry-After` delay that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
+/// The metadata services of both providers, which are asked if no credentials are configured.
+const METADATA_HOSTS: [&str; 2] = ["169.254.169.254", "metadata.google.internal"];
+
 /// The maximum length of an error code in bytes.
 const CODE_LEN_MAX: usize = 64;
 
@@ -76,6 +79,7 @@ impl ErrorResponse {
             .or_else(|| json.get("error")?.as_str())
             .filter(|code| (1..=CODE_LEN_MAX).contains(&code.len()))
             .filter(|code| code.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'))
+            .filter(|code| *code != head.status.as_str())
             // Google's JSON API uses this reason for buckets and objects alike.
             .filter(|code| *code != "notFound");
         let retry_after = header(header::RETRY_AFTER.as_str()).and_then(|it| it.parse().ok());
@@ -105,6 +109,8 @@ pub(in crate::object_store) struct Advice {
     pub(super) bucket: &'static str,
     /// The roles that Pyramid needs.
     pub(super) roles: &'static str,
+    /// The environment variables that may hold credentials.
+    pub(super) variables: &'static str,
     /// How to give a Pod an identity.
     pub(super) identity: &'static str,
 }
@@ -135,12 +141,17 @@ pub(super) fn classify(failure: &Failure, context: &FailureContext<'_>) -> Error
     let FailureContext { action, key, bucket, server, advice, .. } = *context;
     let (is_permanent, reason) = match failure {
         Failure::Response(response) => return classify_response(response, context),
+        Failure::Transport(FailureCause::DnsFailure) if server.ends_with(".core.windows.net") => {
+            (false, format!("cannot resolve {server}; check the account in --object-store"))
+        }
         Failure::Transport(cause) => (cause.is_permanent(), cause.text(server, "--store-ca")),
         Failure::Credentials { host, failure } => {
             let (is_permanent, cause) = match &**failure {
                 Failure::Response(response) => (!response.is_transient(), response.summary(host)),
+                // A machine outside of the cloud has no metadata service, so it has no identity.
                 Failure::Transport(cause) => {
-                    (cause.is_permanent(), cause.text(host, "SSL_CERT_FILE"))
+                    let is_metadata = METADATA_HOSTS.contains(&host.as_str());
+                    (is_metadata || cause.is_permanent(), cause.text(host, "SSL_CERT_FILE"))
                 }
                 Failure::Credentials { .. }
                 | Failure::InvalidKey(_)
@@ -151,10 +162,10 @@ pub(super) fn classify(failure: &Failure, context: &FailureContext<'_>) -> Error
             let fix = format!("set --store-credentials, or {identity} and grant it {roles}");
             (is_permanent, format!("no credentials were obtained ({cause}); {fix}"))
         }
-        Failure::InvalidKey(reason) => (
-            true,
-            format!("cannot use {}: {reason}; check --store-credentials", context.credentials()),
-        ),
+        Failure::InvalidKey(reason) => {
+            let setting = context.key_file.map_or(advice.variables, |_| "--store-credentials");
+            (true, format!("cannot use {}: {reason}; check {setting}", context.credentials()))
+        }
         Failure::InvalidResponse(what) => {
             (false, format!("the request to {server} failed: {what}"))
         }
@@ -209,6 +220,13 @@ fn classify_response(response: &ErrorResponse, context: &FailureContext<'_>) -> 
         (403, Some("AuthorizationFailure")) => format!(
             "{summary}; check {credentials}, and that the storage account's firewall admits this \
              network"
+        ),
+        (403, Some("KeyBasedAuthenticationNotPermitted")) => format!(
+            "{summary}; allow shared key access to the storage account, or use a workload identity"
+        ),
+        (403, Some("insufficientPermissions")) => format!(
+            "{summary}: the OAuth scope of {credentials} is too narrow; {}",
+            advice.identity
         ),
         (403, _) => format!(
             "{summary}: {credentials} are not allowed to {action} in {bucket}; grant {}",

@@ -41,6 +41,7 @@ impl Service for Gcs {
         bucket: "bucket",
         roles: "roles/storage.objectUser on the bucket and, without a key, \
                 roles/iam.serviceAccountTokenCreator on the service account itself",
+        variables: "GOOGLE_APPLICATION_CREDENTIALS",
         identity: "link the Pod's service account to a Google service account",
     };
 

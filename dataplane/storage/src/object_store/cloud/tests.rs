@@ -74,6 +74,8 @@ async fn errors_name_their_cause_and_are_not_retried() {
         (GCS, 404, "NoSuchBucket", false, "the bucket chunks does not exist"),
         (GCS, 401, "AuthenticationRequired", false, "serviceAccountKey were rejected"),
         (GCS, 403, "AccessDenied", false, "grant roles/storage.objectUser"),
+        (GCS, 403, "insufficientPermissions", false, "the OAuth scope"),
+        (AZURE, 403, "KeyBasedAuthenticationNotPermitted", false, "allow shared key access"),
         (GCS, 429, "SlowDown", true, "returned 429 SlowDown"),
         (AZURE, 404, "BlobNotFound", false, "object a not found"),
         (AZURE, 404, "ContainerNotFound", false, "the container chunks does not exist"),

@@ -65,7 +65,16 @@ fn apply_scheduling(writer: &str, scheduling: Scheduling, pod: &mut PodSpec) {
     preferred.get_or_insert_default().push(anti_affinity(writer));
     if let Some(mut constraints) = scheduling.topology_spread_constraints {
         for constraint in &mut constraints {
-            constraint.label_selector.get_or_insert_with(|| label_selector(writer));
+            if constraint.label_selector.is_none() {
+                let selector = label_selector(writer);
+                // The API server refuses a Pod that names a label in both places.
+                if let (Some(keys), Some(own)) =
+                    (&mut constraint.match_label_keys, &selector.match_labels)
+                {
+                    keys.retain(|key| !own.contains_key(key));
+                }
+                constraint.label_selector = Some(selector);
+            }
         }
         pod.topology_spread_constraints = Some(constraints);
     }
