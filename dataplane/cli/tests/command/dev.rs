@@ -365,7 +365,7 @@ fn invalid_store_flags_are_rejected() {
             &["--object-store", "s3://orders", "--store-endpoint", "orders"],
             "--store-endpoint orders",
         ),
-        (&["--object-store", "ftp://orders"], "expected file:DIR"),
+        (&["--object-store", "ftp://orders"], "az://ACCOUNT/CONTAINER or file:DIR"),
         (&["--s3-region", "eu-west-1"], "--s3-region applies only to s3://BUCKET"),
     ] {
         let mut dev = command();

@@ -256,7 +256,7 @@ fn invalid_arguments_are_rejected() {
     fs::write(&kek, format!("k = {}\n", "0f".repeat(32))).unwrap();
     let missing = format!("file:{}/missing", dir.path().display());
     for (flags, expected) in [
-        (&["--object-store", "ftp://x"][..], "expected file:DIR"),
+        (&["--object-store", "ftp://x"][..], "az://ACCOUNT/CONTAINER or file:DIR"),
         (&["--object-store", &missing], "check --object-store"),
         (
             &["--object-store", &missing, "--s3-region", "eu"],

@@ -131,7 +131,12 @@ async fn key_file_is_reloaded_and_limited() {
         fs::write(dir.path().join("accountKey"), content).unwrap();
         tokio::time::advance(KEY_CHECK_INTERVAL).await;
         match (store.locate(&key("a"), 0..1, Duration::from_secs(60)).await, error) {
-            (Ok(url), None) => assert!(url.contains("&sp=r&") && url.contains("&sig="), "{url}"),
+            (Ok(url), None) => {
+                // The order of the parameters is random.
+                let parts: Vec<_> = url.split(['?', '&', '#']).collect();
+                let is_signed = parts.iter().any(|part| part.starts_with("sig="));
+                assert!(is_signed && parts.contains(&"sp=r"), "{url}");
+            }
             (Err(found), Some(error)) => assert!(found.to_string().contains(error), "{found}"),
             (found, error) => panic!("{found:?}, expected {error:?}"),
         }
