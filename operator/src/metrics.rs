@@ -97,7 +97,7 @@ label_enum! {
         PutSubscriptions => "PutSubscriptions",
         DeleteSubscription => "DeleteSubscription",
         ListConfig => "ListConfig",
-        ListSubscriptionStats => "ListSubscriptionStats",
+        WatchStats => "WatchStats",
         Adopt => "Adopt",
         AddLearner => "AddLearner",
         RemoveLearner => "RemoveLearner",

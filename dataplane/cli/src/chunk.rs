@@ -68,9 +68,11 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
         );
     }
     let Some(kek_file) = kek_file else {
-        let hint = "Not verified. To verify the chunk, pass the Writer's key file with --kek-file.";
-        let lines = to_text(&outline).into_iter().chain([String::new(), hint.to_owned()]);
-        return output.print_all(lines, [to_json(&outline, None)]);
+        let text = format!(
+            "{}\n\nNot verified. To verify the chunk, pass the Writer's key file with --kek-file.",
+            to_text(&outline)
+        );
+        return output.print(&text, &to_json(&outline, None));
     };
     let keks = Keks::load(&kek_file)?;
     let candidates = match key_object {
@@ -91,10 +93,9 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
     if output.format() == OutputFormat::Json {
         output.json(&to_json(&outline, Some(&verified)))?;
     } else {
-        to_text(&outline).iter().try_for_each(|line| output.line(line))?;
-        output.line("")?;
+        output.line(to_text(&outline))?;
         output.line(format!(
-            "Verified: {} in {} of stream {:?}; the chunk is intact.",
+            "\nVerified: {} in {} of stream {:?}; the chunk is intact.",
             pluralize(verified.records, "record"),
             pluralize(u64::try_from(verified.batches.len())?, "batch"),
             verified.stream
@@ -187,7 +188,7 @@ fn open_key(
     }
 }
 
-fn to_text(outline: &ChunkOutline) -> Vec<String> {
+fn to_text(outline: &ChunkOutline) -> String {
     let ChunkOutline { header, head_len, frames } = outline;
     let rows = [
         ("cluster", header.cluster_id.to_string()),
@@ -216,7 +217,7 @@ fn to_text(outline: &ChunkOutline) -> Vec<String> {
             frame.range.end
         )
     }));
-    lines
+    lines.join("\n")
 }
 
 fn format_time_range(first_ms: u64, last_ms: u64) -> String {

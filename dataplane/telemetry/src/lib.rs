@@ -2,8 +2,7 @@
 //!
 //! [`logs`] sets up logging. [`metrics`] provides the metric types; each program defines all of its
 //! metrics in its own `metrics.rs`. [`health`] provides the building blocks for probes. [`ops`]
-//! serves probes and metrics over plain HTTP. [`terminal`] escapes untrusted text for logs and for
-//! the CLI.
+//! serves probes and metrics over plain HTTP.
 //!
 //! There is deliberately no global state other than the log subscriber, and metrics are never
 //! pushed. The endpoint does not use TLS because kubelet probes cannot present a certificate.
@@ -12,4 +11,3 @@ pub mod health;
 pub mod logs;
 pub mod metrics;
 pub mod ops;
-pub mod terminal;

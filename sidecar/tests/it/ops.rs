@@ -56,11 +56,7 @@ async fn scrape(pusher: &TestPusher) -> BTreeMap<String, f64> {
 }
 
 /// Waits until a series has the expected value, and returns all series.
-pub(crate) async fn wait_for_value(
-    pusher: &TestPusher,
-    series: &str,
-    expected: f64,
-) -> BTreeMap<String, f64> {
+async fn wait_for_value(pusher: &TestPusher, series: &str, expected: f64) -> BTreeMap<String, f64> {
     wait_for_series(pusher, series, |value| value == Some(&expected)).await
 }
 

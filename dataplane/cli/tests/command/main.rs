@@ -11,7 +11,5 @@ mod pusher;
 mod recover;
 mod replicas;
 mod streams;
-mod subscriptions;
-mod terminal;
 mod tls;
 mod verify;

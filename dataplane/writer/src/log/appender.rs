@@ -687,7 +687,6 @@ impl EntryClass {
             Command::CreateStream(_)
             | Command::PutStream(_)
             | Command::InitProducer(_)
-            | Command::RememberPositions(_)
             | Command::PutSubscription(_) => Self::AddsData,
         }
     }

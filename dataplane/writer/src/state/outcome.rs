@@ -264,8 +264,6 @@ pub enum ControlOutcome {
     SubscriptionPut,
     /// The subscription was deleted.
     SubscriptionDeleted,
-    /// The positions that still apply were recorded.
-    PositionsRemembered,
     /// The feature level was set.
     FeatureLevelSet,
     /// The new epoch has started.
@@ -328,7 +326,7 @@ pub enum ControlRefusal {
         /// The stored generation.
         generation: u64,
     },
-    /// `PutStream`, `PutSubscription`: an unexpected object or generation has declared it. Reread it.
+    /// `PutStream`: the stream was last declared by an unexpected object or generation. Reread it.
     DeclarationChanged,
     /// `Trim`, `Seal`: the offset is beyond the end of the stream.
     BeyondNext {

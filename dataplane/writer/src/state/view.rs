@@ -331,10 +331,7 @@ pub(crate) fn is_change(entry: &Entry) -> bool {
         Entry::Batch { .. } => true,
         Entry::Control { command, .. } => !matches!(
             command,
-            Command::SnapshotPublished(_)
-                | Command::SetTime(_)
-                | Command::SweepAdvanced(_)
-                | Command::RememberPositions(_)
+            Command::SnapshotPublished(_) | Command::SetTime(_) | Command::SweepAdvanced(_)
         ),
         Entry::Blank | Entry::Membership(_) => false,
     }

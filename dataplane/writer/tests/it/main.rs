@@ -14,7 +14,6 @@ mod authorization;
 mod harness;
 mod history;
 mod hostile;
-mod lag;
 mod limits;
 mod machine;
 mod ops;
@@ -25,7 +24,6 @@ mod recover;
 mod replicas;
 mod retention;
 mod shipping;
-mod skips;
 mod store;
 mod wal;
 
