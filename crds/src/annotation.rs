@@ -58,6 +58,8 @@ pub const SKIP_ROLLOUT_WAIT: &str = "pyramid.dev/skip-rollout-wait";
 pub const FORCE_DELETE: &str = "pyramid.dev/force-delete";
 /// Annotation on a Writer, Stream or Subscription that stops its reconciliation while it is [`TRUE`].
 pub const PAUSED: &str = "pyramid.dev/paused";
+/// Subscription annotation. Whenever its value changes, rejected records are delivered again.
+pub const RETRY: &str = "pyramid.dev/retry";
 /// Annotation on the default Writer in which the operator records the chart value
 /// `defaultWriter.spec` that it last applied, as JSON.
 pub const CHART_SPEC: &str = "pyramid.dev/chart-spec";

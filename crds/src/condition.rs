@@ -45,6 +45,10 @@ pub mod types {
     pub const RESOLVED_REFS: &str = "ResolvedRefs";
     /// The Subscription's records are reaching the application.
     pub const DELIVERING: &str = "Delivering";
+    /// Current reports show that the application has accepted the Subscription's records.
+    pub const CAUGHT_UP: &str = "CaughtUp";
+    /// The Subscription's parking target is usable. The condition is absent without `onReject`.
+    pub const PARKING_READY: &str = "ParkingReady";
 }
 
 /// Condition reasons. Each description starts with the conditions that use the reason.
@@ -180,7 +184,7 @@ pub mod reasons {
     /// `Deleting`: Streams are still bound to the Writer.
     pub const STREAMS_BOUND: &str = "StreamsBound";
 
-    /// `ResolvedRefs`: all Streams are resolved.
+    /// `ResolvedRefs`, `ParkingReady`: all Streams are resolved.
     pub const RESOLVED_REFS: &str = "ResolvedRefs";
     /// `ResolvedRefs`: a referenced Stream does not exist.
     pub const STREAM_NOT_FOUND: &str = "StreamNotFound";
@@ -189,6 +193,18 @@ pub mod reasons {
     pub const REF_NOT_PERMITTED: &str = "RefNotPermitted";
     /// `ResolvedRefs`: the Streams are bound to more than one Writer.
     pub const MULTIPLE_WRITERS: &str = "MultipleWriters";
+
+    /// `ParkingReady`: the Stream in `onReject.parkTo` does not exist.
+    pub const PARKING_TARGET_NOT_FOUND: &str = "ParkingTargetNotFound";
+    /// `ParkingReady`: that Stream is a source, or is in another namespace or Writer than a source.
+    pub const PARKING_TARGET_INVALID: &str = "ParkingTargetInvalid";
+
+    /// `CaughtUp`: the application has accepted all records, except those of the last seconds.
+    pub const CAUGHT_UP: &str = "CaughtUp";
+    /// `CaughtUp`: the application has not accepted older records.
+    pub const LAGGING: &str = "Lagging";
+    /// `Delivering`, `CaughtUp`: a Stream has no current position from a pusher.
+    pub const REPORTS_STALE: &str = "ReportsStale";
 
     /// `Delivering`: records are being pushed.
     pub const DELIVERING: &str = "Delivering";

@@ -15,6 +15,16 @@ use serde::{Deserialize, Serialize};
 pub const NAME_LEN_MAX: usize = 63;
 /// The maximum number of entries in [`SubscriptionStatus::streams`].
 pub const STATUS_STREAMS_MAX: usize = 10;
+/// The maximum number of entries in [`SubscriptionSpec::skips`].
+pub const SKIPS_MAX: usize = 100;
+/// The maximum length of [`Skip::reason`], in bytes of UTF-8.
+pub const SKIP_REASON_BYTES_MAX: usize = 256;
+/// The largest value of [`OnReject::max_in_a_row`].
+pub const PARKED_IN_A_ROW_MAX: i32 = 1000;
+/// The default value of [`OnReject::max_in_a_row`].
+pub const PARKED_IN_A_ROW_DEFAULT: i32 = 10;
+/// The largest stream id, which has 53 bits.
+pub const STREAM_ID_MAX: i64 = (1 << 53) - 1;
 
 /// The desired state of the Subscription.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
@@ -50,6 +60,17 @@ pub const STATUS_STREAMS_MAX: usize = 10;
         description = "The number of records that the application has not accepted yet"
     ),
     printcolumn(
+        name = "Lag-Seconds",
+        type_ = "integer",
+        json_path = ".status.lagSeconds",
+        description = "The age of the oldest record that the application has not accepted yet"
+    ),
+    printcolumn(
+        name = "Caught-Up",
+        type_ = "string",
+        json_path = ".status.conditions[?(@.type=='CaughtUp')].status"
+    ),
+    printcolumn(
         name = "Pushers",
         type_ = "integer",
         json_path = ".status.connectedPushers",
@@ -78,7 +99,13 @@ pub const STATUS_STREAMS_MAX: usize = 10;
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("has(self.streams) || has(self.selector)")
-        .message("at least one of streams and selector must be set")
+        .message("at least one of streams and selector must be set"),
+    validation = Rule::new(
+        "!has(self.onReject) || !has(self.streams) || !self.streams.exists(s, \
+         s.name == self.onReject.parkTo.name && \
+         s.__namespace__ == self.onReject.parkTo.__namespace__)"
+    )
+    .message("onReject.parkTo must not be one of streams; park in a separate Stream")
 )]
 pub struct SubscriptionSpec {
     /// Selects between 1 and 64 Streams by name. All Streams of a Subscription must be bound to the
@@ -93,7 +120,7 @@ pub struct SubscriptionSpec {
     )]
     pub streams: Option<Vec<StreamRef>>,
     /// Selects Streams in the Subscription's namespace by label, including Streams that are created
-    /// later.
+    /// later. It never selects the Stream in onReject.parkTo.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,
     /// Where delivery starts in a Stream for which the application has no stored offset. Immutable.
@@ -118,6 +145,106 @@ pub struct SubscriptionSpec {
         extend("x-kubernetes-list-type" = "set")
     )]
     pub service_accounts: Option<Vec<String>>,
+    /// Up to 100 records that are never delivered. The command pyramid sub skip adds an entry, and
+    /// pyramid sub unskip removes one. An entry for a Stream that is not selected has no effect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    // The API server evaluates no rule if a list exceeds its maximum length. One more entry is
+    // allowed here, so that the user sees the message of the rule.
+    #[schemars(
+        length(max = SKIPS_MAX + 1),
+        extend(
+            "x-kubernetes-list-type" = "map",
+            "x-kubernetes-list-map-keys" = ["streamId", "epoch", "offset"]
+        )
+    )]
+    #[x_kube(
+        validation = Rule::new(format!("self.size() <= {SKIPS_MAX}")).message(
+            "a Subscription has at most 100 skips; remove one that is no longer needed with \
+             pyramid sub unskip"
+        )
+    )]
+    pub skips: Vec<Skip>,
+    /// Copies a record that the application rejects to another Stream, and continues after it. By
+    /// default, a rejected record halts its Stream.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_reject: Option<OnReject>,
+}
+
+/// A record that is never delivered. After a recovery, the same offset can hold another record, so
+/// the stream id and the epoch are required too.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct Skip {
+    /// The name of the Stream.
+    #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
+    pub stream: String,
+    /// The namespace of the Stream. Defaults to the Subscription's namespace.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63), regex(pattern = "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$"))]
+    pub namespace: String,
+    /// The stream id of the application's position, as in status.streams.
+    #[schemars(range(min = 1, max = STREAM_ID_MAX))]
+    pub stream_id: i64,
+    /// The epoch of the application's position, as in status.streams.
+    #[schemars(range(min = 0, max = u32::MAX))]
+    pub epoch: i64,
+    /// The offset of the record.
+    #[schemars(range(min = 0))]
+    pub offset: i64,
+    /// Why the record is skipped, in at most 256 bytes.
+    #[schemars(length(min = 1, max = SKIP_REASON_BYTES_MAX))]
+    #[x_kube(
+        validation = Rule::new(format!("size(bytes(self)) <= {SKIP_REASON_BYTES_MAX}"))
+            .message("the reason of a skip must have at most 256 bytes")
+    )]
+    pub reason: String,
+    /// If set, the entry names no record. Instead, an application that is halted at this entry's
+    /// position, because the Stream does not contain it, continues at resumeAt. The command pyramid
+    /// sub move adds such an entry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resume_at: Option<ResumeAt>,
+}
+
+impl Skip {
+    /// Returns the Stream's namespace, which defaults to `own`.
+    #[must_use]
+    pub fn namespace_or<'a>(&'a self, own: &'a str) -> &'a str {
+        if self.namespace.is_empty() { own } else { &self.namespace }
+    }
+}
+
+/// The position at which a halted application continues.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct ResumeAt {
+    /// The current id of the stream.
+    #[schemars(range(min = 1, max = STREAM_ID_MAX))]
+    pub stream_id: i64,
+    /// The current epoch of the stream.
+    #[schemars(range(min = 0, max = u32::MAX))]
+    pub epoch: i64,
+    /// The offset of the next record to deliver.
+    #[schemars(range(min = 0))]
+    pub offset: i64,
+}
+
+/// Settings for parking rejected records.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct OnReject {
+    /// The Stream that receives the copies. It must be in the namespace and the Writer of the
+    /// record's Stream, must allow the Pods to append, and must have no reader that the record's
+    /// Stream does not allow. Otherwise a rejected record halts its Stream.
+    pub park_to: StreamRef,
+    /// A rejected record halts its Stream if this many records were parked since the application
+    /// last accepted one.
+    #[serde(default = "default_max_in_a_row")]
+    #[schemars(range(min = 1, max = PARKED_IN_A_ROW_MAX))]
+    pub max_in_a_row: i32,
+}
+
+fn default_max_in_a_row() -> i32 {
+    PARKED_IN_A_ROW_DEFAULT
 }
 
 /// A reference to a Stream.
@@ -246,11 +373,16 @@ pub struct SubscriptionStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connected_pushers: Option<i32>,
     /// The number of records that the application has not accepted yet, summed over all Streams.
-    /// For each Stream, the Pod with the largest lag counts.
+    /// For each Stream, the Pod with the largest lag counts. Without a pusher, the last reported
+    /// position counts. Absent if it is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_records: Option<i64>,
+    /// The age of the oldest of these records in seconds, or 0 if there is none. While nothing else
+    /// changes, it is updated only when it has grown by a quarter. Absent if it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag_seconds: Option<i64>,
     /// The delivery state of up to ten Streams: halted ones first, then retrying ones, then those
-    /// with the largest lag.
+    /// with an unknown lag, then those with the largest lag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 10),
@@ -261,7 +393,7 @@ pub struct SubscriptionStatus {
     )]
     pub streams: Vec<StreamLag>,
     /// The current conditions of the Subscription. Known types are Ready, ResolvedRefs, Programmed,
-    /// Delivering, Paused and Stalled.
+    /// Delivering, CaughtUp, ParkingReady, Paused and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 16),
@@ -278,17 +410,26 @@ pub struct StreamLag {
     pub name: String,
     /// The namespace of the Stream.
     pub namespace: String,
+    /// The stream id of the application's position.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stream_id: Option<i64>,
+    /// The epoch of the application's position.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<i64>,
     /// The offset of the next record that the application will accept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted_offset: Option<i64>,
     /// The number of records that the application has not accepted yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_records: Option<i64>,
+    /// The age of the oldest of these records in seconds, or 0 if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag_seconds: Option<i64>,
     /// The Pod that reported this state. With Exclusive delivery, this Pod receives the records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub active_pod: Option<String>,
     /// The state of that Pod's pusher for this Stream, such as PUSHING, WAITING, RETRYING or
-    /// HALTED_REJECTED.
+    /// HALTED_REJECTED. Absent if no connected pusher reports the Stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
     /// The reason why delivery is retrying or halted, and the affected record.

@@ -28,6 +28,13 @@ spec:
       jsonPath: .status.lagRecords
       name: Lag
       type: integer
+    - description: The age of the oldest record that the application has not accepted yet
+      jsonPath: .status.lagSeconds
+      name: Lag-Seconds
+      type: integer
+    - jsonPath: .status.conditions[?(@.type=='CaughtUp')].status
+      name: Caught-Up
+      type: string
     - description: The number of Pods with a connected pusher
       jsonPath: .status.connectedPushers
       name: Pushers
@@ -95,10 +102,52 @@ spec:
                     - message: delivery.mode is immutable
                       rule: self == oldSelf
                 type: object
+              onReject:
+                description: >-
+                  Copies a record that the application rejects to another Stream, and continues
+                  after it. By default, a rejected record halts its Stream.
+                properties:
+                  maxInARow:
+                    default: 10
+                    description: >-
+                      A rejected record halts its Stream if this many records were parked since the
+                      application last accepted one.
+                    format: int32
+                    maximum: 1000
+                    minimum: 1
+                    type: integer
+                  parkTo:
+                    description: >-
+                      The Stream that receives the copies. It must be in the namespace and the Writer
+                      of the record's Stream, must allow the Pods to append, and must have no reader
+                      that the record's Stream does not allow. Otherwise a rejected record halts its
+                      Stream.
+                    properties:
+                      name:
+                        description: The name of the Stream.
+                        maxLength: 63
+                        minLength: 1
+                        pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                        type: string
+                      namespace:
+                        default: ""
+                        description: >-
+                          The namespace of the Stream. Defaults to the Subscription's namespace. A Stream
+                          in another namespace must list the Subscription's service accounts in
+                          spec.subscribers.
+                        maxLength: 63
+                        pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$
+                        type: string
+                    required:
+                    - name
+                    type: object
+                required:
+                - parkTo
+                type: object
               selector:
                 description: >-
                   Selects Streams in the Subscription's namespace by label, including Streams
-                  that are created later.
+                  that are created later. It never selects the Stream in onReject.parkTo.
                 properties:
                   matchExpressions:
                     description: >-
@@ -167,6 +216,99 @@ spec:
                 minItems: 1
                 type: array
                 x-kubernetes-list-type: set
+              skips:
+                description: >-
+                  Up to 100 records that are never delivered. The command pyramid sub skip adds
+                  an entry, and pyramid sub unskip removes one. An entry for a Stream that is not
+                  selected has no effect.
+                items:
+                  description: >-
+                    A record that is never delivered. After a recovery, the same offset can hold
+                    another record, so the stream id and the epoch are required too.
+                  properties:
+                    epoch:
+                      description: The epoch of the application's position, as in status.streams.
+                      format: int64
+                      maximum: 4294967295
+                      minimum: 0
+                      type: integer
+                    namespace:
+                      description: The namespace of the Stream. Defaults to the Subscription's namespace.
+                      maxLength: 63
+                      pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$
+                      type: string
+                    offset:
+                      description: The offset of the record.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    reason:
+                      description: Why the record is skipped, in at most 256 bytes.
+                      maxLength: 256
+                      minLength: 1
+                      type: string
+                      x-kubernetes-validations:
+                      - message: the reason of a skip must have at most 256 bytes
+                        rule: size(bytes(self)) <= 256
+                    resumeAt:
+                      description: >-
+                        If set, the entry names no record. Instead, an application that is halted at
+                        this entry's position, because the Stream does not contain it, continues at
+                        resumeAt. The command pyramid sub move adds such an entry.
+                      properties:
+                        epoch:
+                          description: The current epoch of the stream.
+                          format: int64
+                          maximum: 4294967295
+                          minimum: 0
+                          type: integer
+                        offset:
+                          description: The offset of the next record to deliver.
+                          format: int64
+                          minimum: 0
+                          type: integer
+                        streamId:
+                          description: The current id of the stream.
+                          format: int64
+                          maximum: 9007199254740991
+                          minimum: 1
+                          type: integer
+                      required:
+                      - epoch
+                      - offset
+                      - streamId
+                      type: object
+                    stream:
+                      description: The name of the Stream.
+                      maxLength: 63
+                      minLength: 1
+                      pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                      type: string
+                    streamId:
+                      description: The stream id of the application's position, as in status.streams.
+                      format: int64
+                      maximum: 9007199254740991
+                      minimum: 1
+                      type: integer
+                  required:
+                  - epoch
+                  - offset
+                  - reason
+                  - stream
+                  - streamId
+                  type: object
+                maxItems: 101
+                type: array
+                x-kubernetes-list-map-keys:
+                - streamId
+                - epoch
+                - offset
+                x-kubernetes-list-type: map
+                x-kubernetes-validations:
+                - message: >-
+                    a Subscription has at most 100 skips; remove one that is no longer needed with
+                    pyramid sub unskip
+                  rule: self.size() <= 100
               startFrom:
                 default:
                   position: Earliest
@@ -250,6 +392,8 @@ spec:
             x-kubernetes-validations:
             - message: at least one of streams and selector must be set
               rule: has(self.streams) || has(self.selector)
+            - message: onReject.parkTo must not be one of streams; park in a separate Stream
+              rule: "!has(self.onReject) || !has(self.streams) || !self.streams.exists(s, s.name == self.onReject.parkTo.name && s.__namespace__ == self.onReject.parkTo.__namespace__)"
           status:
             default:
               conditions:
@@ -263,7 +407,7 @@ spec:
               conditions:
                 description: >-
                   The current conditions of the Subscription. Known types are Ready,
-                  ResolvedRefs, Programmed, Delivering, Paused and Stalled.
+                  ResolvedRefs, Programmed, Delivering, CaughtUp, ParkingReady, Paused and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -321,7 +465,15 @@ spec:
               lagRecords:
                 description: >-
                   The number of records that the application has not accepted yet, summed over
-                  all Streams. For each Stream, the Pod with the largest lag counts.
+                  all Streams. For each Stream, the Pod with the largest lag counts. Without a
+                  pusher, the last reported position counts. Absent if it is unknown.
+                format: int64
+                type: integer
+              lagSeconds:
+                description: >-
+                  The age of the oldest of these records in seconds, or 0 if there is none. While
+                  nothing else changes, it is updated only when it has grown by a quarter. Absent
+                  if it is unknown.
                 format: int64
                 type: integer
               observedGeneration:
@@ -333,7 +485,7 @@ spec:
                 format: int32
                 type: integer
               streams:
-                description: "The delivery state of up to ten Streams: halted ones first, then retrying ones, then those with the largest lag."
+                description: "The delivery state of up to ten Streams: halted ones first, then retrying ones, then those with an unknown lag, then those with the largest lag."
                 items:
                   description: The delivery state of one Stream.
                   properties:
@@ -346,8 +498,16 @@ spec:
                         The Pod that reported this state. With Exclusive delivery, this Pod receives
                         the records.
                       type: string
+                    epoch:
+                      description: The epoch of the application's position.
+                      format: int64
+                      type: integer
                     lagRecords:
                       description: The number of records that the application has not accepted yet.
+                      format: int64
+                      type: integer
+                    lagSeconds:
+                      description: The age of the oldest of these records in seconds, or 0 if there is none.
                       format: int64
                       type: integer
                     message:
@@ -362,8 +522,12 @@ spec:
                     state:
                       description: >-
                         The state of that Pod's pusher for this Stream, such as PUSHING, WAITING,
-                        RETRYING or HALTED_REJECTED.
+                        RETRYING or HALTED_REJECTED. Absent if no connected pusher reports the Stream.
                       type: string
+                    streamId:
+                      description: The stream id of the application's position.
+                      format: int64
+                      type: integer
                   required:
                   - name
                   - namespace

@@ -343,3 +343,48 @@ tests:
         eval_time: 31h
         exp_alerts:
           - exp_labels: {severity: warning, namespace: a, cronjob: pyramid-restore-drill}
+  - interval: 1m
+    input_series:
+      - {series: 'pyramid_writer_subscription_lag_seconds{namespace="a",pod="w",subscription="good"}', values: 600x20}
+      - {series: 'pyramid_writer_subscription_lag_unknown{namespace="a",pod="w",subscription="good"}', values: 0x20}
+      - {series: 'pyramid_writer_subscription_lag_seconds{namespace="a",pod="w",subscription="paused"}', values: 601x20}
+      - {series: 'pyramid_writer_subscription_paused{namespace="a",pod="w",subscription="paused"}', values: 1x20}
+      - {series: 'pyramid_writer_subscription_lag_seconds{namespace="a",pod="w",subscription="bad"}', values: 601x2 stale}
+      - {series: 'pyramid_writer_subscription_lag_seconds{namespace="a",pod="next-leader",subscription="bad"}', values: _x3 601x17}
+      - {series: 'pyramid_writer_subscription_paused{namespace="a",pod="w",subscription="bad"}', values: 0x20}
+      - {series: 'pyramid_writer_subscription_lag_unknown{namespace="a",pod="w",subscription="unknown"}', values: 1x20}
+    alert_rule_test:
+      - {alertname: PyramidSubscriptionLagging, eval_time: 4m}
+      - alertname: PyramidSubscriptionLagging
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, subscription: bad}
+          - exp_labels: {severity: warning, namespace: a, subscription: unknown}
+  - interval: 1m
+    input_series:
+      - {series: 'pyramid_writer_subscription_pushers{namespace="a",pod="w",subscription="good"}', values: 1x20}
+      - {series: 'pyramid_writer_subscription_lag_records{namespace="a",pod="w",subscription="good"}', values: 5x20}
+      - {series: 'pyramid_writer_subscription_pushers{namespace="a",pod="w",subscription="idle"}', values: 0x20}
+      - {series: 'pyramid_writer_subscription_lag_records{namespace="a",pod="w",subscription="idle"}', values: 0x20}
+      - {series: 'pyramid_writer_subscription_pushers{namespace="a",pod="w",subscription="paused"}', values: 0x20}
+      - {series: 'pyramid_writer_subscription_paused{namespace="a",pod="w",subscription="paused"}', values: 1x20}
+      - {series: 'pyramid_writer_subscription_pushers{namespace="a",pod="w",subscription="bad"}', values: 0x20}
+      - {series: 'pyramid_writer_subscription_lag_records{namespace="a",pod="w",subscription="bad"}', values: 1x20}
+      - {series: 'pyramid_writer_subscription_pushers{namespace="a",pod="w",subscription="unknown"}', values: 0x20}
+    alert_rule_test:
+      - {alertname: PyramidSubscriptionNoConsumers, eval_time: 14m}
+      - alertname: PyramidSubscriptionNoConsumers
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, subscription: bad}
+          - exp_labels: {severity: warning, namespace: a, subscription: unknown}
+  - interval: 1m
+    input_series:
+      - {series: 'pyramid_writer_subscription_expiring_records{namespace="a",pod="w",subscription="good"}', values: 0x20}
+      - {series: 'pyramid_writer_subscription_expiring_records{namespace="a",pod="w",subscription="bad"}', values: 1x20}
+    alert_rule_test:
+      - {alertname: PyramidUnreadRecordsExpiring, eval_time: 0m}
+      - alertname: PyramidUnreadRecordsExpiring
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: a, subscription: bad}

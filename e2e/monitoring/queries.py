@@ -4,7 +4,8 @@
 The metrics come from `pyramid dev` with a producer and an application, and from the operator on an
 API server without nodes, so its Writer never gets a Pod. Prometheus scrapes them with the labels of
 the chart's PodMonitors and loads the rendered alerts. Every selector of every alert must match a
-series. Finally, promtool checks the metric names.
+series. A consumer is then scaled from zero and back, to check the query of the KEDA example and that
+the alerts on lag fire. Finally, promtool checks the metric names.
 
 Usage: queries.py PROGRAMS, the directory of the binaries. Other tools are taken from .tools.
 """
@@ -97,7 +98,7 @@ def output(*command, **options):
 
 
 def start_dev(run, programs):
-    """Starts a Writer, a pusher and an application under load, and returns the metrics addresses."""
+    """Starts a Writer, a pusher and an application under load, and returns their addresses."""
     run.start("application", programs / "orders", "--listen", f"{LOOPBACK}:0", "--database", "orders.db")
     port = run.line("application").strip().rsplit(":")[-1]
     run.start("dev", programs / "pyramid", "dev", "--data-dir", "data", "--output", "json",
@@ -108,7 +109,7 @@ def start_dev(run, programs):
     # Produce a refusal too.
     run.start("refused", "/bin/sh", "-c", f"while sleep 1; do {programs}/pyramid stream info none; done",
               PYRAMID_DATA_DIR="data", PATH="/usr/bin:/bin")
-    return dev["ops"], dev["pusher_ops"]
+    return dev
 
 
 def start_operator(run, programs):
@@ -160,7 +161,9 @@ class Prometheus:
     def __init__(self, run, pods):
         self.run, self.address = run, free_address()
         rules = output(TOOLS / "helm", "template", "pyramid", CHART, "--set", "monitoring.rules.enabled=true",
-                       "--show-only", "templates/prometheusrule.yaml")
+                       "--set", "monitoring.rules.lagSeconds=2", "--show-only", "templates/prometheusrule.yaml")
+        # alerts.sh tests the delays.
+        rules = re.sub("(?m)^ +for: .*\n", "", rules)
         # This mirrors the configuration that the Prometheus operator generates.
         (run.directory / "alerts.yaml").write_text(textwrap.dedent(rules[rules.index("  groups:"):]))
         (run.directory / "prometheus.yaml").write_text(json.dumps({
@@ -211,6 +214,41 @@ def alert_queries(prometheus):
             yield rule["name"], selector
 
 
+def scale_from_zero(run, programs, dev, prometheus):
+    """Checks the lag that KEDA sees, and the alerts, while a consumer is absent, runs and leaves."""
+    query = re.search("query: (.+)", (ROOT / "docs/examples/keda/scaledobject.yaml").read_text()).group(1)
+    name, stream = re.search('subscription="(.+?)"', query).group(1), "shop/orders"
+    alerts = {"PyramidSubscriptionLagging", "PyramidSubscriptionNoConsumers"}
+
+    def pyramid(*arguments):
+        return output(programs / "pyramid", *arguments, cwd=run.directory, env={"PYRAMID_DATA_DIR": "data"})
+
+    def expect(lag, firing):
+        def is_reached():
+            values = [series["value"][1] for series in prometheus.request("query", query=query)["result"]]
+            active = prometheus.request("query", query=f'ALERTS{{alertstate="firing",subscription="{name}"}}')
+            return values == [str(lag)] and {it["metric"]["alertname"] for it in active["result"]} == firing
+
+        run.until(f"lag {lag} with the alerts {firing}", is_reached)
+        print(f"KEDA sees a lag of {lag}; firing: {sorted(firing)}")
+
+    identity = re.search("spiffe://[^ ;,\n]+", pyramid("certificate", "issue", "--identity", "keda", "--out", "keda"))
+    pyramid("stream", "create", stream)
+    pyramid("sub", "create", name, "--stream", stream, "--allow", identity.group())
+    expect(0, set())
+    pyramid("stream", "append", stream, "tea")
+    expect(1, alerts)
+    run.start("pusher", programs / "pyramid-pusher", "--writer", dev["writer"], "--tls", "keda",
+              "--subscriptions", name, "--app-port", run.line("application").strip().rsplit(":")[-1],
+              "--local", f"{LOOPBACK}:0", "--ops-listen", f"{LOOPBACK}:0", "--chunk-directory", "data/objects")
+    expect(0, set())
+    pusher = run.processes.pop()
+    pusher.terminate()
+    pusher.wait()
+    pyramid("stream", "append", stream, "coffee")
+    expect(1, alerts)
+
+
 def problems(page):
     """Returns promtool's complaints about a metrics page. It reads the older format, where counters
     are described under their full names."""
@@ -224,9 +262,9 @@ def problems(page):
 
 def check(run, programs):
     """Returns the number of problems."""
-    writer, pusher = start_dev(run, programs)
+    dev = start_dev(run, programs)
     operator = start_operator(run, programs)
-    pods = {"writer": (writer, False), "pusher": (pusher, False), "operator": (operator, True)}
+    pods = {"writer": (dev["ops"], False), "pusher": (dev["pusher_ops"], False), "operator": (operator, True)}
     prometheus = Prometheus(run, pods)
     run.until("metrics are collected", lambda: prometheus.finds("up == 1") == len(pods))
 
@@ -243,6 +281,7 @@ def check(run, programs):
         print(failed)
     for name, query in queries:
         print(f"{found[query]:3} series  {name}: {query}")
+    scale_from_zero(run, programs, dev, prometheus)
     misnamed = [problem for address, _ in pods.values() for problem in problems(get(address, "/metrics"))]
     for problem in misnamed:
         print(problem)

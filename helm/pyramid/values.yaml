@@ -198,6 +198,8 @@ monitoring:
     labels: {}
     # The URL of docs/runbooks.md. Each alert links to its section in "runbook_url".
     runbooks: docs/runbooks.md
+    # PyramidSubscriptionLagging fires when the oldest unread record is older than this.
+    lagSeconds: 600
   # A Grafana dashboard, as a ConfigMap. It uses the metrics that the PodMonitors collect.
   dashboard:
     enabled: false

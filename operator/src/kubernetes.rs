@@ -35,6 +35,7 @@ use pyramid_protocol::Backoff;
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, TRUST_BUNDLE_KEY};
 use pyramid_protocol::text::{error_chain, truncate};
 use serde_json::json;
+use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 
 /// The field manager for everything that the operator applies, except the fields named below.
@@ -295,6 +296,19 @@ pub(crate) fn strip_stream<K: Resource>(stream: &mut K) {
     let meta = stream.meta_mut();
     meta.labels = labels;
     meta.annotations = annotations.filter(|annotations| !annotations.is_empty());
+}
+
+/// Works like [`strip_metadata`], but keeps the retry annotation. Its value is replaced with a hash,
+/// which is the Subscription's retry token.
+pub(crate) fn strip_subscription<K: Resource>(subscription: &mut K) {
+    let annotations = subscription.meta().annotations.as_ref();
+    let retry = annotations.and_then(|all| all.get(annotation::RETRY));
+    let token = retry.map(|value| hex::encode(Sha256::digest(value)));
+    strip_metadata(subscription);
+    if let Some(token) = token {
+        let annotations = subscription.meta_mut().annotations.get_or_insert_default();
+        annotations.insert(annotation::RETRY.to_owned(), token);
+    }
 }
 
 /// Works like [`strip_metadata`], but keeps the Writer annotations that affect Streams.

@@ -97,7 +97,7 @@ label_enum! {
         PutSubscriptions => "PutSubscriptions",
         DeleteSubscription => "DeleteSubscription",
         ListConfig => "ListConfig",
-        WatchStats => "WatchStats",
+        ListSubscriptionStats => "ListSubscriptionStats",
         Adopt => "Adopt",
         AddLearner => "AddLearner",
         RemoveLearner => "RemoveLearner",

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pyramid_crds::subscription::STATUS_STREAMS_MAX;
 use pyramid_crds::writer::pod_name;
 use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, STATS_BYTES_MAX};
 use pyramid_protocol::net::{self, Connect, TcpConnect};
@@ -38,7 +39,7 @@ use crate::metrics::{AdminCall, Metrics};
 pub(crate) const ADMIN_PORT: u16 = 7402;
 /// The timeout for one call, including connection setup.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum size of a response, except for `WatchStats`.
+/// The maximum size of a response, except for `ListSubscriptionStats`.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// The page size of `ListConfig`. A full page fits into [`RESPONSE_BYTES_MAX`] even with the
 /// longest names that Kubernetes allows.
@@ -50,9 +51,8 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const OBJECTS_MAX: usize = 200_000;
 /// The part of a Writer's or pusher's message that is cached, logged and shown in a status.
 pub(crate) const REMOTE_TEXT_BYTES_MAX: usize = 1 << 10;
-/// The number of pushers and their streams that are kept from one `WatchStats` response. Each takes
-/// about 150 bytes of memory besides its text. Real reports reach [`STATS_BYTES_MAX`] first.
-const REPORTS_MAX: usize = 25_000;
+/// The timeout for all pages of subscription statistics.
+const STATS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A pool of connections to Writer replicas. Clones share the pool.
 #[derive(Clone)]
@@ -463,19 +463,45 @@ impl ReplicaClient {
         }
     }
 
-    /// Returns one snapshot of the statistics of the Writer and its attached pushers.
-    pub(crate) async fn stats(&self) -> Result<pb::WatchStatsResponse, AdminError> {
-        let mut calls = self.rpc().max_decoding_message_size(STATS_BYTES_MAX);
-        let first = async move {
-            let mut stats = calls.watch_stats(pb::WatchStatsRequest::default()).await?.into_inner();
-            let first = stats.message().await?;
-            Ok(Response::new(first))
-        };
-        let first = self.call(AdminCall::WatchStats, first).await?;
-        let closed = || AdminError::internal("the Writer closed WatchStats without a response");
-        let mut stats = first.ok_or_else(closed)?;
-        limit_reports(&mut stats.pushers);
-        Ok(stats)
+    /// Passes the statistics of each subscription to `on_stats`. Only one page is in memory at a
+    /// time. After an error, the statistics received so far are incomplete.
+    pub(crate) async fn list_subscription_stats(
+        &self,
+        on_stats: impl FnMut(&pb::SubscriptionStats),
+    ) -> Result<(), AdminError> {
+        let listed = timeout(STATS_TIMEOUT, Box::pin(self.list_stats_pages(on_stats))).await;
+        listed.unwrap_or_else(|_elapsed| {
+            let message = format!("listing the statistics timed out after {STATS_TIMEOUT:?}");
+            Err(AdminError::Unreachable { address: self.address.clone(), message })
+        })
+    }
+
+    async fn list_stats_pages(
+        &self,
+        mut on_stats: impl FnMut(&pb::SubscriptionStats),
+    ) -> Result<(), AdminError> {
+        let mut count = 0;
+        let mut after = String::new();
+        loop {
+            let mut calls = self.rpc().max_decoding_message_size(STATS_BYTES_MAX);
+            let response = calls.list_subscription_stats(pb::ListSubscriptionStatsRequest {
+                after: after.clone(),
+                streams_max: STATUS_STREAMS_MAX.try_into().unwrap_or_default(),
+                ..pb::ListSubscriptionStatsRequest::default()
+            });
+            let page = self.call(AdminCall::ListSubscriptionStats, response).await?;
+            count += page.subscriptions.len();
+            if count > OBJECTS_MAX {
+                return Err(AdminError::internal("the Writer lists more than 200,000 objects"));
+            }
+            page.subscriptions.iter().for_each(&mut on_stats);
+            if !page.more {
+                return Ok(());
+            }
+            let last = page.subscriptions.last().filter(|last| last.name > after);
+            let stuck = || AdminError::internal("the Writer's statistics do not advance");
+            after.clone_from(&last.ok_or_else(stuck)?.name);
+        }
     }
 
     fn rpc(&self) -> AdminClient<InterceptedService<Channel, TermInterceptor>> {
@@ -539,19 +565,6 @@ impl ReplicaClient {
     fn drop_connection(&self) {
         self.writers.shared.channels.lock().remove(&self.address);
     }
-}
-
-/// Keeps the first [`REPORTS_MAX`] pushers and streams, and releases the memory of the others.
-fn limit_reports(pushers: &mut Vec<pb::AttachedPusher>) {
-    let mut remaining = REPORTS_MAX;
-    pushers.retain_mut(|pusher| {
-        let Some(for_streams) = remaining.checked_sub(1) else { return false };
-        pusher.streams.truncate(for_streams);
-        pusher.streams.shrink_to_fit();
-        remaining = for_streams - pusher.streams.len();
-        true
-    });
-    pushers.shrink_to_fit();
 }
 
 impl fmt::Debug for ReplicaClient {

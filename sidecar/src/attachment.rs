@@ -23,7 +23,8 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration:
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which the trust bundle is checked for changes.
 const BUNDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between full reports.
+/// The interval between full reports. They are sent even if nothing has changed and there are no
+/// streams, so that the Writer can tell a silent pusher from an idle one.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum interval between reports. Changes in between go into the next report.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -187,11 +188,21 @@ impl AttachmentTask {
                 },
                 // A delayed report loses no change, because the next one includes everything after
                 // `version`.
-                () = wait_for_change(&mut changes, report_at) => {
+                () = self.wait_for_change(&mut changes, report_at) => {
                     reported = self.report(&requests, reported).unwrap_or(0);
                     report_at = Instant::now() + REPORT_INTERVAL_MIN;
                 }
             }
+        }
+    }
+
+    /// Waits for a change that is to be reported. Only a requested report precedes `not_before`.
+    async fn wait_for_change(&self, changes: &mut watch::Receiver<u64>, not_before: Instant) {
+        tokio::select! {
+            biased;
+            () = self.board.wait_for_report_request(&self.subscription) => {}
+            // The status board outlives this task, so this cannot fail.
+            Ok(()) = async { sleep_until(not_before).await; changes.changed().await } => {}
         }
     }
 
@@ -244,14 +255,6 @@ async fn detach(messages: &mut tonic::Streaming<pb::AttachResponse>) {
     let ended = async { while let Ok(Some(_)) = messages.message().await {} };
     // An unreachable Writer lets the leases expire instead.
     drop(timeout(DETACH_TIMEOUT, ended).await);
-}
-
-async fn wait_for_change(changes: &mut watch::Receiver<u64>, not_before: Instant) {
-    sleep_until(not_before).await;
-    // The status board outlives this task.
-    if changes.changed().await.is_err() {
-        let () = std::future::pending().await;
-    }
 }
 
 fn send(requests: &mpsc::Sender<pb::AttachRequest>, message: Request) -> bool {

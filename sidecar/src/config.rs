@@ -156,6 +156,8 @@ pub struct Timing {
     pub idle_check: Duration,
     /// The interval between position checks while a stream is halted.
     pub halt_check: Duration,
+    /// The minimum time between two such checks within a subscription, across its streams.
+    pub check_gap: Duration,
     /// How long a unary call to the Writer is retried.
     pub call_timeout: Duration,
     /// How long a drain waits for an in-flight push.
@@ -168,6 +170,7 @@ impl Timing {
         push_timeout: Duration::from_secs(30),
         idle_check: Duration::from_secs(30),
         halt_check: Duration::from_secs(5),
+        check_gap: Duration::from_millis(500),
         call_timeout: Duration::from_secs(10),
         drain: Duration::from_secs(25),
     };

@@ -4,11 +4,12 @@
 //! saved in `tests/corpus`.
 
 use bytes::Buf;
-use pyramid_protocol::Offset;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{Accepted, NotReady, Position, Rejected, WrongOffset};
 
-use crate::negotiation::{PushAction, PushSummary, next_step};
+use crate::halt_message::{HaltContext, MESSAGE_BYTES_MAX, halt_message};
+use crate::negotiation::{HaltReason, PushAction, PushSummary, next_step};
+use crate::status::StreamKey;
 
 /// A fuzz target. It accepts any bytes and panics if they expose a bug.
 pub type FuzzTarget = fn(&[u8]);
@@ -25,7 +26,7 @@ fn push_result(mut bytes: &[u8]) {
     let Ok(base) = pyramid_protocol::Position::try_from(base) else { return };
     let Some(end) = base.offset.advance(records) else { return };
     let next = pyramid_protocol::Position { offset: end, ..base };
-    let pushed = PushSummary { base: has_base.then_some(base), next, records };
+    let pushed = PushSummary { base: has_base.then_some(base), next, records, is_move: false };
     let named = take_position(rest);
     let is_there = !take_number(rest).is_multiple_of(4);
     let (stored, offset) = (is_there.then_some(named), named.offset);
@@ -50,9 +51,13 @@ fn push_result(mut bytes: &[u8]) {
             assert!(!has_base || position.offset >= base.offset, "accepted backwards");
         }
         Ok(PushAction::Resume(position)) => assert_eq!(Some(Position::from(position)), stored),
-        Ok(PushAction::Halt(halt)) => {
-            assert!(Offset::new(offset) < next.offset, "halted at what was not pushed");
-            assert!(halt.to_string().len() < 2_000, "the halt message is too long");
+        Ok(PushAction::Rejected { offset, reason }) => {
+            assert!(offset == base.offset && offset < next.offset, "not the first pushed record");
+            let Ok(stream) = "a".parse() else { return };
+            let key = StreamKey { subscription: "s".into(), stream };
+            let halt = HaltReason::Rejected { offset, reason, not_parked: None };
+            let message = halt_message(&key, &halt, &HaltContext::default());
+            assert!(message.len() <= MESSAGE_BYTES_MAX, "the halt message is too long");
         }
         Ok(PushAction::PushBefore(rejected)) => {
             assert!(

@@ -7,6 +7,10 @@
 //! interprets its response. After a failed push, the next one is smaller (`push_size`). The `local`
 //! service lets the application append and read through the same pusher.
 //!
+//! A rejected record halts its stream, unless the `settings` of the assignment list it in `skips`
+//! or enable `parking`. `halt_message` names the commands that end a halt. Idle streams take turns
+//! in `position_checks`.
+//!
 //! In a [`pod`], the pusher is configured with names only. The namespace's bootstrap configuration
 //! provides the addresses of the Writers and the issuer, a service account token is exchanged for a
 //! certificate, and the `routes` are built from both. `lease` tracks which pusher may push an
@@ -19,17 +23,24 @@ mod attachment;
 pub mod config;
 pub mod drain;
 mod error;
+mod fault_log;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+mod halt_message;
 pub mod health;
 mod lease;
 mod local;
 mod metrics;
 mod negotiation;
+mod parking;
 pub mod pod;
+mod position_checks;
 mod push_size;
 pub mod pusher;
+mod retry_delays;
 mod routes;
+mod settings;
+mod skips;
 mod source;
 mod status;
 mod stream_worker;

@@ -130,6 +130,8 @@ pub(crate) struct Metrics {
     push_latency: Histogram,
     pushed_records: Counter,
     pushed_bytes: Counter,
+    pub(crate) skipped_records: Counter,
+    pub(crate) parked_records: Counter,
     read: Counters<ReadSource>,
     pub(crate) read_failures: Counter,
     pub(crate) attach_failures: Counter,
@@ -187,7 +189,7 @@ impl Metrics {
         );
         registry.register(
             "position_checks",
-            "Empty pushes that query the application's position, by outcome",
+            "Empty pushes that query or move the application's position, by outcome",
             self.position_checks.clone(),
         );
         registry.register(
@@ -205,6 +207,16 @@ impl Metrics {
             "pushed_records",
             "Records sent to applications, including retries",
             self.pushed_records.clone(),
+        );
+        registry.register(
+            "skipped_records",
+            "Records that applications were moved past because of a skip",
+            self.skipped_records.clone(),
+        );
+        registry.register(
+            "parked_records",
+            "Rejected records that were copied to a parking stream",
+            self.parked_records.clone(),
         );
         registry.register_with_unit(
             "pushed",

@@ -4,13 +4,14 @@
 //! records. The pusher guesses the position and is corrected if it is wrong. This module interprets
 //! the responses and decides when a stream must halt for manual intervention.
 
-use std::fmt;
 use std::time::Duration;
 
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, PushState, Reason, Refusal, StartFrom};
 use pyramid_protocol::{Canary, Offset, Position, StreamId};
+
+use crate::parking::NotParked;
 
 /// The maximum length of an error text from the application. The Writer keeps 1,000 bytes of a
 /// report's message, and the advice at its end must fit too.
@@ -31,6 +32,8 @@ pub(crate) struct PushSummary {
     pub(crate) next: Position,
     /// The number of records. A position check has none.
     pub(crate) records: u64,
+    /// Whether the push has no records, but moves the application to `next`.
+    pub(crate) is_move: bool,
 }
 
 impl PushSummary {
@@ -43,6 +46,7 @@ impl PushSummary {
     pub(crate) fn describe(&self, error: &str) -> String {
         let (first, last) = (self.first(), self.next.offset.get().saturating_sub(1));
         match self.records {
+            0 if self.is_move => format!("move to offset {first}: {error}"),
             0 => error.to_owned(),
             1 => format!("record at offset {last}: {error}"),
             _ => format!("records at offsets {first} to {last}: {error}"),
@@ -66,8 +70,8 @@ pub(crate) enum PushAction {
     /// The application rejected this record, which was not the first one. Push the records before
     /// it first, so that the halt does not hold them back.
     PushBefore(Offset),
-    /// Halt the stream.
-    Halt(HaltReason),
+    /// The application rejected the first record. Park it or halt the stream.
+    Rejected { offset: Offset, reason: String },
 }
 
 /// A response that violates the push protocol, which indicates a bug in the application.
@@ -91,6 +95,12 @@ pub(crate) enum ProtocolViolation {
          {next}; return the position it stored"
     )]
     AcceptedOutside { accepted: Position, next: Position },
+    /// `Accepted` has another position than the one to which the push moves the application.
+    #[error(
+        "the application did not move to `next` = {next}; it must store `next` even if the push \
+         has no records"
+    )]
+    NotMoved { next: Position },
     /// `WrongOffset` has an invalid position.
     #[error(
         "the application's stored position has the invalid stream id {stream_id}; store all \
@@ -117,8 +127,8 @@ pub(crate) enum ProtocolViolation {
     RejectedOutside { offset: Offset },
 }
 
-/// The reason why a stream is halted until a user intervenes. A halt ends when the application's
-/// stored position changes. The pusher never skips records or resets the position by itself.
+/// The reason why a stream is halted until a user intervenes. A halt ends with one of the commands
+/// in its message, or when the application's stored position changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HaltReason {
     /// The name now belongs to a different stream, as confirmed by the leader.
@@ -134,11 +144,7 @@ pub(crate) enum HaltReason {
         safe: Option<Offset>,
     },
     /// The next record that the application needs has been trimmed.
-    Trimmed {
-        stored: Position,
-        /// The offset of the oldest retained record, if known.
-        first: Option<Offset>,
-    },
+    Trimmed { stored: Position },
     /// The stored offset is past the end of the stream, as confirmed by the leader.
     AheadOfStream {
         stored: Position,
@@ -151,6 +157,8 @@ pub(crate) enum HaltReason {
         offset: Offset,
         /// The reason that the application gave.
         reason: String,
+        /// The reason why the record was not parked, if parking is configured.
+        not_parked: Option<NotParked>,
     },
 }
 
@@ -163,45 +171,6 @@ impl HaltReason {
             Self::Trimmed { .. } => PushState::HaltedTrimmed,
             Self::AheadOfStream { .. } => PushState::HaltedAheadOfStream,
             Self::Rejected { .. } => PushState::HaltedRejected,
-        }
-    }
-}
-
-impl fmt::Display for HaltReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::StreamReplaced { stored, now } => write!(
-                f,
-                "the application is at {stored}, but the stream was recreated with id {now}; \
-                 decide what to do with the old records, then store a position in the new \
-                 stream or delete the stored position"
-            ),
-            Self::EpochChanged { stored, safe } => {
-                write!(f, "the application is at {stored}, but the Writer has lost records ")?;
-                match safe {
-                    Some(safe) => write!(f, "above {safe}; undo their effects, then store ")?,
-                    None => f.write_str("before that position; undo their effects, then store ")?,
-                }
-                f.write_str("a position within the surviving records")
-            }
-            Self::Trimmed { stored, first } => {
-                write!(f, "the application is at {stored}, but the next records were trimmed; ")?;
-                match first {
-                    Some(first) => write!(f, "restore the missing data, then store offset {first}"),
-                    None => f.write_str("restore the missing data, then store the first offset"),
-                }
-            }
-            Self::AheadOfStream { stored, next } => write!(
-                f,
-                "the application is at {stored}, but the stream ends at {next}; find the \
-                 cause, then store a position within the stream"
-            ),
-            Self::Rejected { offset, reason } => write!(
-                f,
-                "the application rejected the record at offset {offset}: {reason}; fix the \
-                 application and restart it, or store offset {} to skip only this record",
-                offset.get().saturating_add(1)
-            ),
         }
     }
 }
@@ -224,10 +193,7 @@ pub(crate) fn next_step(
             if !(pushed.first()..pushed.next.offset).contains(&offset) {
                 Err(ProtocolViolation::RejectedOutside { offset })
             } else if offset == pushed.first() {
-                Ok(PushAction::Halt(HaltReason::Rejected {
-                    offset,
-                    reason: truncate_reason(reason),
-                }))
+                Ok(PushAction::Rejected { offset, reason: truncate_reason(reason) })
             } else {
                 Ok(PushAction::PushBefore(offset))
             }
@@ -242,6 +208,10 @@ fn handle_accepted(
     let accepted = accepted.ok_or(ProtocolViolation::MissingPosition)?;
     let accepted =
         Position::try_from(accepted).map_err(|_invalid| ProtocolViolation::MissingPosition)?;
+    if pushed.is_move {
+        let moved = (accepted == pushed.next).then_some(PushAction::Accepted(accepted));
+        return moved.ok_or(ProtocolViolation::NotMoved { next: pushed.next });
+    }
     if pushed.base == Some(accepted) && pushed.records > 0 {
         return Ok(PushAction::AcceptedNothing);
     }
@@ -306,6 +276,14 @@ pub(crate) struct StreamView {
     pub(crate) next_offset: Offset,
 }
 
+impl StreamView {
+    /// Returns whether a read can start at `position`, in the current epoch.
+    pub(crate) fn contains(&self, position: Position) -> bool {
+        (position.stream_id, position.epoch) == (self.stream_id, self.epoch)
+            && (self.first_offset..=self.next_offset).contains(&position.offset)
+    }
+}
+
 impl TryFrom<&pb::StreamInfo> for StreamView {
     type Error = pyramid_protocol::offset::InvalidStreamId;
 
@@ -336,13 +314,7 @@ pub(crate) enum RefusalAction {
 /// Decides how to handle a read that was refused at `stored`.
 pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> RefusalAction {
     match refusal.reason() {
-        Reason::Trimmed => {
-            let first = match refusal.detail {
-                Some(Detail::FirstOffset(first)) => Some(Offset::new(first)),
-                _ => None,
-            };
-            RefusalAction::Halt(HaltReason::Trimmed { stored, first })
-        }
+        Reason::Trimmed => RefusalAction::Halt(HaltReason::Trimmed { stored }),
         Reason::EpochChanged => {
             let safe = match refusal.detail {
                 Some(Detail::SafeOffset(safe)) => Some(Offset::new(safe)),
@@ -418,15 +390,25 @@ mod tests {
     const PUSH_RECORDS: u64 = 4;
 
     fn push() -> PushSummary {
-        PushSummary { base: Some(position_at(10)), next: position_at(14), records: PUSH_RECORDS }
+        PushSummary {
+            base: Some(position_at(10)),
+            next: position_at(14),
+            records: PUSH_RECORDS,
+            is_move: false,
+        }
     }
 
     fn position_check() -> PushSummary {
-        PushSummary { base: Some(position_at(10)), next: position_at(10), records: 0 }
+        PushSummary {
+            base: Some(position_at(10)),
+            next: position_at(10),
+            records: 0,
+            is_move: false,
+        }
     }
 
     fn first_push() -> PushSummary {
-        PushSummary { base: None, next: position_at(10), records: 0 }
+        PushSummary { base: None, next: position_at(10), records: 0, is_move: false }
     }
 
     fn accepted_response(next: Position) -> Option<PushResult> {
@@ -584,8 +566,8 @@ mod tests {
 
     #[test]
     fn only_a_pushed_record_can_be_rejected() {
-        let halt = HaltReason::Rejected { offset: Offset::new(10), reason: "poison".to_owned() };
-        assert_eq!(next_step(&push(), rejected_response(10)), Ok(PushAction::Halt(halt)));
+        let step = PushAction::Rejected { offset: Offset::new(10), reason: "poison".to_owned() };
+        assert_eq!(next_step(&push(), rejected_response(10)), Ok(step));
         // The records before it are not accepted yet.
         for offset in 11..14 {
             let step = PushAction::PushBefore(Offset::new(offset));
@@ -607,11 +589,15 @@ mod tests {
     fn long_reason_is_truncated_at_a_char_boundary() {
         for (reason, kept) in [("é".repeat(350), 700), (format!("x{}", "é".repeat(350)), 699)] {
             let result = PushResult::Rejected(Rejected { offset: 4, reason: reason.clone() });
-            let pushed =
-                PushSummary { base: Some(position_at(4)), next: position_at(5), records: 1 };
-            let halt =
-                HaltReason::Rejected { offset: Offset::new(4), reason: reason[..kept].to_owned() };
-            assert_eq!(next_step(&pushed, Some(result)), Ok(PushAction::Halt(halt)));
+            let pushed = PushSummary {
+                base: Some(position_at(4)),
+                next: position_at(5),
+                records: 1,
+                is_move: false,
+            };
+            let step =
+                PushAction::Rejected { offset: Offset::new(4), reason: reason[..kept].to_owned() };
+            assert_eq!(next_step(&pushed, Some(result)), Ok(step));
         }
     }
 
@@ -648,13 +634,10 @@ mod tests {
     #[test]
     fn trimmed_or_lost_position_halts_immediately() {
         let refusal = |reason, detail| Refusal { detail, ..Refusal::new(reason, "test") };
-        for (detail, first) in [(Some(Detail::FirstOffset(5)), Some(Offset::new(5))), (None, None)]
-        {
-            assert_eq!(
-                classify_refused_read(position_at(4), &refusal(Reason::Trimmed, detail)),
-                RefusalAction::Halt(HaltReason::Trimmed { stored: position_at(4), first })
-            );
-        }
+        assert_eq!(
+            classify_refused_read(position_at(4), &refusal(Reason::Trimmed, None)),
+            RefusalAction::Halt(HaltReason::Trimmed { stored: position_at(4) })
+        );
         for (detail, safe) in [(Some(Detail::SafeOffset(3)), Some(Offset::new(3))), (None, None)] {
             assert_eq!(
                 classify_refused_read(position_at(4), &refusal(Reason::EpochChanged, detail)),
@@ -717,14 +700,30 @@ mod tests {
     }
 
     #[test]
-    fn advice_for_a_rejected_record_skips_only_this_record() {
-        let halt = HaltReason::Rejected { offset: Offset::new(2), reason: "poison".to_owned() };
-        let text = halt.to_string();
-        assert!(text.ends_with("store offset 3 to skip only this record"), "{text}");
+    fn move_is_accepted_exactly() {
+        for next in
+            [position_at(11), position_at(3), position_in_epoch(2, 10), position_in_stream(8, 0)]
+        {
+            let pushed = PushSummary { next, is_move: true, ..position_check() };
+            assert_eq!(next_step(&pushed, accepted_response(next)), Ok(PushAction::Accepted(next)));
+            let unmoved = next_step(&pushed, accepted_response(position_at(10)));
+            assert_eq!(unmoved, Err(ProtocolViolation::NotMoved { next }));
+        }
     }
 
     #[test]
-    fn each_halt_has_a_state_and_advice() {
+    fn stream_contains_its_first_and_next_offset() {
+        for (offset, contains) in [(4, false), (5, true), (20, true), (21, false)] {
+            assert_eq!(stream().contains(position_in_epoch(2, offset)), contains, "{offset}");
+        }
+        let replaced = Position { epoch: 2, ..position_in_stream(8, 10) };
+        for other in [position_in_epoch(1, 10), position_in_epoch(3, 10), replaced] {
+            assert!(!stream().contains(other), "{other}");
+        }
+    }
+
+    #[test]
+    fn each_halt_has_a_state() {
         let halts = [
             (
                 HaltReason::StreamReplaced {
@@ -737,19 +736,22 @@ mod tests {
                 HaltReason::EpochChanged { stored: position_at(4), safe: Some(Offset::new(3)) },
                 PushState::HaltedEpochChanged,
             ),
-            (HaltReason::Trimmed { stored: position_at(4), first: None }, PushState::HaltedTrimmed),
+            (HaltReason::Trimmed { stored: position_at(4) }, PushState::HaltedTrimmed),
             (
                 HaltReason::AheadOfStream { stored: position_at(4), next: Offset::new(3) },
                 PushState::HaltedAheadOfStream,
             ),
             (
-                HaltReason::Rejected { offset: Offset::new(4), reason: "poison".to_owned() },
+                HaltReason::Rejected {
+                    offset: Offset::new(4),
+                    reason: "poison".to_owned(),
+                    not_parked: None,
+                },
                 PushState::HaltedRejected,
             ),
         ];
         for (halt, state) in halts {
             assert_eq!(halt.state(), state);
-            assert!(halt.to_string().contains("store"), "{halt}");
         }
     }
 }

@@ -124,6 +124,18 @@ impl PushSize {
         self.record_failure(records, false);
         self.rejected_offset = Some(offset);
     }
+
+    /// Records that the application has moved past a skipped or parked record.
+    ///
+    /// The failures that isolated the record say nothing about the following ones, so the size is
+    /// restored. It stays below a size that timed out, unless that was the record alone.
+    pub(crate) fn record_omission(&mut self) {
+        if self.timed_out_size == 1 {
+            self.timed_out_size = u64::MAX;
+        }
+        self.timeouts = 0;
+        self.records_max = self.records_max.max(INITIAL_RECORDS_MAX.min(self.timed_out_size / 2));
+    }
 }
 
 /// The limit on the total size of in-flight pushes. Each push may exceed it by one batch.
@@ -367,6 +379,21 @@ mod tests {
         for in_flight in [IN_FLIGHT_BYTES_MAX - 4 * PUSH_BYTES_MIN, IN_FLIGHT_BYTES_MAX, usize::MAX]
         {
             assert_eq!(push_bytes_max(in_flight), PUSH_BYTES_MIN);
+        }
+    }
+
+    #[test]
+    fn size_is_restored_after_a_skipped_record() {
+        let timeout = Duration::from_secs(30);
+        for (failed, is_timeout, restored) in [(1, false, 256), (1, true, 256), (16, true, 8)] {
+            let mut size = PushSize::new();
+            size.record_failure(failed, is_timeout);
+            size.record_failure(1, false);
+            size.record_omission();
+            assert_eq!(
+                (size.records_max(Offset::START), size.timeout(1, timeout)),
+                (restored, timeout)
+            );
         }
     }
 }

@@ -9,6 +9,7 @@ use pyramid_client::budget::BytePermit;
 use pyramid_client::read::{self, Batches, ReadEvent};
 use pyramid_client::{ByteBudget, Client, Reader};
 use pyramid_protocol::limits::PUSH_BYTES_MAX;
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset, Position, StreamName, batch};
 use tokio::time::Instant;
 
@@ -63,6 +64,20 @@ pub(crate) struct PushContent {
     pub(crate) batches: Vec<Bytes>,
     pub(crate) records: u64,
     pub(crate) next: Position,
+    /// Whether the push has no records, but moves the application to `next`.
+    pub(crate) is_move: bool,
+}
+
+impl PushContent {
+    /// Returns a push that only queries the application's position.
+    pub(crate) fn empty(next: Position) -> Self {
+        Self { batches: Vec::new(), records: 0, next, is_move: false }
+    }
+
+    /// Returns a push that moves the application to `next` without records.
+    pub(crate) fn move_to(next: Position) -> Self {
+        Self { is_move: true, ..Self::empty(next) }
+    }
 }
 
 /// The resources that the streams of a subscription share for reading.
@@ -212,6 +227,20 @@ impl StreamSource {
         self.position
     }
 
+    /// Returns the append time of the first buffered record.
+    pub(crate) fn first_time_ms(&self) -> Option<u64> {
+        self.buffered.front().map(|front| front.batch.append_time_ms)
+    }
+
+    /// Returns the first buffered record and its position, or `None` if it is missing or was
+    /// corrupted in memory.
+    pub(crate) fn first_record(&self) -> Option<(Position, pb::Record)> {
+        let batch = &self.buffered.front()?.batch;
+        batch.verify().ok()?;
+        let (offset, record) = batch.iter().next()?.ok()?;
+        Some((Position { offset, ..self.position }, record))
+    }
+
     pub(crate) fn stream_next(&self) -> Offset {
         self.stream_next
     }
@@ -224,7 +253,7 @@ impl StreamSource {
         bytes_max: usize,
         records_max: u64,
     ) -> Result<PushContent, batch::Error> {
-        let mut load = PushContent { batches: Vec::new(), records: 0, next: self.position };
+        let mut load = PushContent::empty(self.position);
         let mut bytes = 0;
         for BufferedBatch { encoded, batch, .. } in &self.buffered {
             let records = u64::from(batch.record_count).min(records_max - load.records);
@@ -295,7 +324,7 @@ mod tests {
     /// Returns a batch of `count` records with an encoded size of about `bytes`.
     fn batch(base: u64, count: usize, bytes: usize) -> Batch {
         let value = vec![b'x'; bytes / count];
-        let record = pyramid_protocol::pb::v1::Record { value: value.into(), headers: vec![] };
+        let record = pb::Record { value: value.into(), headers: vec![] };
         let records = Records::encode(&vec![record; count]).unwrap();
         Batch::new(Offset::new(base), 1, &records)
     }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use pyramid_protocol::{Offset, Position, StreamName, millis};
 use pyramid_telemetry::health::OutageTimer;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 /// Identifies a stream within a subscription.
@@ -32,18 +32,22 @@ pub(crate) struct PushStatus {
     /// The last push that failed, if the application has accepted no record since then.
     pub(crate) failed_push: Option<FailedPush>,
     pub(crate) stream_next: Offset,
+    /// The append time of the record at `accepted`, or 0 if it has not been read.
+    pub(crate) unaccepted_time_ms: u64,
+    /// The number of records before `accepted` that were parked since the last accepted one.
+    pub(crate) parked_in_a_row: u32,
     /// The time at which the stream entered `RETRYING`, while it is in that state.
     retrying_since: Option<Instant>,
     /// The board's version at the last change.
     version: u64,
 }
 
-/// A push with records that failed.
+/// A push that failed, other than a position check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FailedPush {
     /// The offset of its first record.
     pub(crate) first_offset: Offset,
-    /// The metric label of the `PushFailure` or `PushOutcome`.
+    /// The metric label of the `PushFailure` or `PushOutcome`, or `parking`.
     pub(crate) reason: &'static str,
     /// The error, prefixed with the offsets of the records.
     pub(crate) error: String,
@@ -129,6 +133,21 @@ impl StatusBoard {
             .map(|(key, status)| report(key, status))
             .collect();
         (reports, *self.0.version.borrow())
+    }
+
+    /// Requests that a subscription's changes are reported without the usual delay.
+    pub(crate) fn request_report(&self, subscription: &str) {
+        if let Some(link) = self.0.links.get(subscription) {
+            link.report_requests.notify_one();
+        }
+    }
+
+    /// Waits for [`StatusBoard::request_report`]. This method is cancel safe.
+    pub(crate) async fn wait_for_report_request(&self, subscription: &str) {
+        match self.0.links.get(subscription) {
+            Some(link) => link.report_requests.notified().await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Returns the status of all streams.
@@ -260,6 +279,7 @@ struct AttachmentState {
     received_sequence: AtomicU64,
     applied_sequence: AtomicU64,
     was_assigned: AtomicBool,
+    report_requests: Notify,
 }
 
 /// A snapshot of a subscription's attachment state.
@@ -296,6 +316,8 @@ fn report(key: &StreamKey, status: &PushStatus) -> pb::StreamReport {
         message: status.message.clone(),
         push_records: retrying.map_or(0, |_| status.push_records),
         retrying_ms: retrying.map_or(0, millis),
+        unaccepted_time_ms: status.accepted.map_or(0, |_| status.unaccepted_time_ms),
+        parked_in_a_row: status.accepted.map_or(0, |_| status.parked_in_a_row),
     }
 }
 

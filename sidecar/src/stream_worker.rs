@@ -1,14 +1,16 @@
 //! [`StreamWorker`]: the loop that reads one stream of one subscription and pushes it to the
 //! application.
 
+mod halts;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use pyramid_client::{connection, read};
 use pyramid_protocol::pb::v1::push_response;
-use pyramid_protocol::pb::v1::{self as pb, PushState, StartFrom};
-use pyramid_protocol::{Backoff, Entropy, Offset, Position};
+use pyramid_protocol::pb::v1::{self as pb, PushState};
+use pyramid_protocol::{Offset, Position};
 use pyramid_telemetry::metrics::Label;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -17,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::application::{self, ApplicationClient};
 use crate::config::Timing;
 use crate::drain::DrainCoordinator;
+use crate::fault_log::FaultLog;
 use crate::health::has_caught_up;
 use crate::lease::{self, Lease};
 use crate::metrics::{PushFailure, PushOutcome};
@@ -24,7 +27,11 @@ use crate::negotiation::{
     HaltReason, PushAction, PushSummary, RefusalAction, StreamView, check_against_leader,
     classify_refused_read,
 };
+use crate::parking::{Omission, OmissionTracker};
+use crate::position_checks::{CheckCause, CheckSchedule, must_check_all};
 use crate::push_size::{InFlightBytes, PushSize};
+use crate::retry_delays::RetryDelays;
+use crate::settings::StreamSettings;
 use crate::source::{PushContent, ReadContext, StreamSource};
 use crate::status::{FailedPush, StatusBoard, StreamKey};
 
@@ -34,16 +41,6 @@ const FAILURES_WITH_READ_AHEAD_MAX: u32 = 3;
 /// The read-ahead buffer is also released before a backoff that is longer than this.
 const WAIT_WITH_READ_AHEAD_MAX: Duration = Duration::from_secs(1);
 
-/// The settings of a stream, from its assignment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StreamSettings {
-    /// The id of the stream that currently has the name. A change only wakes the worker.
-    pub(crate) stream_id: u64,
-    pub(crate) start_from: StartFrom,
-    pub(crate) paused: bool,
-    pub(crate) push_timeout: Duration,
-}
-
 /// The state that the workers of a subscription share.
 #[derive(Clone, Debug)]
 pub(crate) struct WorkerContext {
@@ -51,6 +48,10 @@ pub(crate) struct WorkerContext {
     pub(crate) board: StatusBoard,
     /// Limits the concurrent pushes to one application.
     pub(crate) push_slots: Arc<Semaphore>,
+    /// Limits the records that are being parked at the same time.
+    pub(crate) park_slots: Arc<Semaphore>,
+    pub(crate) checks: CheckSchedule,
+    pub(crate) faults: FaultLog,
     pub(crate) in_flight: InFlightBytes,
     pub(crate) timing: Timing,
     pub(crate) drain: DrainCoordinator,
@@ -61,21 +62,29 @@ pub(crate) struct StreamWorker {
     shared: WorkerContext,
     key: StreamKey,
     application: ApplicationClient,
-    settings: watch::Receiver<StreamSettings>,
+    settings: watch::Receiver<Arc<StreamSettings>>,
     lease: watch::Receiver<Lease>,
     disconnects: watch::Receiver<u64>,
+    mismatches: watch::Receiver<()>,
     stop: CancellationToken,
 
+    /// The settings that the worker has acted on.
+    applied: Arc<StreamSettings>,
     /// The position that the application last reported. If `None`, a first push queries it.
     stored_position: Option<Position>,
-    /// Whether the application's position must be checked before more records are pushed.
-    needs_check: bool,
+    /// Set if the application's position must be checked before more records are pushed.
+    needs_check: Option<CheckCause>,
+    /// The stream's turn in the subscription's schedule of position checks.
+    check_turn: Option<Instant>,
     /// The reason why the stream is halted, if it is.
     halt: Option<HaltReason>,
+    /// Whether the halt must be compared with the leader's view and the recorded moves.
+    needs_review: bool,
+    omissions: OmissionTracker,
     source: Option<StreamSource>,
     delays: RetryDelays,
     size: PushSize,
-    /// The last push with records that failed, until the application accepts records.
+    /// The last failed push other than a position check, until the application makes progress.
     failed_push: Option<FailedPush>,
     last_push: Instant,
 }
@@ -96,21 +105,27 @@ impl StreamWorker {
         shared: WorkerContext,
         key: StreamKey,
         application: ApplicationClient,
-        settings: watch::Receiver<StreamSettings>,
+        settings: watch::Receiver<Arc<StreamSettings>>,
         lease: watch::Receiver<Lease>,
         stop: CancellationToken,
     ) -> Self {
+        let applied = Arc::clone(&settings.borrow());
         Self {
             disconnects: application.disconnects(),
+            mismatches: shared.checks.mismatches(),
             shared,
             key,
             application,
             settings,
             lease,
             stop,
+            applied,
             stored_position: None,
-            needs_check: true,
+            needs_check: Some(CheckCause::Event),
+            check_turn: None,
             halt: None,
+            needs_review: false,
+            omissions: OmissionTracker::default(),
             source: None,
             delays: RetryDelays::new(),
             size: PushSize::new(),
@@ -126,9 +141,10 @@ impl StreamWorker {
 
     /// Performs the next action for the current state.
     async fn step(&mut self) -> Result<(), WorkerStopped> {
-        if self.settings.borrow_and_update().paused {
+        self.apply_settings();
+        if self.applied.paused {
             self.source = None;
-            self.needs_check = true;
+            self.needs_check = Some(CheckCause::Event);
             self.forget_failures();
             self.set_state(PushState::Paused, String::new());
             return self.pause(None).await;
@@ -136,27 +152,52 @@ impl StreamWorker {
         if !self.has_lease() {
             return self.wait_for_lease().await;
         }
-        self.handle_lost_connection();
+        self.handle_events();
         // Check the position even while reads fail, so that a lost database is always detected.
-        if self.halt.is_none() && self.last_push.elapsed() >= self.shared.timing.idle_check {
-            self.needs_check = true;
+        if self.needs_check.is_none() && self.next_check() <= Instant::now() {
+            self.needs_check = Some(CheckCause::Periodic);
         }
         match self.stored_position {
             None => self.first_push().await,
-            Some(stored) if self.needs_check => self.check_position(stored).await,
-            Some(_) if self.halt.is_some() => self.wait_while_halted().await,
-            Some(stored) => self.deliver(stored).await,
+            Some(stored) if self.needs_check.is_some() => self.check_position(stored).await,
+            Some(stored) if self.halt.is_none() => self.deliver(stored).await,
+            Some(stored) if self.needs_review => self.review_halt(stored).await,
+            Some(_) => self.wait_for_event().await,
         }
     }
 
-    /// After a disconnect, the application may be a new process. Its position is checked again, and
-    /// it may accept a record that the old process rejected.
-    fn handle_lost_connection(&mut self) {
+    /// Adopts the latest settings. Returns whether the configuration has changed.
+    fn apply_settings(&mut self) -> bool {
+        let latest = Arc::clone(&self.settings.borrow_and_update());
+        let before = std::mem::replace(&mut self.applied, latest);
+        if Arc::ptr_eq(&before, &self.applied) || !self.applied.is_reconfigured(&before) {
+            return false;
+        }
+        self.halt.take_if(|halt| self.applied.ends_halt(&before, halt));
+        self.needs_review = true;
+        true
+    }
+
+    /// Handles the events that affect all streams. After a disconnect, the application may be a new
+    /// process. Its position is checked again, and it may accept a record that the old process
+    /// rejected.
+    fn handle_events(&mut self) {
         if self.disconnects.has_changed().unwrap_or(false) {
             self.disconnects.mark_unchanged();
-            self.needs_check = true;
+            self.needs_check = Some(CheckCause::Event);
             self.halt.take_if(|halt| matches!(halt, HaltReason::Rejected { .. }));
         }
+        if self.mismatches.has_changed().unwrap_or(false) {
+            self.mismatches.mark_unchanged();
+            self.needs_check = Some(CheckCause::Event);
+        }
+    }
+
+    /// Returns when the periodic position check is next considered.
+    fn next_check(&mut self) -> Instant {
+        let Timing { idle_check, halt_check, .. } = self.shared.timing;
+        let due = self.last_push + if self.halt.is_some() { halt_check } else { idle_check };
+        self.shared.checks.check_at(&mut self.check_turn, due, Instant::now())
     }
 
     fn forget_failures(&mut self) {
@@ -168,10 +209,8 @@ impl StreamWorker {
         self.set_state_unless_failing(PushState::Asking);
         let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
         self.set_stream_next(stream.next_offset);
-        let start_from = self.settings.borrow().start_from;
-        let next = crate::negotiation::first_position(start_from, stream);
-        let load = PushContent { batches: Vec::new(), records: 0, next };
-        self.push(None, load).await.map(drop)
+        let next = crate::negotiation::first_position(self.applied.start_from, stream);
+        self.push(None, PushContent::empty(next)).await.map(drop)
     }
 
     /// Sends an empty push to check that the application is still at `stored`.
@@ -185,13 +224,9 @@ impl StreamWorker {
             (position.stream_id, position.offset) == (stored.stream_id, stored.offset)
         });
         let next = confirmed.unwrap_or(stored);
-        let load = PushContent { batches: Vec::new(), records: 0, next };
-        if let PushResult::At(position) = self.push(Some(stored), load).await? {
-            if position == stored {
-                self.report_halt();
-            } else {
-                self.halt = None;
-            }
+        if let PushResult::At(position) = self.push(Some(stored), PushContent::empty(next)).await? {
+            self.halt.take_if(|_| position != stored);
+            self.needs_review = true;
         }
         Ok(())
     }
@@ -211,8 +246,14 @@ impl StreamWorker {
             return self.wait_for_records().await;
         }
         source.fill_available();
+        let (first, time_ms) = (source.position(), source.first_time_ms().unwrap_or(0));
+        self.shared.board.update(&self.key, |status| status.unaccepted_time_ms = time_ms);
+        let before_skip = self.applied.skips.records_max(first);
+        if before_skip == 0 || self.omissions.is_parked(first) {
+            return self.omit(stored, first).await;
+        }
         let bytes_max = self.shared.in_flight.push_bytes_max();
-        match source.next_push(bytes_max, self.size.records_max(stored.offset)) {
+        match source.next_push(bytes_max, self.size.records_max(stored.offset).min(before_skip)) {
             Ok(load) => self.push(Some(stored), load).await.map(drop),
             Err(error) => {
                 self.source = None;
@@ -221,21 +262,19 @@ impl StreamWorker {
         }
     }
 
-    /// Waits until the next position check of a halted stream is due.
-    async fn wait_while_halted(&mut self) -> Result<(), WorkerStopped> {
-        let check_at = Instant::now() + self.shared.timing.halt_check;
+    /// Waits for records, a change or the next position check. The next step handles it.
+    async fn wait_for_event(&mut self) -> Result<(), WorkerStopped> {
+        let check_at = self.next_check();
         tokio::select! {
             biased;
             () = self.stop.cancelled() => return Err(WorkerStopped),
-            changed = self.disconnects.changed() => if changed.is_ok() {
-                // Leave the change for the next step to handle.
-                self.disconnects.mark_changed();
-            },
+            () = fill(self.source.as_mut()) => {}
+            Ok(()) = self.disconnects.changed() => self.disconnects.mark_changed(),
+            Ok(()) = self.mismatches.changed() => self.mismatches.mark_changed(),
             changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped)?,
             () = lease::wait_until_lost(&mut self.lease) => {}
             () = sleep_until(check_at) => {}
         }
-        self.needs_check = true;
         Ok(())
     }
 
@@ -249,20 +288,9 @@ impl StreamWorker {
         self.update_caught_up();
         match interrupted {
             None => self.report_progress(PushState::Waiting),
-            Some(message) => self.report_retrying(&format!("retrying read: {message}")),
+            Some(message) => self.report_retrying(&format!("retrying read: {message}"), None),
         }
-        let Some(source) = &mut self.source else { return Ok(()) };
-        let check_at = self.last_push + self.shared.timing.idle_check;
-        tokio::select! {
-            biased;
-            () = self.stop.cancelled() => return Err(WorkerStopped),
-            () = source.fill() => {}
-            changed = self.disconnects.changed() => self.needs_check |= changed.is_ok(),
-            changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped)?,
-            () = lease::wait_until_lost(&mut self.lease) => {}
-            () = sleep_until(check_at) => self.needs_check = true,
-        }
-        Ok(())
+        self.wait_for_event().await
     }
 
     /// Sends one push, reads ahead while waiting, and handles the response.
@@ -277,30 +305,25 @@ impl StreamWorker {
             () = self.stop.cancelled() => return Err(WorkerStopped),
             slot = push_slots.acquire() => Some(slot),
         };
-        if !self.has_lease() {
-            // The lease was lost while waiting for a slot. The worker enters standby next.
+        if self.apply_settings() || !self.has_lease() {
+            // The lease was lost, or a record may have been skipped, while waiting for a slot.
             return Ok(PushResult::Failed);
         }
-        if load.records > 0 {
-            self.report_progress(PushState::Pushing);
-            let known = self.source.as_ref().map_or(load.next.offset, StreamSource::stream_next);
-            self.shared.board.update(&self.key, |status| {
-                status.push_records = load.records;
-                status.stream_next = status.stream_next.max(known);
-            });
-        }
-        let pushed = PushSummary { base, next: load.next, records: load.records };
+        self.report_push(&load);
+        let PushContent { next, records, is_move, .. } = load;
+        let pushed = PushSummary { base, next, records, is_move };
         let bytes = load.batches.iter().map(Bytes::len).sum();
         let _sent = self.shared.in_flight.send(bytes);
         let request = self.request(base, load);
-        let push_timeout = self.settings.borrow().push_timeout;
+        let push_timeout = self.applied.push_timeout;
         let deadline = self.size.timeout(pushed.records, push_timeout);
         let started_at = Instant::now();
         // The connection may have been lost while this push waited for a slot.
-        self.handle_lost_connection();
+        self.handle_events();
         let result = {
             let result = self.application.push(request, deadline);
-            tokio::pin!(result);
+            let skipped = wait_until_skipped(self.settings.clone(), pushed);
+            tokio::pin!(result, skipped);
             loop {
                 let source = self.source.as_mut().filter(|source| source.can_read_more());
                 tokio::select! {
@@ -310,6 +333,9 @@ impl StreamWorker {
                         let wait = self.shared.drain.final_push_timeout();
                         break timeout(wait, &mut result).await.ok();
                     }
+                    // The application may hang on the record for minutes. As after a timeout, the
+                    // next push detects whether this one was applied.
+                    () = &mut skipped => return Ok(PushResult::Failed),
                     // A single record may get extra time, but it must not hold a slot for that
                     // long.
                     () = sleep_until(started_at + push_timeout), if slot.is_some() => slot = None,
@@ -339,6 +365,19 @@ impl StreamWorker {
         }
     }
 
+    /// Publishes that a push is about to be sent, unless it only concerns the position.
+    fn report_push(&self, load: &PushContent) {
+        if load.records == 0 && !(load.is_move && self.halt.is_none()) {
+            return;
+        }
+        self.report_progress(PushState::Pushing);
+        let known = self.source.as_ref().map_or(load.next.offset, StreamSource::stream_next);
+        self.shared.board.update(&self.key, |status| {
+            status.push_records = load.records;
+            status.stream_next = status.stream_next.max(known);
+        });
+    }
+
     fn request(&self, base: Option<Position>, load: PushContent) -> pb::PushRequest {
         let known = self.source.as_ref().map_or(Offset::START, StreamSource::stream_next);
         pb::PushRequest {
@@ -361,47 +400,29 @@ impl StreamWorker {
         let step = match self.shared.read_context.metrics.record_response(pushed, took, result) {
             Ok(step) => step,
             Err(violation) => {
-                tracing::error!(stream = %self.key.stream, subscription = &*self.key.subscription, "{violation}");
+                let error = violation.to_string();
+                if self.shared.faults.admit(&error, Instant::now()) {
+                    tracing::error!(
+                        stream = %self.key.stream, subscription = &*self.key.subscription,
+                        "{error}"
+                    );
+                }
                 self.size.record_failure(pushed.records, false);
-                return self
-                    .handle_push_failure(
-                        pushed,
-                        PushOutcome::Invalid.text(),
-                        &violation.to_string(),
-                    )
-                    .await;
+                return self.handle_push_failure(pushed, PushOutcome::Invalid.text(), &error).await;
             }
         };
-        self.needs_check = false;
+        let cause = self.needs_check.take();
         match step {
             PushAction::Accepted(position) => {
                 self.handle_accepted(pushed, took, position);
                 Ok(PushResult::At(position))
             }
             PushAction::Resume(position) => {
-                tracing::info!(
-                    stream = %self.key.stream, subscription = &*self.key.subscription,
-                    "resuming at the application's position {position}"
-                );
-                self.halt = None;
-                self.failed_push = None;
-                self.resume_at(position);
-                let wait = self.delays.after_resume(self.shared.read_context.client.entropy());
-                self.pause(Some(wait)).await?;
+                self.handle_mismatch(pushed, cause, Some(position)).await?;
                 Ok(PushResult::At(position))
             }
             PushAction::StartOver => {
-                tracing::warn!(
-                    stream = %self.key.stream, subscription = &*self.key.subscription,
-                    "the application has lost its position; starting over"
-                );
-                self.halt = None;
-                self.failed_push = None;
-                self.stored_position = None;
-                self.source = None;
-                self.shared.board.update(&self.key, |status| status.accepted = None);
-                let wait = self.delays.after_resume(self.shared.read_context.client.entropy());
-                self.pause(Some(wait)).await?;
+                self.handle_mismatch(pushed, cause, None).await?;
                 Ok(PushResult::Failed)
             }
             PushAction::AcceptedNothing => {
@@ -416,24 +437,63 @@ impl StreamWorker {
                 let error = self.record_failure(pushed, PushOutcome::NotReady.text(), message);
                 let wait =
                     self.delays.after_not_ready(advised, self.shared.read_context.client.entropy());
-                self.retry_after(wait, error).await
+                self.retry_after(wait, error, None).await
             }
             PushAction::PushBefore(rejected) => {
                 self.size.record_rejection(pushed.records, rejected);
                 Ok(PushResult::Failed)
             }
-            PushAction::Halt(halt) => {
-                self.halt(halt);
+            PushAction::Rejected { offset, reason } => {
+                self.handle_rejection(offset, reason).await?;
                 Ok(PushResult::Failed)
             }
         }
     }
 
+    /// Continues at the position that the application has instead of the push's base.
+    async fn handle_mismatch(
+        &mut self,
+        pushed: &PushSummary,
+        cause: Option<CheckCause>,
+        actual: Option<Position>,
+    ) -> Result<(), WorkerStopped> {
+        // Another stream may have noticed the same restore during this push.
+        let is_known = self.mismatches.has_changed().unwrap_or(false);
+        if !is_known && pushed.base.is_some_and(|base| must_check_all(cause, base, actual)) {
+            self.shared.checks.check_all();
+            self.mismatches.mark_unchanged();
+        }
+        self.halt = None;
+        self.failed_push = None;
+        if let Some(position) = actual {
+            tracing::info!(
+                stream = %self.key.stream, subscription = &*self.key.subscription,
+                "resuming at the application's position {position}"
+            );
+            self.track_omissions(position);
+            self.resume_at(position);
+        } else {
+            tracing::warn!(
+                stream = %self.key.stream, subscription = &*self.key.subscription,
+                "the application has lost its position; starting over"
+            );
+            self.stored_position = None;
+            self.source = None;
+            self.shared.board.update(&self.key, |status| status.accepted = None);
+        }
+        let wait = self.delays.after_resume(self.shared.read_context.client.entropy());
+        self.pause(Some(wait)).await
+    }
+
     fn handle_accepted(&mut self, pushed: &PushSummary, took: Duration, position: Position) {
-        let base = pushed.base.map_or(position.offset, |base| base.offset);
-        let records = position.offset.get().saturating_sub(base.get());
+        let records = position.offset.get().saturating_sub(pushed.first().get());
         if records > 0 {
-            self.size.record_accepted(records, took, self.settings.borrow().push_timeout);
+            self.size.record_accepted(records, took, self.applied.push_timeout);
+            self.omissions.reset();
+        } else {
+            self.track_omissions(position);
+        }
+        if records > 0 || pushed.is_move {
             self.failed_push = None;
         }
         // A successful position check does not mean that the failed records would succeed.
@@ -443,8 +503,21 @@ impl StreamWorker {
         self.resume_at(position);
     }
 
+    /// Handles a position that the application reported without accepting records.
+    fn track_omissions(&mut self, position: Position) {
+        let Some(omission) = self.omissions.observe(position, self.applied.parked) else { return };
+        self.size.record_omission();
+        if omission == Omission::Skipped {
+            self.shared.read_context.metrics.skipped_records.inc();
+            tracing::info!(
+                stream = %self.key.stream, subscription = &*self.key.subscription,
+                "skipped the record before {position}"
+            );
+        }
+    }
+
     fn resume_at(&mut self, position: Position) {
-        self.stored_position = Some(position);
+        let has_moved = self.stored_position.replace(position) != Some(position);
         let kept = match &mut self.source {
             Some(source) => source.advance(position),
             None => Ok(true),
@@ -457,30 +530,19 @@ impl StreamWorker {
                 self.source = None;
             }
         }
+        let time_ms = self.source.as_ref().and_then(StreamSource::first_time_ms);
+        let parked_in_a_row = self.omissions.parked_in_a_row();
         self.shared.board.update(&self.key, |status| {
             status.accepted = Some(position);
             status.stream_next = status.stream_next.max(position.offset);
+            status.parked_in_a_row = parked_in_a_row;
+            if has_moved {
+                status.unaccepted_time_ms = time_ms.unwrap_or(0);
+            }
         });
-    }
-
-    fn halt(&mut self, halt: HaltReason) {
-        self.failed_push = None;
-        let (state, message) = (halt.state(), halt.to_string());
-        if self.set_state(state, message.clone()) {
-            tracing::error!(
-                stream = %self.key.stream, subscription = &*self.key.subscription,
-                "stream halted: {message}"
-            );
-        }
-        self.halt = Some(halt);
-        self.source = None;
-    }
-
-    /// Reports the halt again after a position check found no change.
-    fn report_halt(&mut self) {
-        if let Some(halt) = &self.halt {
-            let (state, message) = (halt.state(), halt.to_string());
-            self.set_state(state, message);
+        if has_moved && parked_in_a_row > 0 {
+            // The pusher's next process continues the count from the Writer's copy.
+            self.shared.board.request_report(&self.key.subscription);
         }
     }
 
@@ -492,10 +554,14 @@ impl StreamWorker {
         error: &str,
     ) -> Result<PushResult, WorkerStopped> {
         let error = self.record_failure(pushed, reason, error);
-        self.back_off(error).await
+        let wait = self.delays.after_failure(self.shared.read_context.client.entropy());
+        // An unreachable application is one fault, whichever records each stream was pushing.
+        let fault = (reason == PushFailure::Unreachable.text()).then_some(reason);
+        self.retry_after(wait, error, fault).await
     }
 
-    /// Remembers a failed push if it had records. Returns the error, prefixed with their offsets.
+    /// Remembers a failed push, except a position check. Returns the error, prefixed with the
+    /// offsets of the records.
     fn record_failure(
         &mut self,
         pushed: &PushSummary,
@@ -503,8 +569,9 @@ impl StreamWorker {
         error: &str,
     ) -> String {
         let error = pushed.describe(error);
-        if pushed.records > 0 {
-            let failed = FailedPush { first_offset: pushed.first(), reason, error: error.clone() };
+        if pushed.records > 0 || pushed.is_move {
+            let first_offset = pushed.base.map_or(pushed.first(), |base| base.offset);
+            let failed = FailedPush { first_offset, reason, error: error.clone() };
             self.failed_push = Some(failed);
         }
         error
@@ -512,17 +579,18 @@ impl StreamWorker {
 
     async fn back_off(&mut self, message: String) -> Result<PushResult, WorkerStopped> {
         let wait = self.delays.after_failure(self.shared.read_context.client.entropy());
-        self.retry_after(wait, message).await
+        self.retry_after(wait, message, None).await
     }
 
     async fn retry_after(
         &mut self,
         wait: Duration,
         message: String,
+        fault: Option<&str>,
     ) -> Result<PushResult, WorkerStopped> {
         // Keep reporting a halt, because it matters more than an unreachable application.
         if self.halt.is_none() {
-            self.report_retrying(&message);
+            self.report_retrying(&message, fault);
         }
         if self.delays.failures() > FAILURES_WITH_READ_AHEAD_MAX || wait > WAIT_WITH_READ_AHEAD_MAX
         {
@@ -557,12 +625,16 @@ impl StreamWorker {
         })
     }
 
-    fn report_retrying(&self, error: &str) {
+    /// Publishes an error, and logs it unless another stream has. `fault` identifies it for that
+    /// purpose if the messages of the streams differ.
+    fn report_retrying(&self, error: &str, fault: Option<&str>) {
         let message = match &self.failed_push {
             Some(failed) => failed.chain_error(error),
             None => error.to_owned(),
         };
-        if self.set_state(PushState::Retrying, message.clone()) {
+        if self.set_state(PushState::Retrying, message.clone())
+            && self.shared.faults.admit(fault.unwrap_or(error), Instant::now())
+        {
             tracing::warn!(
                 stream = %self.key.stream, subscription = &*self.key.subscription, "{message}"
             );
@@ -621,15 +693,16 @@ impl StreamWorker {
         };
         let halt = match classify_refused_read(stored, &refusal) {
             RefusalAction::Halt(halt) => Some(halt),
-            RefusalAction::QueryLeader => {
-                let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
-                self.set_stream_next(stream.next_offset);
-                check_against_leader(stored, stream)
-            }
-            RefusalAction::Retry => None,
+            RefusalAction::QueryLeader => None,
+            RefusalAction::Retry => return self.back_off(refusal.message).await.map(drop),
         };
-        let Some(halt) = halt else { return self.back_off(refusal.message).await.map(drop) };
-        self.halt(halt);
+        // Even a certain halt needs the leader's view, for the command in its message.
+        let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
+        self.set_stream_next(stream.next_offset);
+        let Some(halt) = halt.or_else(|| check_against_leader(stored, stream)) else {
+            return self.back_off(refusal.message).await.map(drop);
+        };
+        self.halt(halt, Some(stream));
         Ok(())
     }
 
@@ -667,7 +740,7 @@ impl StreamWorker {
         self.source = None;
         // Keep the push size: the lease may return soon, with the application as slow as before.
         (self.delays, self.failed_push) = (RetryDelays::new(), None);
-        self.needs_check = true;
+        self.needs_check = Some(CheckCause::Event);
         self.shared.board.update(&self.key, |status| {
             status.accepted = None;
             status.state = PushState::Standby;
@@ -691,102 +764,14 @@ async fn fill(source: Option<&mut StreamSource>) {
     }
 }
 
-/// The initial backoff after a failed push.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The maximum delay that an application may request, so that a unit mistake cannot stall a stream
-/// for days.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
-/// The number of consecutive position corrections that are followed without a delay. A restored
-/// database causes one, and a shared database causes a few.
-const IMMEDIATE_RESUMES_MAX: u32 = 3;
-
-/// The retry delays of one stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct RetryDelays {
-    failures: Backoff,
-    resumes: u32,
-}
-
-impl RetryDelays {
-    const fn new() -> Self {
-        Self { failures: Backoff::new(BACKOFF_MIN, BACKOFF_MAX), resumes: 0 }
-    }
-
-    /// Returns the delay after a failure.
-    fn after_failure(&mut self, entropy: &dyn Entropy) -> Duration {
-        self.failures.next_jittered(entropy)
-    }
-
-    /// Returns the delay after `NotReady`: the application's suggestion (capped), or the backoff.
-    fn after_not_ready(&mut self, advised: Option<Duration>, entropy: &dyn Entropy) -> Duration {
-        let own = self.failures.next_jittered(entropy);
-        advised.map_or(own, |advised| advised.min(RETRY_AFTER_MAX))
-    }
-
-    /// Returns the delay after a position correction. The first few corrections have none.
-    fn after_resume(&mut self, entropy: &dyn Entropy) -> Duration {
-        self.resumes = self.resumes.saturating_add(1);
-        if self.resumes <= IMMEDIATE_RESUMES_MAX {
-            Duration::ZERO
-        } else {
-            self.failures.next_jittered(entropy)
-        }
-    }
-
-    /// Returns the number of consecutive failures.
-    fn failures(&self) -> u32 {
-        self.failures.failures()
-    }
-
-    /// Resets the delays after accepted records or a successful position check.
-    fn reset(&mut self) {
-        *self = Self::new();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use pyramid_protocol::SeededEntropy;
-
-    use super::*;
-
-    #[test]
-    fn backoff_grows_up_to_a_limit() {
-        let entropy = SeededEntropy::new(3);
-        let mut delays = RetryDelays::new();
-        let first = delays.after_failure(&entropy);
-        assert!(BACKOFF_MIN / 2 <= first && first <= BACKOFF_MIN, "{first:?}");
-        for _ in 0..20 {
-            delays.after_failure(&entropy);
-        }
-        let long = delays.after_failure(&entropy);
-        assert!(BACKOFF_MAX / 2 <= long && long <= BACKOFF_MAX, "{long:?}");
-        delays.reset();
-        assert_eq!(delays, RetryDelays::new());
-    }
-
-    #[test]
-    fn requested_delay_is_capped() {
-        let entropy = SeededEntropy::new(3);
-        let mut delays = RetryDelays::new();
-        for (advised, waited) in [
-            (Duration::from_millis(1), Duration::from_millis(1)),
-            (RETRY_AFTER_MAX, RETRY_AFTER_MAX),
-            (RETRY_AFTER_MAX + Duration::from_millis(1), RETRY_AFTER_MAX),
-        ] {
-            assert_eq!(delays.after_not_ready(Some(advised), &entropy), waited);
-        }
-        assert!(delays.after_not_ready(None, &entropy) > Duration::ZERO);
-    }
-
-    #[test]
-    fn only_the_first_corrections_have_no_delay() {
-        let entropy = SeededEntropy::new(3);
-        let mut delays = RetryDelays::new();
-        for _ in 0..IMMEDIATE_RESUMES_MAX {
-            assert_eq!(delays.after_resume(&entropy), Duration::ZERO);
-        }
-        assert!(delays.after_resume(&entropy) > Duration::ZERO);
+/// Waits until one of the pushed records is skipped.
+async fn wait_until_skipped(
+    mut settings: watch::Receiver<Arc<StreamSettings>>,
+    pushed: PushSummary,
+) {
+    let first = Position { offset: pushed.first(), ..pushed.next };
+    let is_skipped = |now: &Arc<StreamSettings>| now.skips.records_max(first) < pushed.records;
+    if settings.wait_for(is_skipped).await.is_err() {
+        std::future::pending::<()>().await;
     }
 }

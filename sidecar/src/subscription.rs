@@ -3,12 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use pyramid_client::ByteBudget;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::net::Connect;
-use pyramid_protocol::pb::v1::{PushState, StartFrom};
+use pyramid_protocol::pb::v1::PushState;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -18,13 +17,20 @@ use crate::attachment::{AttachmentTask, ReceivedAssignment};
 use crate::config::Timing;
 use crate::drain::DrainCoordinator;
 use crate::error::Error;
+use crate::fault_log::FaultLog;
 use crate::lease::Lease;
 use crate::metrics::Metrics;
+use crate::position_checks::CheckSchedule;
 use crate::push_size::InFlightBytes;
 use crate::routes::{DeliveryRoute, Routes};
+use crate::settings::StreamSettings;
 use crate::source::ReadContext;
 use crate::status::{StatusBoard, StreamKey};
-use crate::stream_worker::{StreamSettings, StreamWorker, WorkerContext};
+use crate::stream_worker::{StreamWorker, WorkerContext};
+
+/// The number of records that a subscription parks at the same time. Each is copied outside the
+/// read-ahead budget.
+const PARKS_MAX: usize = 4;
 
 /// Keeps one subscription attached and pushes its streams.
 pub(crate) struct SubscriptionTask {
@@ -119,6 +125,9 @@ impl SubscriptionTask {
             },
             board: self.board.clone(),
             push_slots: Arc::clone(&self.push_slots),
+            park_slots: Arc::new(Semaphore::new(PARKS_MAX)),
+            checks: CheckSchedule::new(self.timing.check_gap),
+            faults: FaultLog::default(),
             in_flight: self.in_flight.clone(),
             timing: self.timing,
             drain: self.drain.clone(),
@@ -150,7 +159,7 @@ pub(crate) struct WorkerSet {
 }
 
 struct RunningWorker {
-    settings: watch::Sender<StreamSettings>,
+    settings: watch::Sender<Arc<StreamSettings>>,
     lease: watch::Sender<Lease>,
     stop: CancellationToken,
 }
@@ -202,14 +211,7 @@ impl WorkerSet {
     /// Starts, updates and stops workers to match an assignment.
     fn reconcile(&mut self, assigned: &ReceivedAssignment, stop: &CancellationToken) {
         let ReceivedAssignment { assignment, received_at, .. } = assigned;
-        let push_timeout = match assignment.ack_timeout_ms {
-            0 => self.shared.timing.push_timeout,
-            ms => Duration::from_millis(ms.into()),
-        };
-        let start_from = match assignment.start_from() {
-            StartFrom::Latest => StartFrom::Latest,
-            StartFrom::Earliest | StartFrom::Unspecified => StartFrom::Earliest,
-        };
+        let push_timeout = self.shared.timing.push_timeout;
         let mut wanted = BTreeMap::new();
         for assigned in &assignment.streams {
             let Ok(stream) = assigned.stream.parse::<StreamName>() else {
@@ -219,12 +221,7 @@ impl WorkerSet {
                 );
                 continue;
             };
-            let settings = assigned.stream_id.map(|stream_id| StreamSettings {
-                stream_id,
-                start_from,
-                paused: assignment.paused,
-                push_timeout,
-            });
+            let settings = StreamSettings::from_assignment(assignment, assigned, push_timeout);
             let lease = Lease::from_assignment(assignment.mode(), assigned, *received_at);
             wanted.insert(stream, settings.map(|settings| (settings, lease)));
         }
@@ -240,9 +237,9 @@ impl WorkerSet {
         for (stream, wanted) in wanted {
             match (wanted, self.running.get(&stream)) {
                 (Some((settings, lease)), Some(running)) => {
-                    running
-                        .settings
-                        .send_if_modified(|now| std::mem::replace(now, settings) != settings);
+                    if **running.settings.borrow() != settings {
+                        running.settings.send_replace(Arc::new(settings));
+                    }
                     running.lease.send_if_modified(|now| std::mem::replace(now, lease) != lease);
                 }
                 (Some((settings, lease)), None) => self.start(stream, settings, lease, stop),
@@ -266,7 +263,7 @@ impl WorkerSet {
         stop: &CancellationToken,
     ) {
         self.shared.board.update(&self.key(&stream), |status| status.state = PushState::Asking);
-        let (settings, settings_rx) = watch::channel(settings);
+        let (settings, settings_rx) = watch::channel(Arc::new(settings));
         let (lease, lease_rx) = watch::channel(lease);
         let stop = stop.child_token();
         let worker = StreamWorker::new(

@@ -2,14 +2,16 @@
 
 pub(crate) mod replicas;
 
+use std::error::Error as _;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{SpiffeId, StreamName};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -19,6 +21,8 @@ use crate::dev_dir::certificates::{self, IdentityArg};
 /// How long a call is retried across leader changes.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a Writer may take to return a subscription or a page of their statistics.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The identity with which the CLI appends and reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -164,13 +168,38 @@ impl AdminConnection {
         }
     }
 
-    /// Returns the current sizes and the reports of the attached pushers.
-    pub(crate) async fn stats(&mut self) -> anyhow::Result<pb::WatchStatsResponse> {
-        let stats = self.call(pb::WatchStatsRequest::default(), |mut rpc, request| async move {
-            rpc.watch_stats(request).await?.into_inner().message().await
-        });
-        let stats = stats.await?.map_err(status_error)?;
-        stats.context("the Writer returned no subscription statistics")
+    /// Returns the declaration of a subscription, or `None` if it does not exist.
+    pub(crate) async fn subscription(
+        &mut self,
+        name: &str,
+    ) -> anyhow::Result<Option<pb::PutSubscription>> {
+        let request = pb::GetSubscriptionRequest { name: name.to_owned() };
+        let get = |mut rpc: AdminClient<_>, it| {
+            with_deadline(async move { rpc.get_subscription(it).await })
+        };
+        match self.call(request, get).await? {
+            Ok(found) => Ok(found.into_inner().subscription),
+            Err(status) if Refusal::from_status(&status).reason() == Reason::NotFound => Ok(None),
+            Err(status) => Err(status_error(status)),
+        }
+    }
+
+    /// Returns the lag and delivery state of the requested subscriptions, from all pages.
+    pub(crate) async fn subscription_stats(
+        &mut self,
+        mut request: pb::ListSubscriptionStatsRequest,
+    ) -> anyhow::Result<Vec<pb::SubscriptionStats>> {
+        let list = |mut rpc: AdminClient<_>, it| {
+            with_deadline(async move { rpc.list_subscription_stats(it).await })
+        };
+        let mut found = Vec::new();
+        loop {
+            let page = self.call(request.clone(), list).await?.map_err(status_error)?.into_inner();
+            let last = page.subscriptions.last().filter(|_| page.more).map(|it| it.name.clone());
+            found.extend(page.subscriptions);
+            let Some(last) = last else { return Ok(found) };
+            request.after = last;
+        }
     }
 
     /// Creates or updates one stream.
@@ -280,6 +309,12 @@ impl AdminConnection {
     }
 }
 
+/// Fails a call to a Writer that keeps its connection alive, but is too busy to respond.
+async fn with_deadline<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let elapsed = |_| format!("timed out after {} s", RESPONSE_TIMEOUT.as_secs());
+    timeout(RESPONSE_TIMEOUT, call).await.map_err(elapsed).map_err(Status::deadline_exceeded)?
+}
+
 /// Converts the status of a failed Admin call into an error with the Writer's message.
 #[expect(clippy::needless_pass_by_value, reason = "the signature suits `map_err`")]
 pub(crate) fn status_error(status: Status) -> anyhow::Error {
@@ -289,6 +324,13 @@ pub(crate) fn status_error(status: Status) -> anyhow::Error {
     }
     if refusal.reason() == Reason::NotLeader {
         return anyhow!("{}; list the Admin addresses of all replicas in --admin", refusal.message);
+    }
+    if refusal.reason() == Reason::Unavailable && Refusal::from_trailer(&status).is_none() {
+        let cause = status.source().map_or(refusal.message, error_chain);
+        return anyhow!(
+            "the Writer did not respond ({cause}); it may be overloaded or restarting, so check its \
+             log and CPU usage, and run the command again"
+        );
     }
     anyhow!(refusal.message)
 }
@@ -376,5 +418,26 @@ pub(crate) fn update_request(
         settings,
         permissions: Some(permissions),
         expected: Some(object),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn missing_response_is_explained() {
+        let respond_after = |delay| {
+            with_deadline(async move {
+                sleep(delay).await;
+                Ok(())
+            })
+        };
+        respond_after(RESPONSE_TIMEOUT - RETRY_DELAY).await.unwrap();
+        let error = status_error(respond_after(RESPONSE_TIMEOUT + RETRY_DELAY).await.unwrap_err());
+        let expected = "the Writer did not respond (timed out after 20 s); it may be overloaded";
+        assert!(error.to_string().starts_with(expected), "{error}");
+        let refused = Refusal::new(Reason::Unavailable, "starting").into_status();
+        assert_eq!(status_error(refused).to_string(), "starting");
     }
 }

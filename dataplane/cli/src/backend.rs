@@ -41,6 +41,13 @@ impl BackendArgs {
         Ok(Backend::Writer(Box::new(self.writer.target()?)))
     }
 
+    /// Returns the value of `-n` if it is a number. Namespaces can have such names, so the long
+    /// form of the flag is not reported.
+    pub(crate) fn numeric_short_namespace(&self) -> Option<u64> {
+        let is_long = std::env::args_os().any(|it| it.to_string_lossy().starts_with("--namespace"));
+        self.cluster.namespace_flag().filter(|_| !is_long)?.parse().ok()
+    }
+
     fn selects_cluster(&self) -> anyhow::Result<bool> {
         let Self { writer, cluster, is_plugin } = self;
         let has_writer_flag = writer.has_writer_flag() || writer.data_dir.is_some();

@@ -62,7 +62,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Writer(command) => command,
         Command::Machine(args) => {
             let BenchResult { text, json } = machine::run(&args)?;
-            return output.print(&text, &json);
+            return output.print_all(text.lines(), [json]);
         }
     };
     let connection = connection.require_writer(
@@ -82,7 +82,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         print_notice(&format!("{error:#}"));
     }
     let BenchResult { text, json } = result?;
-    let printed = output.print(&text, &json);
+    let printed = output.print_all(text.lines(), [json]);
     removed?;
     printed
 }

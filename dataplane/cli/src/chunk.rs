@@ -68,11 +68,9 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
         );
     }
     let Some(kek_file) = kek_file else {
-        let text = format!(
-            "{}\n\nNot verified. To verify the chunk, pass the Writer's key file with --kek-file.",
-            to_text(&outline)
-        );
-        return output.print(&text, &to_json(&outline, None));
+        let hint = "Not verified. To verify the chunk, pass the Writer's key file with --kek-file.";
+        let lines = to_text(&outline).into_iter().chain([String::new(), hint.to_owned()]);
+        return output.print_all(lines, [to_json(&outline, None)]);
     };
     let keks = Keks::load(&kek_file)?;
     let candidates = match key_object {
@@ -93,9 +91,10 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
     if output.format() == OutputFormat::Json {
         output.json(&to_json(&outline, Some(&verified)))?;
     } else {
-        output.line(to_text(&outline))?;
+        to_text(&outline).iter().try_for_each(|line| output.line(line))?;
+        output.line("")?;
         output.line(format!(
-            "\nVerified: {} in {} of stream {:?}; the chunk is intact.",
+            "Verified: {} in {} of stream {:?}; the chunk is intact.",
             pluralize(verified.records, "record"),
             pluralize(u64::try_from(verified.batches.len())?, "batch"),
             verified.stream
@@ -188,7 +187,7 @@ fn open_key(
     }
 }
 
-fn to_text(outline: &ChunkOutline) -> String {
+fn to_text(outline: &ChunkOutline) -> Vec<String> {
     let ChunkOutline { header, head_len, frames } = outline;
     let rows = [
         ("cluster", header.cluster_id.to_string()),
@@ -217,7 +216,7 @@ fn to_text(outline: &ChunkOutline) -> String {
             frame.range.end
         )
     }));
-    lines.join("\n")
+    lines
 }
 
 fn format_time_range(first_ms: u64, last_ms: u64) -> String {

@@ -32,6 +32,8 @@ use pyramid_protocol::text::error_chain;
 
 /// The default namespace of the Helm release.
 pub(crate) const SYSTEM_NAMESPACE: &str = "pyramid-system";
+/// Stands for the namespace of a request that covers all namespaces, as in the Kubernetes API.
+pub(crate) const ALL_NAMESPACES: &str = "";
 /// The timeout for connecting to the API server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -48,7 +50,7 @@ pub(crate) struct Args {
     context: Option<String>,
 
     /// Namespace of the streams and the service account. Default: the context's namespace.
-    #[arg(long, global = true, value_name = "NAME", help_heading = HELP_HEADING)]
+    #[arg(short, long, global = true, value_name = "NAME", help_heading = HELP_HEADING)]
     namespace: Option<String>,
 
     /// Service account to use for appends and reads. Default: the account named `default`.
@@ -91,6 +93,11 @@ impl Args {
         let Self { kubeconfig, context, namespace, service_account, cache_home: _ } = self;
         let names = [context, namespace, service_account];
         kubeconfig.is_some() || names.into_iter().any(Option::is_some)
+    }
+
+    /// Returns the value of `--namespace`.
+    pub(crate) fn namespace_flag(&self) -> Option<&str> {
+        self.namespace.as_deref()
     }
 
     /// Returns whether there is a kubeconfig with a current context. An unreadable kubeconfig
@@ -322,6 +329,12 @@ impl ChartRole {
         let cluster_role = self.cluster_role;
         // User names may contain these characters, but object names must not.
         let name = user.replace(['/', '%'], "-");
+        if namespace == ALL_NAMESPACES {
+            return format!(
+                "kubectl create clusterrolebinding '{cluster_role}:{name}' \
+                 --clusterrole={cluster_role} --user='{user}'"
+            );
+        }
         let command = format!(
             "kubectl create rolebinding '{cluster_role}:{name}' --namespace {namespace} \
              --clusterrole={cluster_role} --user='{user}'"

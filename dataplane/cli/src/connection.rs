@@ -112,6 +112,7 @@ impl ChunkArgs {
 }
 
 /// A resolved Writer and the credentials for it.
+#[derive(Clone)]
 pub(crate) struct WriterTarget {
     writers: Vec<String>,
     /// The Admin addresses, or `None` if none was specified. A default could belong to a different
@@ -125,6 +126,7 @@ pub(crate) struct WriterTarget {
 }
 
 /// The route to a Writer from outside its cluster.
+#[derive(Clone)]
 pub(crate) struct ClusterRoute {
     /// Connects as a service account of the cluster.
     pub(crate) connect: Arc<dyn Connect>,

@@ -10,6 +10,7 @@
 //! Shutdown stops the pusher and then the Writer. A second signal exits immediately, which loses no
 //! acknowledged records.
 
+mod subscriptions;
 mod supervisor;
 
 use std::fmt::Write;
@@ -42,11 +43,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use self::subscriptions::{SubscribeArg, parse_subscribe};
 use self::supervisor::{ChildSpec, Supervisor};
 use crate::admin::replicas::ReplicaClients;
 use crate::admin::{
     AdminConnection, CallerIdentity, PutOutcome, create_request, grant_to_creator, status_error,
-    subscription_request, update_request,
+    update_request,
 };
 use crate::dev_dir::certificates::{self, CertificateDirs, DevCertificates};
 use crate::dev_dir::layout::{self, ListenAddresses, ReplicaInfo};
@@ -54,6 +56,7 @@ use crate::dev_dir::store::{self, SelectedStore};
 use crate::dev_dir::{self, DATA_DIR, DevDir, DevInfo};
 use crate::output::{Output, OutputClosed, print_notice, shell_quote};
 use crate::signals::{EXIT_INTERRUPTED, SignalListener};
+use crate::sub::ParkingArgs;
 
 /// The maximum number of concurrent pushes across all streams.
 const PUSHES_MAX: usize = 64;
@@ -72,6 +75,8 @@ Examples:
   pyramid dev
   pyramid dev --subscribe orders=50051         # Push `orders` to an application that serves
                                                # pyramid.v1.Consumer on 127.0.0.1:50051
+  pyramid dev --subscribe orders=50051 --park-to parked
+                                               # Copy rejected records to `parked` and continue
   pyramid dev --replicas 3                     # Run three replicas; kill the leader to see a
                                                # failover
   pyramid dev --object-store s3://orders --store-endpoint https://s3.example.org --store-credentials keys
@@ -85,9 +90,13 @@ pub(crate) struct Args {
     data_dir: PathBuf,
 
     /// Push the records of STREAM to the application that listens on 127.0.0.1:PORT. The stream is
-    /// created if it does not exist. Can be repeated.
-    #[arg(long, value_name = "STREAM=PORT", value_parser = subscription)]
+    /// created if it does not exist, and so is that of --park-to. Can be repeated. The subscription
+    /// is named dev-STREAM. A start without it deletes it, unless it has skips or is paused.
+    #[arg(long, value_name = "STREAM=PORT", value_parser = parse_subscribe)]
     subscribe: Vec<SubscribeArg>,
+
+    #[command(flatten)]
+    parking: ParkingArgs,
 
     /// Number of replicas. Several replicas run as child processes on 127.0.0.1, 127.0.0.2 and so
     /// on, share --memory-bytes-max, and are restarted when they die. Default: the number that the
@@ -160,36 +169,6 @@ pub(crate) struct Args {
     /// Format of log lines.
     #[arg(long, env = "PYRAMID_LOG_FORMAT", default_value = "text", value_name = "FORMAT")]
     log_format: LogFormat,
-}
-
-/// A parsed `--subscribe STREAM=PORT`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct SubscribeArg {
-    stream: StreamName,
-    port: u16,
-}
-
-impl SubscribeArg {
-    /// Returns the subscription name. It is in the stream's namespace, because a subscription
-    /// grants no access to streams in other namespaces.
-    fn name(&self) -> String {
-        match self.stream.as_str().rsplit_once('/') {
-            Some((namespace, name)) => format!("{namespace}/dev-{name}"),
-            None => format!("dev-{}", self.stream),
-        }
-    }
-
-    fn application(&self) -> SocketAddr {
-        SocketAddr::from((Ipv4Addr::LOCALHOST, self.port))
-    }
-}
-
-fn subscription(text: &str) -> Result<SubscribeArg, String> {
-    let expected = "expected STREAM=PORT, where PORT is the port of the application";
-    let (stream, port) = text.rsplit_once('=').ok_or(expected)?;
-    let port = port.parse().ok().filter(|&port| port != 0).ok_or(expected)?;
-    let stream = stream.parse().map_err(|error| format!("{error}"))?;
-    Ok(SubscribeArg { stream, port })
 }
 
 fn child_spec(json: &str) -> serde_json::Result<ChildSpec> {
@@ -266,7 +245,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         let config = args.config(root, object_store, Some((replica, *count)))?;
         return Box::pin(supervisor::run_child(replica, config, output)).await;
     }
-    reject_duplicates(&args.subscribe)?;
+    subscriptions::check_flags(&args.subscribe, args.parking.park_to.as_ref())?;
     check_free_space(&args.data_dir, &args.limits, args.replicas.unwrap_or(1))?;
     let mut signals = SignalListener::listen()?;
     let dir = DevDir::open(&args.data_dir).await?;
@@ -356,15 +335,6 @@ fn check_free_space(data_dir: &Path, limits: &LimitArgs, count: u8) -> anyhow::R
     Ok(data_dir::check_free_space(volume, &config).map_err(replica::Error::DataDir)?)
 }
 
-fn reject_duplicates(subscribe: &[SubscribeArg]) -> anyhow::Result<()> {
-    for (index, one) in subscribe.iter().enumerate() {
-        if subscribe.iter().skip(index + 1).any(|other| other.stream == one.stream) {
-            bail!("--subscribe lists stream {} twice", one.stream);
-        }
-    }
-    Ok(())
-}
-
 /// A Writer that is ready to be started.
 enum WriterMode {
     InProcess(Box<(Config, Environment)>),
@@ -428,7 +398,7 @@ impl StartupContext<'_> {
         let (writers, admins) = dev_dir::addresses(writer, admin, replicas);
         let caller = CallerIdentity::Dev { user: certificates::user(trust_domain)? };
         let client = AdminConnection::open(ReplicaClients::new(operator, &admins)?, caller).await?;
-        let provisioned = provision(client, dir, trust_domain, &args.subscribe).await?;
+        let provisioned = provision(client, dir, trust_domain, args).await?;
         let config = self.pusher_config(writers.clone());
         let (ready, serves) = oneshot::channel();
         let stop = stop.clone();
@@ -467,7 +437,8 @@ impl StartupContext<'_> {
                 running.tls.display()
             ));
         }
-        match output.print(&banner(&running, dir, &args.subscribe, &provisioned), &running) {
+        let banner = banner(&running, dir, args, &provisioned);
+        match output.print_all(banner.lines(), [&running]) {
             // Keep running even if the parent process has closed standard output.
             Err(error) if error.is::<OutputClosed>() => Ok(()),
             printed => printed,
@@ -619,14 +590,15 @@ struct ProvisionResult {
     created: Vec<StreamName>,
 }
 
-/// Bootstraps a new cluster, applies pending grants, and creates the subscribed streams and their
-/// subscriptions.
+/// Bootstraps a new cluster, applies pending grants, and creates the streams and subscriptions that
+/// the flags name.
 async fn provision(
     mut admin: AdminConnection,
     dir: &DevDir,
     trust_domain: &str,
-    subscribe: &[SubscribeArg],
+    args: &Args,
 ) -> anyhow::Result<ProvisionResult> {
+    let Args { subscribe, parking, .. } = args;
     if admin.cluster_id.is_empty() {
         // The identity file is written last and atomically. After a crash the directory is either
         // bootstrapped or still empty, in which case any new id works.
@@ -648,24 +620,13 @@ async fn provision(
     }
     let leader = admin.leader_info().await?.node_id;
     let mut created = Vec::new();
-    for SubscribeArg { stream, .. } in subscribe {
+    for stream in subscribe.iter().map(|arg| &arg.stream).chain(&parking.park_to) {
         if create_if_missing(&mut admin, stream).await? {
             created.push(stream.clone());
         }
     }
-    if subscribe.is_empty() {
-        return Ok(ProvisionResult { cluster_id, leader, created });
-    }
-    let pusher = certificates::pusher(trust_domain)?.as_str().to_owned();
-    let request =
-        |arg: &SubscribeArg| subscription_request(arg.name(), &arg.stream, vec![pusher.clone()]);
-    let refusals = admin.put_subscriptions(subscribe.iter().map(request).collect()).await?;
-    for (subscribed, refusal) in subscribe.iter().zip(refusals) {
-        if let Some(refusal) = refusal {
-            let error = anyhow!(refusal.message);
-            return Err(error.context(format!("--subscribe {}", subscribed.stream)));
-        }
-    }
+    let pusher = certificates::pusher(trust_domain)?;
+    subscriptions::declare(&mut admin, subscribe, parking, pusher.as_str()).await?;
     Ok(ProvisionResult { cluster_id, leader, created })
 }
 
@@ -704,12 +665,8 @@ async fn grant_on_all_streams(admin: &mut AdminConnection) -> anyhow::Result<()>
 }
 
 /// Returns the startup message, with the addresses and suggested next commands.
-fn banner(
-    running: &DevInfo,
-    dir: &DevDir,
-    subscribe: &[SubscribeArg],
-    provisioned: &ProvisionResult,
-) -> String {
+fn banner(running: &DevInfo, dir: &DevDir, args: &Args, provisioned: &ProvisionResult) -> String {
+    let Args { subscribe, parking, .. } = args;
     let mut text = String::from("Pyramid is ready.\n\n");
     let mut row = |name: &str, value: &str| {
         writeln!(text, "  {name:<8}{value}").expect("writing to a String cannot fail");
@@ -733,11 +690,15 @@ fn banner(
     let data = dir.path.display();
     row("Data", &format!("{data}  (log, encryption key in kek, certificates in tls/)"));
     row("Chunks", &running.object_store);
+    let describe = |stream: &StreamName| {
+        let created = if provisioned.created.contains(stream) { ", created" } else { "" };
+        format!("stream {stream}{created}")
+    };
     for subscribed in subscribe {
-        let created =
-            if provisioned.created.contains(&subscribed.stream) { ", created" } else { "" };
-        let value = format!("stream {}{created} → {}", subscribed.stream, subscribed.application());
-        row("Push", &value);
+        row("Push", &format!("{} → {}", describe(&subscribed.stream), subscribed.application()));
+    }
+    if let Some(target) = &parking.park_to {
+        row("Park", &format!("rejected records → {}", describe(target)));
     }
     let stream = subscribe.first().map_or("orders", |subscribed| subscribed.stream.as_str());
     let stream = shell_quote(stream);
@@ -756,6 +717,9 @@ fn banner(
         "  echo '{{\"item\":\"tea\"}}' | pyramid stream append {stream}\n  \
          pyramid stream read {stream}\n"
     ));
+    if !subscribe.is_empty() {
+        text.push_str("  pyramid sub status\n");
+    }
     if !running.replicas.is_empty() {
         text.push_str("  pyramid replica list\n");
     }
@@ -766,23 +730,6 @@ fn banner(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn subscribe_flag_needs_a_stream_and_a_port() {
-        let subscribed =
-            |stream: &str, port| SubscribeArg { stream: stream.parse().unwrap(), port };
-        assert_eq!(subscription("orders=50051"), Ok(subscribed("orders", 50051)));
-        assert_eq!(subscription("a=b=1"), Ok(subscribed("a=b", 1)));
-        for text in ["orders", "orders=", "orders=0", "orders=65536", "=1", "a\n=1"] {
-            assert!(subscription(text).is_err(), "{text:?}");
-        }
-    }
-
-    #[test]
-    fn subscription_is_in_the_namespace_of_its_stream() {
-        let names = ["orders=1", "shop/orders=1"].map(|text| subscription(text).unwrap().name());
-        assert_eq!(names, ["dev-orders", "shop/dev-orders"]);
-    }
 
     #[test]
     fn replicas_share_the_memory_and_the_volume() {

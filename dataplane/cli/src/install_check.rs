@@ -69,15 +69,15 @@ impl CheckFinding {
         Self { check, state: CheckStatus::Failed, message: message.into(), fix: Some(fix) }
     }
 
-    fn to_text(&self) -> String {
+    fn to_text(&self) -> Vec<String> {
         let Self { check, state, message, fix } = self;
         let state = match state {
             CheckStatus::Ok => "ok",
             CheckStatus::Info => "info",
             CheckStatus::Failed => "FAILED",
         };
-        let fix = fix.as_ref().map(|command| format!("\n{:23}-> {command}", ""));
-        format!("{state:<8}{check:<15}{message}{}", fix.unwrap_or_default())
+        let fix = fix.as_ref().map(|command| format!("{:23}-> {command}", ""));
+        [format!("{state:<8}{check:<15}{message}")].into_iter().chain(fix).collect()
     }
 }
 
@@ -89,7 +89,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         for finding in findings {
             failed += u64::from(finding.state == CheckStatus::Failed);
             ignore_closed(match output.format() {
-                OutputFormat::Text => output.line(finding.to_text()),
+                OutputFormat::Text => finding.to_text().iter().try_for_each(|it| output.line(it)),
                 OutputFormat::Json => output.json(&finding),
             })?;
         }
@@ -618,11 +618,11 @@ mod tests {
         let finding =
             CheckFinding::failed("operator", "has no replicas", "kubectl scale".to_owned());
         let expected =
-            "FAILED  operator       has no replicas\n                       -> kubectl scale";
+            ["FAILED  operator       has no replicas", "                       -> kubectl scale"];
         assert_eq!(finding.to_text(), expected);
         assert_eq!(
             CheckFinding::ok("crds", "installed").to_text(),
-            "ok      crds           installed"
+            ["ok      crds           installed"]
         );
         let json = r#"{"check":"crds","state":"info","message":"a","fix":null}"#;
         assert_eq!(serde_json::to_string(&CheckFinding::info("crds", "a")).unwrap(), json);

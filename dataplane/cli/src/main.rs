@@ -34,14 +34,18 @@ mod stream;
 mod sub;
 mod verify;
 
-use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
-use crate::output::{Output, OutputClosed, OutputFormat};
+use crate::output::{Output, OutputClosed, OutputFormat, print_notice};
 use crate::signals::{EXIT_INTERRUPTED, InterruptedError};
+use crate::stream::control::ErrorList;
+use crate::stream::read::UsageError;
+
+/// The exit code for invalid usage, as in `clap`.
+const EXIT_USAGE: u8 = 2;
 
 /// The musl allocator is slow in multi-threaded programs.
 #[cfg(target_env = "musl")]
@@ -90,7 +94,7 @@ enum Command {
     Stream(Box<stream::Args>),
     /// Print the last records of a stream (alias for `pyramid stream tail`).
     Tail(Box<stream::TailCommand>),
-    /// Show subscriptions and their lag, and manage them outside Kubernetes.
+    /// Show the lag of subscriptions, pause them, and retry or skip records.
     Sub(sub::Args),
     /// List, add, remove and replace the replicas of a Writer.
     Replica(replica::Args),
@@ -155,8 +159,15 @@ fn main() -> ExitCode {
 
 /// Prints the error and its causes on one line, and returns the exit code.
 fn report_error(error: &anyhow::Error) -> ExitCode {
-    // A failure to write to standard error cannot be reported.
-    drop(writeln!(std::io::stderr(), "error: {error:#}"));
+    match error.downcast_ref() {
+        Some(ErrorList(errors)) => {
+            errors.iter().for_each(|error| print_notice(&format!("error: {error}")));
+        }
+        None => print_notice(&format!("error: {error:#}")),
+    }
+    if error.is::<UsageError>() {
+        return ExitCode::from(EXIT_USAGE);
+    }
     if error.is::<InterruptedError>() {
         return ExitCode::from(EXIT_INTERRUPTED);
     }
@@ -183,6 +194,7 @@ struct CompletionArgs {
 fn print_completion(args: &CompletionArgs, output: &mut Output) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Args::command(), "pyramid", &mut script);
-    output.line(script.trim_ascii_end())?;
+    let script = String::from_utf8(script)?;
+    script.trim_end().lines().try_for_each(|line| output.line(line))?;
     output.flush()
 }

@@ -18,6 +18,10 @@ impl Args {
         false
     }
 
+    pub(crate) fn namespace_flag(&self) -> Option<&str> {
+        None
+    }
+
     pub(crate) fn has_kubeconfig(&self) -> bool {
         false
     }
@@ -43,6 +47,13 @@ impl Cluster {
     }
 
     pub(crate) async fn list_streams(&self, _: &str) -> anyhow::Result<Vec<pb::StreamInfo>> {
+        match *self {}
+    }
+
+    pub(crate) async fn list_all_streams(
+        &self,
+        _: &str,
+    ) -> anyhow::Result<(Vec<pb::StreamInfo>, Vec<String>)> {
         match *self {}
     }
 

@@ -1,9 +1,14 @@
 //! Command output as text or JSON lines, value formatting, and progress bars.
+//!
+//! Everything that a command prints passes through [`Output::line`] or [`print_notice`]. On a
+//! terminal, both escape control characters, including newlines, so callers need not know which
+//! text is remote. Text with several lines must be printed line by line. Pipes and files get the
+//! exact bytes.
 
 use std::borrow::Cow;
 use std::fmt;
 use std::fs::File;
-use std::io::{self, BufWriter, ErrorKind, Stdout, Write};
+use std::io::{self, BufWriter, ErrorKind, IsTerminal, Stdout, Write};
 use std::ops::RangeInclusive;
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -12,7 +17,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::ValueEnum;
 use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
-use jiff::Timestamp;
+use jiff::{Span, SpanRelativeTo, Timestamp};
+use pyramid_protocol::{Clock, SystemClock};
+use pyramid_telemetry::terminal;
 use serde::Serialize;
 use serde_json::{Map, Value};
 use tokio::io::Interest;
@@ -36,11 +43,13 @@ pub(crate) struct OutputClosed;
 pub(crate) struct Output {
     stdout: BufWriter<Stdout>,
     format: OutputFormat,
+    is_terminal: bool,
 }
 
 impl Output {
     pub(crate) fn new(format: OutputFormat) -> Self {
-        Self { stdout: BufWriter::new(io::stdout()), format }
+        let stdout = io::stdout();
+        Self { is_terminal: stdout.is_terminal(), stdout: BufWriter::new(stdout), format }
     }
 
     pub(crate) fn format(&self) -> OutputFormat {
@@ -65,11 +74,9 @@ impl Output {
         }
     }
 
-    /// Writes the bytes, followed by a newline.
+    /// Writes the bytes as one line. They are escaped on a terminal.
     pub(crate) fn line(&mut self, line: impl AsRef<[u8]>) -> anyhow::Result<()> {
-        let written =
-            self.stdout.write_all(line.as_ref()).and_then(|()| self.stdout.write_all(b"\n"));
-        written.map_err(map_write_error)
+        write_line(&mut self.stdout, line.as_ref(), self.is_terminal).map_err(map_write_error)
     }
 
     /// Writes one JSON object on its own line.
@@ -77,7 +84,7 @@ impl Output {
         self.line(serde_json::to_vec(value)?)
     }
 
-    /// Prints a result in the selected format, and flushes.
+    /// Prints a result of one line in the selected format, and flushes.
     pub(crate) fn print(&mut self, text: &str, json: &impl Serialize) -> anyhow::Result<()> {
         self.print_all([text], [json])
     }
@@ -100,6 +107,15 @@ impl Output {
     }
 }
 
+fn write_line(writer: &mut impl Write, line: &[u8], is_terminal: bool) -> io::Result<()> {
+    if is_terminal {
+        writer.write_all(terminal::escape(line).as_bytes())?;
+    } else {
+        writer.write_all(line)?;
+    }
+    writer.write_all(b"\n")
+}
+
 fn map_write_error(error: io::Error) -> anyhow::Error {
     if error.kind() == ErrorKind::BrokenPipe { OutputClosed.into() } else { error.into() }
 }
@@ -109,10 +125,18 @@ pub(crate) fn ignore_closed(printed: anyhow::Result<()>) -> anyhow::Result<()> {
     printed.or_else(|error| if error.is::<OutputClosed>() { Ok(()) } else { Err(error) })
 }
 
-/// Prints a message to standard error, where it cannot mix with results.
+/// Prints one line to standard error, where it cannot mix with results. It is escaped on a
+/// terminal.
 pub(crate) fn print_notice(text: &str) {
+    let mut stderr = io::stderr().lock();
+    let is_terminal = stderr.is_terminal();
     // A failure to write to standard error cannot be reported.
-    drop(writeln!(io::stderr(), "{text}"));
+    drop(write_line(&mut stderr, text.as_bytes(), is_terminal));
+}
+
+/// Escapes remote text wherever it is printed, for text that is measured or laid out first.
+pub(crate) fn escape_for_terminal(text: &str) -> Cow<'_, str> {
+    terminal::escape(text.as_bytes())
 }
 
 /// Quotes an argument so that a suggested command can be pasted into a shell.
@@ -292,8 +316,26 @@ pub(crate) fn format_time(time_ms: u64) -> String {
     format!("{:.3}", time.unwrap_or(Timestamp::MAX))
 }
 
-/// Parses an RFC 3339 time, or a number of milliseconds since the Unix epoch.
+/// Parses an RFC 3339 time, a number of milliseconds since the Unix epoch, or a time relative to
+/// this machine's clock.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
+    parse_relative_time(text, SystemClock.wall_ms()).map_or_else(|| parse_absolute_time(text), Ok)
+}
+
+/// Parses a time in the past, such as `15m`, `1h30m` or `2d`, or one in the future, such as `+15m`.
+fn parse_relative_time(text: &str, now_ms: u64) -> Option<u64> {
+    // `Span` would take a time of day, such as 18:30:00, for a duration.
+    let span: Span = text.parse().ok().filter(|_| !text.contains(':'))?;
+    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    let distance_ms = u64::try_from(duration.unsigned_abs().as_millis()).ok()?;
+    Some(if text.starts_with('+') {
+        now_ms.saturating_add(distance_ms)
+    } else {
+        now_ms.saturating_sub(distance_ms)
+    })
+}
+
+fn parse_absolute_time(text: &str) -> Result<u64, String> {
     if let Ok(time_ms) = text.parse() {
         return if UNIX_SECONDS_RANGE.contains(&time_ms) {
             Err(format!(
@@ -312,7 +354,8 @@ pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
                 "missing time zone; use {text}Z for UTC, or an offset as in {text}+02:00"
             );
         }
-        "expected a time such as 2026-11-24T18:30:00Z, or milliseconds since the Unix epoch"
+        "expected a time such as 2026-11-24T18:30:00Z, an age such as 15m or 2d, or milliseconds \
+         since the Unix epoch"
             .to_owned()
     })
 }
@@ -411,6 +454,29 @@ mod tests {
         assert_eq!(parse_time("2026-11-24 07:00:00-05:00"), Ok(noon));
         assert_eq!(parse_time("2026-11-24T12:00:00.5z"), Ok(noon + 500));
         assert_eq!(parse_time("2026-11-24T12:00:00.123456Z"), Ok(noon + 123));
+    }
+
+    #[test]
+    fn relative_times_are_in_the_past_without_a_plus() {
+        const NOW_MS: u64 = 1_764_000_000_000;
+        for (text, expected) in [
+            ("0s", NOW_MS),
+            ("250ms", NOW_MS - 250),
+            ("15m", NOW_MS - 900_000),
+            ("-15m", NOW_MS - 900_000),
+            ("15 minutes ago", NOW_MS - 900_000),
+            ("1h30m", NOW_MS - 5_400_000),
+            ("2d", NOW_MS - 172_800_000),
+            ("1w", NOW_MS - 604_800_000),
+            ("+15m", NOW_MS + 900_000),
+            ("9999w", 0),
+        ] {
+            assert_eq!(parse_relative_time(text, NOW_MS), Some(expected), "{text}");
+        }
+        // Months and years have no fixed length.
+        for text in ["15", "m", "18:30:00", "1mo", "1y", "+15m ago", "99999999999999999999d"] {
+            assert_eq!(parse_relative_time(text, NOW_MS), None, "{text}");
+        }
     }
 
     #[test]

@@ -5,6 +5,8 @@ pub(crate) mod control;
 mod input;
 mod permissions;
 pub(crate) mod read;
+mod scan;
+mod selection;
 
 use clap::Subcommand;
 
@@ -25,7 +27,7 @@ pub(crate) struct Args {
 #[command(after_help = "\
 Examples:
   pyramid tail orders                          # Print the last 10 records
-  pyramid tail orders -n 1 -f                  # Print the last record, then follow")]
+  pyramid tail orders --last 1 -f              # Print the last record, then follow")]
 pub(crate) struct TailCommand {
     #[command(flatten)]
     backend: BackendArgs,

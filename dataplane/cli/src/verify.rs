@@ -215,9 +215,11 @@ async fn remove_outdated(
 
 fn report_exit_code(report: &Report) -> u8 {
     let is_unreadable = |kind: &FindingKind| matches!(kind, FindingKind::Unreadable { .. });
+    // Findings beyond the limit of the list can be of any kind.
+    let is_complete = report.findings.len() as u64 == report.finding_count;
     if report.is_clean() {
         0
-    } else if report.findings.iter().all(|finding| is_unreadable(&finding.kind)) {
+    } else if is_complete && report.findings.iter().all(|finding| is_unreadable(&finding.kind)) {
         EXIT_UNREADABLE
     } else {
         EXIT_FAILED
@@ -543,7 +545,8 @@ fn referenced_chunk(
 /// The suffix for streams that the Writer does not list.
 const UNLISTED_SUFFIX: &str = " (not listed)";
 
-/// The maximum number of findings, and of notes, in text output. JSON output has no such limit.
+/// The maximum number of findings, and of notes, in text output. JSON output has up to
+/// [`verify::LISTED_MAX`].
 const PRINTED_FINDINGS_MAX: usize = 100;
 
 /// Prints the report. If a Writer was queried, `listed` holds its streams, and `unshipped` the
@@ -596,8 +599,8 @@ fn to_text(
         lines.push(format!("{}: {}", finding.kind.as_str(), describe_finding(finding)));
         lines.push(format!("  {}", remediation(&finding.kind)));
     }
-    let hidden = report.finding_count.saturating_sub(PRINTED_FINDINGS_MAX as u64);
-    lines.extend(overflow_line(hidden, "finding"));
+    let printed = report.findings.len().min(PRINTED_FINDINGS_MAX);
+    lines.extend(overflow_line(printed, report.findings.len(), report.finding_count, "finding"));
     lines.extend(note_lines(report));
     if report.finding_count + report.note_count > 0 {
         lines.push(String::new());
@@ -629,10 +632,14 @@ fn note_lines(report: &Report) -> Vec<String> {
     let is_alike = |a: &Note, b: &Note| {
         a.kind == NoteKind::Extra && (&a.kind, &a.stream) == (&b.kind, &b.stream)
     };
-    let (mut lines, mut hidden) = (Vec::new(), report.note_count);
-    for alike in report.notes.chunk_by(is_alike).take(PRINTED_FINDINGS_MAX) {
+    let mut groups: Vec<_> = report.notes.chunk_by(is_alike).collect();
+    // Every trimmed stream has a note, and these must not displace the notes about bad objects.
+    let is_bad = |note: &Note| matches!(note.kind, NoteKind::BadExtra { .. });
+    groups.sort_by_key(|alike| !alike.first().is_some_and(is_bad));
+    let (mut lines, mut printed) = (Vec::new(), 0);
+    for alike in groups.into_iter().take(PRINTED_FINDINGS_MAX) {
         let Some((first, others)) = alike.split_first() else { continue };
-        hidden = hidden.saturating_sub(alike.len() as u64);
+        printed += alike.len();
         let text = if others.is_empty() {
             note_text(first)
         } else {
@@ -645,7 +652,7 @@ fn note_lines(report: &Report) -> Vec<String> {
         };
         lines.push(format!("note: {text}"));
     }
-    lines.extend(overflow_line(hidden, "note"));
+    lines.extend(overflow_line(printed, report.notes.len(), report.note_count, "note"));
     lines
 }
 
@@ -660,9 +667,16 @@ fn unshipped_line(unshipped: Option<u64>) -> Option<String> {
     }
 }
 
-fn overflow_line(hidden: u64, noun: &str) -> Option<String> {
+/// Describes the entries that were not printed. `listed` of the `total` are in the report.
+fn overflow_line(printed: usize, listed: usize, total: u64, noun: &str) -> Option<String> {
+    let hidden = total.saturating_sub(printed as u64);
     let more = pluralize(hidden, &format!("more {noun}"));
-    (hidden > 0).then(|| format!("and {more}; use --output json to see all"))
+    let advice = if listed as u64 == total {
+        "use --output json to see all"
+    } else {
+        "the report is full, so verify fewer streams with --stream"
+    };
+    (hidden > 0).then(|| format!("and {more}; {advice}"))
 }
 
 /// Formats the stream, offsets and object of a finding.
@@ -842,6 +856,47 @@ mod tests {
             next_offset: Offset::new(next),
             head_sha256: [0; 32],
         }
+    }
+
+    fn empty_report() -> Report {
+        Report {
+            cluster_id: ClusterId::from_slice(&[1; 16]).unwrap(),
+            epoch: Some(1),
+            streams: Vec::new(),
+            objects: 0,
+            bytes: 0,
+            findings: Vec::new(),
+            finding_count: 0,
+            notes: Vec::new(),
+            note_count: 0,
+        }
+    }
+
+    /// Such a report remains if the listed findings were about chunks that have been trimmed.
+    #[test]
+    fn unlisted_findings_are_not_taken_for_an_outage() {
+        let kind = FindingKind::Unreadable { reason: "timeout".to_owned() };
+        let findings = vec![Finding { kind, object: None, stream: None, offsets: None }];
+        let complete = Report { findings, finding_count: 1, ..empty_report() };
+        assert_eq!(report_exit_code(&complete), EXIT_UNREADABLE);
+        let cut = Report { finding_count: 2, ..complete };
+        assert_eq!(report_exit_code(&cut), EXIT_FAILED);
+        let more = "and 1 more finding; the report is full, so verify fewer streams with --stream";
+        assert!(to_text(&cut, None, None).iter().any(|line| line == more));
+    }
+
+    #[test]
+    fn harmless_notes_do_not_hide_a_bad_object() {
+        let note = |kind| Note { kind, object: None, stream: None, offsets: None };
+        let bad = note(NoteKind::BadExtra { problem: FindingKind::Damaged });
+        let mut notes = vec![note(NoteKind::StartsLater); PRINTED_FINDINGS_MAX];
+        notes.push(bad.clone());
+        let lines = note_lines(&Report { note_count: notes.len() as u64, notes, ..empty_report() });
+        assert_eq!(lines[0], format!("note: {}", note_text(&bad)));
+        assert_eq!(
+            lines[PRINTED_FINDINGS_MAX..],
+            ["and 1 more note; use --output json to see all"]
+        );
     }
 
     #[test]

@@ -63,7 +63,7 @@ pub use canary::Canary;
 pub use directory::{create_directory, sync_directory};
 pub use environment::{Clock, Entropy, SeededEntropy, SystemClock, SystemEntropy, millis};
 pub use exit_code::ExitCode;
-pub use offset::{Offset, Position, StreamId};
+pub use offset::{Offset, Position, PositionToken, StreamId};
 pub use operator_term::{OperatorTerm, ParseOperatorTermError};
 pub use records::Records;
 pub use spiffe_id::{Grantee, ParseGranteeError, ParseSpiffeIdError, SpiffeId};

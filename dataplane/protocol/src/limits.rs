@@ -34,6 +34,18 @@ pub const NAME_BYTES_MAX: usize = 256;
 /// The maximum number of streams in one subscription.
 pub const SUBSCRIPTION_STREAMS_MAX: usize = 1024;
 
+/// The maximum number of skips in one subscription.
+pub const SKIPS_MAX: usize = 100;
+
+/// The maximum length of the reason of a skip, in bytes of UTF-8.
+pub const SKIP_REASON_BYTES_MAX: usize = 256;
+
+/// The maximum length of a subscription's retry token, in bytes of UTF-8.
+pub const RETRY_TOKEN_BYTES_MAX: usize = 64;
+
+/// The largest number of consecutive records that a subscription may be configured to park.
+pub const PARKED_IN_A_ROW_MAX: u32 = 1000;
+
 /// The maximum number of streams in one `Watch`, counting duplicates.
 pub const WATCH_STREAMS_MAX: usize = SUBSCRIPTION_STREAMS_MAX;
 
@@ -47,7 +59,7 @@ pub const IDENTITY_BYTES_MAX: usize = 2048;
 /// and any single batch in a push.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// The maximum size of a `WatchStats` response. It is smaller than [`MESSAGE_BYTES_MAX`] because
+/// The maximum size of a page of subscription statistics. It is below [`MESSAGE_BYTES_MAX`] because
 /// the operator decodes responses from Writers that tenants run.
 pub const STATS_BYTES_MAX: usize = 512 << 10;
 

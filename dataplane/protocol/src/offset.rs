@@ -113,9 +113,51 @@ impl fmt::Display for Position {
     }
 }
 
+/// A position as one word, `STREAM_ID:EPOCH:OFFSET`, for command lines and record headers. Each
+/// position has exactly one such form.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PositionToken(pub Position);
+
+/// A text is not a [`PositionToken`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected a position of the form STREAM_ID:EPOCH:OFFSET, such as 4711:1:20")]
+pub struct InvalidPositionToken;
+
+impl fmt::Display for PositionToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Position { stream_id, epoch, offset } = self.0;
+        write!(f, "{stream_id}:{epoch}:{offset}")
+    }
+}
+
+impl std::str::FromStr for PositionToken {
+    type Err = InvalidPositionToken;
+
+    fn from_str(text: &str) -> Result<Self, InvalidPositionToken> {
+        let parse = || {
+            let mut numbers = text.split(':');
+            let stream_id = StreamId::new(numbers.next()?.parse().ok()?)?;
+            let epoch = numbers.next()?.parse().ok()?;
+            let offset = Offset::new(numbers.next()?.parse().ok()?);
+            Some(Self(Position { stream_id, epoch, offset }))
+        };
+        parse().filter(|token| token.to_string() == text).ok_or(InvalidPositionToken)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn position_token_has_one_form() {
+        let position =
+            Position { stream_id: StreamId::new(7).unwrap(), epoch: 2, offset: Offset::new(0) };
+        assert_eq!("7:2:0".parse(), Ok(PositionToken(position)));
+        for text in ["", "7:2", "7:2:0:", "07:2:0", "+7:2:0", "0:2:0", "7:2:-1", "7:2:0 "] {
+            assert_eq!(text.parse::<PositionToken>(), Err(InvalidPositionToken), "{text}");
+        }
+    }
 
     #[test]
     fn stream_ids_fit_53_bits_and_are_not_zero() {

@@ -31,6 +31,56 @@ pub mod stored {
     }
 }
 
+impl v1::PutSubscription {
+    /// Returns the declaration as a Writer stores it, without its object: defaults are filled in
+    /// and lists are sorted. The Writer and the operator both hash this form.
+    #[must_use]
+    pub fn content(&self) -> stored::v1::Subscription {
+        use stored::v1::{StoredDeliveryMode, StoredStartFrom};
+
+        let start_from = match self.start_from() {
+            v1::StartFrom::Unspecified | v1::StartFrom::Earliest => StoredStartFrom::Earliest,
+            v1::StartFrom::Latest => StoredStartFrom::Latest,
+        };
+        let mode = match self.mode() {
+            v1::DeliveryMode::Unspecified | v1::DeliveryMode::Broadcast => {
+                StoredDeliveryMode::Broadcast
+            }
+            v1::DeliveryMode::Exclusive => StoredDeliveryMode::Exclusive,
+        };
+        let sorted_set = |list: &[String]| {
+            let mut list = list.to_vec();
+            list.sort_unstable();
+            list.dedup();
+            list
+        };
+        // Two skips at one position may contradict each other, so they are kept to be refused.
+        let mut skips = self.skips.clone();
+        skips.sort_by_key(v1::Skip::sort_key);
+        stored::v1::Subscription {
+            object: None,
+            name: self.name.clone(),
+            streams: sorted_set(&self.streams),
+            start_from: start_from.into(),
+            paused: self.paused,
+            mode: mode.into(),
+            ack_timeout_ms: self.ack_timeout_ms,
+            service_accounts: sorted_set(&self.service_accounts),
+            skips,
+            retry_token: self.retry_token.clone(),
+            parking: self.parking.clone(),
+        }
+    }
+}
+
+impl v1::Skip {
+    /// Returns the stream id, epoch and offset of `at`, by which stored skips are sorted.
+    #[must_use]
+    pub fn sort_key(&self) -> Option<(u64, u32, u64)> {
+        self.at.map(|at| (at.stream_id, at.epoch, at.offset))
+    }
+}
+
 impl fmt::Debug for ChunkLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The URL may be presigned, so it is a secret too.

@@ -2,7 +2,8 @@
 //!
 //! Each event is one line, either as text or as a JSON object with `timestamp`, `level`, `target`,
 //! `message` and the event's own fields. JSON lines omit spans, so each event must carry the fields
-//! that it needs.
+//! that it needs. Control characters are escaped, because events quote remote text and logs are
+//! read on terminals.
 
 use std::{backtrace::Backtrace, io};
 
@@ -13,6 +14,8 @@ use tracing_subscriber::{
     fmt::{self, MakeWriter},
     layer::SubscriberExt,
 };
+
+use crate::terminal;
 
 /// The logging flags that all programs share.
 #[derive(Clone, Debug, clap::Args)]
@@ -99,7 +102,7 @@ pub fn subscriber(
     let names_raft = filter.contains(RAFT_LIBRARY);
     let filter = EnvFilter::try_new(filter)
         .map_err(|source| Error::Filter { filter: filter.to_owned(), source })?;
-    let lines = fmt::layer().with_writer(writer);
+    let lines = fmt::layer().with_writer(EscapingWriter(writer));
     let lines = match format {
         LogFormat::Text => lines.boxed(),
         LogFormat::Json => {
@@ -110,6 +113,29 @@ pub fn subscriber(
         is_safe_to_log(event) && (names_raft || !is_raft_noise(event))
     }));
     Ok(Box::new(tracing_subscriber::registry().with(lines.with_filter(filter))))
+}
+
+/// Escapes each event. The formatter passes a whole event to one `write` call.
+struct EscapingWriter<W>(W);
+
+impl<'a, M: MakeWriter<'a>> MakeWriter<'a> for EscapingWriter<M> {
+    type Writer = EscapingWriter<M::Writer>;
+
+    fn make_writer(&'a self) -> Self::Writer {
+        EscapingWriter(self.0.make_writer())
+    }
+}
+
+impl<W: io::Write> io::Write for EscapingWriter<W> {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let line = terminal::escape(event.strip_suffix(b"\n").unwrap_or(event));
+        self.0.write_all(format!("{line}\n").as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 /// The Raft library, whose events are logged only if the filter names it.
@@ -246,6 +272,18 @@ mod tests {
         for part in ["INFO", module_path!(), "shipped", "stream=7"] {
             assert!(text.contains(part), "{part} in {text}");
         }
+    }
+
+    #[test]
+    fn remote_text_cannot_forge_a_log_line() {
+        let remote = "\u{1b}[2J\u{9b}\u{202e}\r\nERROR forged";
+        let log = |format| capture("info", format, || tracing::info!(%remote, "a\nb"));
+        let text = log(LogFormat::Text);
+        let expected = "a\\nb remote=\\u001b[2J\\u009b\\u202e\\r\\nERROR forged\n";
+        assert!(text.ends_with(expected), "{text:?}");
+        let json = log(LogFormat::Json);
+        assert!(json.is_ascii(), "{json:?}");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&json).unwrap()["remote"], remote);
     }
 
     #[test]

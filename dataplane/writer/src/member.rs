@@ -1,8 +1,10 @@
 //! [`Member`], a running replica as the services see it.
 
 pub mod attachments;
+pub(crate) mod lag;
 mod leadership;
 mod membership;
+pub(crate) mod parking;
 pub mod permissions;
 pub(crate) mod refusals;
 pub(crate) mod stats;

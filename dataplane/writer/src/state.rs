@@ -26,8 +26,10 @@ mod image;
 mod index;
 pub mod live_index;
 mod outcome;
+mod positions;
 mod producers;
 mod size;
+mod skips;
 mod stream;
 mod subscriptions;
 pub mod view;
@@ -57,9 +59,11 @@ pub use self::outcome::{
 use self::producers::DuplicateCheck;
 pub use self::producers::{Producer, Producers, is_ended, producer_id};
 pub use self::size::REFERENCE_BYTES;
+pub(crate) use self::skips::check_skips_and_parking;
 pub use self::stream::{
     DIGEST_LEN, DeletingStream, FIRST_DIGEST, FIRST_REVISION, Stream, StreamCursor,
 };
+pub(crate) use self::subscriptions::namespace;
 
 impl State {
     /// Applies the next entry of the log.
@@ -101,6 +105,9 @@ impl State {
                     applied.voided = true;
                     Err(ControlRefusal::Voided)
                 };
+                if let Some(change) = &applied.change {
+                    self.prune_positions(change);
+                }
                 applied.control = Some(outcome.unwrap_or_else(ControlOutcome::Refused));
             }
             Entry::Blank => {}

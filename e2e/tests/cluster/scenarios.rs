@@ -17,6 +17,7 @@ mod fake_webhooks;
 mod faults;
 mod mesh;
 mod metrics;
+mod on_call;
 mod pods;
 mod rbac;
 mod recovery;
@@ -188,6 +189,7 @@ fn exclusive_scenarios() -> Vec<Scenario> {
         upgrade::outage_blocks_only_annotated_pods,
         deletion::namespace_deletion_waits_for_the_operator,
         faults::appends_survive_writer_restarts,
+        on_call::poison_is_retried_skipped_and_parked,
         faults::operators_and_writer_restart_together,
         faults::delivery_survives_a_bucket_outage,
         faults::consumer_survives_a_node_crash,

@@ -165,6 +165,38 @@ spec:
           annotations:
             summary: An application is not accepting records; its pusher keeps retrying.
             runbook_url: {{ $runbooks }}#pyramidapplicationnotaccepting
+        - alert: PyramidSubscriptionLagging
+          # Only the leader reports subscriptions. Without `pod`, a failover does not resolve an alert.
+          expr: >-
+            (max by (namespace, subscription) (pyramid_writer_subscription_lag_seconds) > {{ int64 .Values.monitoring.rules.lagSeconds }}
+            or max by (namespace, subscription) (pyramid_writer_subscription_lag_unknown) == 1)
+            unless max by (namespace, subscription) (pyramid_writer_subscription_paused) == 1
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: An application is far behind its streams, or its lag is unknown.
+            runbook_url: {{ $runbooks }}#pyramidsubscriptionlagging
+        - alert: PyramidSubscriptionNoConsumers
+          # A consumer may scale to zero while it has nothing to read.
+          expr: >-
+            max by (namespace, subscription) (pyramid_writer_subscription_pushers) == 0
+            unless max by (namespace, subscription) (pyramid_writer_subscription_lag_records) == 0
+            unless max by (namespace, subscription) (pyramid_writer_subscription_paused) == 1
+          for: 15m
+          labels:
+            severity: warning
+          annotations:
+            summary: Records are waiting, but no Pod consumes the Subscription.
+            runbook_url: {{ $runbooks }}#pyramidsubscriptionnoconsumers
+        - alert: PyramidUnreadRecordsExpiring
+          expr: max by (namespace, subscription) (pyramid_writer_subscription_expiring_records) > 0
+          for: 1m
+          labels:
+            severity: critical
+          annotations:
+            summary: Retention is about to remove records that an application has not read.
+            runbook_url: {{ $runbooks }}#pyramidunreadrecordsexpiring
         - alert: PyramidPusherNotAttached
           expr: pyramid_pusher_attached < pyramid_pusher_subscriptions
           for: 15m

@@ -39,6 +39,8 @@ pub(crate) struct StreamResolution {
     pub(crate) forbidden: BTreeSet<String>,
     /// The error if the selector is invalid.
     pub(crate) bad_selector: Option<String>,
+    /// The Stream in `onReject.parkTo`, if there is one and it exists.
+    pub(crate) parking_target: Option<ResolvedStream>,
 }
 
 impl StreamResolution {
@@ -86,19 +88,29 @@ pub(crate) fn resolve(
             }
         }
     }
+    let target = parking_target(subscription);
+    let found = target.as_ref().and_then(|(namespace, name)| streams.find(namespace, name));
+    resolution.parking_target = found.and_then(|it| it.0.as_ref().ok().map(resolve_stream));
     let Some(selector) = subscription.spec.selector.clone() else { return resolution };
     match Selector::try_from(selector) {
         Ok(selector) => {
             let all = streams.list_in_namespace(&own);
             let readable = all.iter().filter_map(|guarded| guarded.0.as_ref().ok());
             let selected = readable.filter(|stream| selector.matches(stream.labels()));
-            resolution.streams.extend(
-                selected.map(|stream| ((own.clone(), stream.name_any()), resolve_stream(stream))),
-            );
+            let selected =
+                selected.map(|stream| ((own.clone(), stream.name_any()), resolve_stream(stream)));
+            resolution.streams.extend(selected.filter(|(key, _)| Some(key) != target.as_ref()));
         }
         Err(error) => resolution.bad_selector = Some(error.to_string()),
     }
     resolution
+}
+
+/// Returns the namespace and name in `onReject.parkTo`.
+pub(crate) fn parking_target(subscription: &Subscription) -> Option<(String, String)> {
+    let target = &subscription.spec.on_reject.as_ref()?.park_to;
+    let own = subscription.metadata.namespace.as_deref().unwrap_or_default();
+    Some((target.namespace_or(own).to_owned(), target.name.clone()))
 }
 
 fn resolve_stream(stream: &Stream) -> ResolvedStream {
@@ -189,6 +201,18 @@ pub(crate) mod tests {
         assert_eq!(resolved_names(&resolution), ["shop/bills", "shop/orders"]);
         let writer = WriterName { namespace: "a".into(), name: "w".into() };
         assert_eq!(resolution.writer(), Some(&writer));
+    }
+
+    #[test]
+    fn selector_never_selects_the_parking_target() {
+        let streams = StreamList(["a", "b"].map(|name| stream("shop", name, BOUND_SPEC)).into());
+        let selected = |target: &str| {
+            let spec = format!("{{selector: {{}}, onReject: {{parkTo: {target}}}}}");
+            resolved_names(&resolve(&subscription(&spec), &streams))
+        };
+        assert_eq!(selected("{name: b}"), ["shop/a"]);
+        assert_eq!(selected("{name: b, namespace: shop}"), ["shop/a"]);
+        assert_eq!(selected("{name: b, namespace: web}"), ["shop/a", "shop/b"]);
     }
 
     #[test]

@@ -6,8 +6,9 @@
 //! cleans up after deleted objects. Each kind has its own rate-limited loop for status updates, so
 //! that Writers and Subscriptions are not delayed by a large number of Streams.
 
-mod delivery;
+pub(super) mod delivery;
 mod orphans;
+mod subscriptions;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -19,10 +20,7 @@ use kube::core::DeserializeGuard;
 use kube::runtime::reflector::ObjectRef;
 use kube::{Resource, ResourceExt};
 use parking_lot::Mutex;
-use pyramid_crds::condition::ConditionStatus::Unknown;
-use pyramid_crds::condition::{find, reasons, types};
-use pyramid_crds::{Stream, Subscription};
-use pyramid_protocol::pb::v1 as pb;
+use pyramid_crds::Stream;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::coop::consume_budget;
@@ -31,15 +29,14 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::delivery::{DeliverySummary, summarize_delivery, to_i64};
+use self::delivery::to_i64;
+use self::subscriptions::{WriterReport, WriterReports, write_subscriptions};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{ObjectKey, ObjectKind, StreamStats, scan_pause};
 use crate::controllers::cache::queue::{Requeue, WorkQueue};
 use crate::controllers::cache::retries::{FailureClass, backoff};
 use crate::controllers::cache::writers::{WriterName, WriterTarget};
-use crate::controllers::resolve::resolve;
-use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate, log_time};
-use crate::controllers::subscription::is_paused;
+use crate::controllers::status::{self, CurrentStatus, StatusUpdate, log_time};
 use crate::kubernetes::STATS_MANAGER;
 use crate::metrics::Controller;
 
@@ -51,12 +48,6 @@ const QUICK_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const SLOW_LANE_PERIOD: Duration = Duration::from_secs(300);
 /// The maximum interval between two polls of a Writer.
 const POLL_SECONDS_MAX: u32 = 10;
-
-/// The reports of the pushers that are attached to one Writer.
-type AttachedPushers = Arc<Vec<pb::AttachedPusher>>;
-
-/// The pusher reports of each Writer, or `None` if it did not respond.
-type PusherReports = BTreeMap<WriterName, Option<AttachedPushers>>;
 
 /// The group of Writers that one loop polls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,7 +126,7 @@ async fn poll_writers(
     cache: &Cache,
     states: &PollStates,
     lane: PollLane,
-    sender: &watch::Sender<Arc<PusherReports>>,
+    sender: &watch::Sender<Arc<WriterReports>>,
 ) {
     let waits = cache.context.settings.waits;
     let seconds = waits.stats_seconds.clamp(1, POLL_SECONDS_MAX);
@@ -173,7 +164,7 @@ async fn poll_with_timeout(
     states: &PollStates,
     lane: PollLane,
     writer: &WriterTarget,
-) -> Result<Option<AttachedPushers>, Elapsed> {
+) -> Result<Option<Arc<WriterReport>>, Elapsed> {
     match lane {
         PollLane::Slow => Ok(poll_writer(cache, writer).await),
         PollLane::Quick => {
@@ -211,9 +202,9 @@ fn record_poll(cache: &Cache, states: &PollStates, writer: &WriterTarget, has_re
     }
 }
 
-/// Refreshes a Writer's declarations if that is due, and returns its pusher reports, or `None` if
-/// it did not respond.
-async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<AttachedPushers> {
+/// Refreshes a Writer's declarations if that is due, and returns its report, or `None` if it
+/// did not respond.
+async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<Arc<WriterReport>> {
     let start = Instant::now();
     let writers = &cache.context.writers;
     let polled = async {
@@ -222,12 +213,12 @@ async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<AttachedPus
                 enqueue(cache, &name);
             }
         }
-        writer.leader(writers)?.stats().await
+        WriterReport::fetch(cache, &writer.leader(writers)?).await
     };
     let polled = polled.await;
     cache.context.metrics.record_reconcile(Controller::Stats, polled.is_ok(), start.elapsed());
     match polled {
-        Ok(stats) => Some(Arc::new(stats.pushers)),
+        Ok(report) => Some(Arc::new(report)),
         Err(error) => {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(writer = %writer.name, error, "failed to poll Writer statistics");
@@ -350,19 +341,7 @@ fn new_throttle(cache: &Cache) -> WriteThrottle {
     WriteThrottle::new(Duration::from_secs(cache.context.settings.waits.stats_seconds.into()))
 }
 
-async fn write_subscriptions(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherReports>>) {
-    let mut throttle = new_throttle(cache);
-    while receiver.changed().await.is_ok() {
-        let reports = Arc::clone(&receiver.borrow_and_update());
-        throttle.prune();
-        for guarded in cache.stores.subscriptions.state() {
-            let Ok(subscription) = &guarded.0 else { continue };
-            write_subscription(cache, &mut throttle, subscription, &reports).await;
-        }
-    }
-}
-
-async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherReports>>) {
+async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<WriterReports>>) {
     let mut throttle = new_throttle(cache);
     while receiver.changed().await.is_ok() {
         throttle.prune();
@@ -384,7 +363,7 @@ async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherRe
 ///
 /// Writes pause during a relist. The API server retains 75 s of events, or the last 100, so after a
 /// longer list they would keep the watch from starting, and the list would be repeated forever.
-async fn write_streams(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherReports>>) {
+async fn write_streams(cache: &Cache, mut receiver: watch::Receiver<Arc<WriterReports>>) {
     let queue = WorkQueue::<DeserializeGuard<Stream>>::default();
     let find = async {
         while receiver.changed().await.is_ok() {
@@ -477,68 +456,6 @@ fn stream_fields(numbers: StreamStats) -> Vec<(&'static str, Value)> {
         ("sizeBytes", json!(to_i64(numbers.size_bytes))),
         ("recoveryPoint", json!(log_time(numbers.recovery_point_ms))),
     ]
-}
-
-async fn write_subscription(
-    cache: &Cache,
-    throttle: &mut WriteThrottle,
-    subscription: &Subscription,
-    reports: &PusherReports,
-) {
-    let own = subscription.namespace().unwrap_or_default();
-    let uid = subscription.uid().unwrap_or_default();
-    let status = subscription.status.as_ref();
-    let conditions = status.map(|status| &*status.conditions).unwrap_or_default();
-    let current = CurrentStatus { object: subscription, status: json!(status), conditions };
-    let full_name = format!("{own}/{}", subscription.name_any());
-    let resolution = resolve(subscription, cache);
-    let (fields, condition) = match resolution.writer().map(|writer| reports.get(writer)) {
-        Some(Some(Some(pushers))) => {
-            let delivery = summarize_delivery(&full_name, is_paused(subscription), pushers);
-            (delivery_fields(&delivery), delivery.delivering)
-        }
-        // The last known statistics are kept.
-        Some(Some(None)) => {
-            let text = "The Writer is not responding";
-            let reason = reasons::ADMIN_UNREACHABLE;
-            let condition = DesiredCondition::new(types::DELIVERING, Unknown, reason, text);
-            (previous_fields(&current.status), condition)
-        }
-        Some(None) | None => {
-            let text = "Waiting for pusher reports";
-            let condition =
-                DesiredCondition::new(types::DELIVERING, Unknown, reasons::PENDING, text);
-            (previous_fields(&Value::Null), condition)
-        }
-    };
-    let old = find(conditions, types::DELIVERING);
-    let is_transition = old.is_none_or(|old| {
-        old.status != condition.status.as_str()
-            || old.reason != condition.reason
-            || old.observed_generation != subscription.metadata.generation
-    });
-    let desired = [condition];
-    let types = &[types::DELIVERING];
-    let update = StatusUpdate { manager: STATS_MANAGER, fields, types, desired: &desired };
-    // Condition transitions are written immediately. Statistics wait for the throttle.
-    if (is_transition || throttle.is_due(&uid)) && status::would_change(&current, &update) {
-        throttle.take(&uid).await;
-        let written = status::write(&cache.context.client, &current, &update).await;
-        log_failure(written, &own, &subscription.name_any());
-    }
-}
-
-const DELIVERY_FIELDS: [&str; 3] = ["connectedPushers", "lagRecords", "streams"];
-
-fn delivery_fields(delivery: &DeliverySummary) -> Vec<(&'static str, Value)> {
-    let streams = if delivery.streams.is_empty() { Value::Null } else { json!(delivery.streams) };
-    let values = [json!(delivery.connected_pushers), json!(delivery.lag_records), streams];
-    DELIVERY_FIELDS.into_iter().zip(values).collect()
-}
-
-fn previous_fields(status: &Value) -> Vec<(&'static str, Value)> {
-    let value = |name| status.get(name).cloned().unwrap_or(Value::Null);
-    DELIVERY_FIELDS.into_iter().map(|name| (name, value(name))).collect()
 }
 
 /// Logs a failed update. It needs no retry, because the next poll writes the statistics again.
@@ -662,6 +579,7 @@ mod tests {
     use kube::runtime::reflector::{self, Store};
     use kube::runtime::watcher::Event;
     use pyramid_protocol::net::{BoxIo, Connect};
+    use pyramid_protocol::pb::v1 as pb;
     use serde::de::DeserializeOwned;
     use tokio::sync::mpsc;
     use tokio::time::advance;
@@ -673,7 +591,7 @@ mod tests {
     use crate::settings::Settings;
     use crate::writer_client::WriterPool;
 
-    fn store<K>(objects: Vec<Value>) -> Store<K>
+    pub(super) fn store<K>(objects: Vec<Value>) -> Store<K>
     where
         K: Resource<DynamicType = ()> + Clone + DeserializeOwned + 'static,
     {
@@ -684,7 +602,7 @@ mod tests {
         store
     }
 
-    fn object(kind: &str, name: &str, spec: &Value) -> Value {
+    pub(super) fn object(kind: &str, name: &str, spec: &Value) -> Value {
         json!({
             "apiVersion": "pyramid.dev/v1alpha1",
             "kind": kind,
@@ -814,10 +732,10 @@ mod tests {
         let names: Vec<String> = (0..1_000).map(|index| format!("s{index}")).collect();
         let cache = cache(kube::Client::new(service, "shop"), &names);
         let writer = WriterName { namespace: "shop".to_owned(), name: "w".to_owned() };
-        let (sender, receiver) = watch::channel(Arc::<PusherReports>::default());
+        let (sender, receiver) = watch::channel(Arc::<WriterReports>::default());
         let test = async {
             for _ in 0..2 {
-                sender.send(Arc::new([(writer.clone(), Some(Arc::default()))].into())).unwrap();
+                sender.send(Arc::new([(writer.clone(), None)].into())).unwrap();
                 let start = Instant::now();
                 for kind in ["/subscriptions/", "/streams/"] {
                     while !written.recv().await.unwrap().contains(kind) {}
@@ -841,7 +759,7 @@ mod tests {
             async move { Ok::<_, kube::Error>(Response::new(request.into_body())) }
         });
         let cache = cache(kube::Client::new(service, "shop"), &["orders".to_owned()]);
-        let (sender, receiver) = watch::channel(Arc::<PusherReports>::default());
+        let (sender, receiver) = watch::channel(Arc::<WriterReports>::default());
         let test = async {
             for is_listing in [true, false] {
                 cache.is_listing_streams.send_replace(is_listing);
@@ -912,17 +830,6 @@ mod tests {
             |names: &[&ObjectKey]| names.iter().map(|&name| (name.clone(), RETRY_DELAY)).collect();
         assert_eq!(tried(FailureClass::Transient).await, (names[..2].to_vec(), waits(&[b, c])));
         assert_eq!(tried(FailureClass::Permanent).await, (names.to_vec(), waits(&[b])));
-    }
-
-    #[test]
-    fn stats_of_unreachable_writer_are_kept() {
-        let status = json!({"connectedPushers": 2, "lagRecords": 7, "observedGeneration": 1});
-        let expected = vec![
-            ("connectedPushers", json!(2)),
-            ("lagRecords", json!(7)),
-            ("streams", Value::Null),
-        ];
-        assert_eq!(previous_fields(&status), expected);
     }
 
     const SECOND: Duration = Duration::from_secs(1);

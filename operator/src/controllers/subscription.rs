@@ -2,6 +2,7 @@
 //! their Writer.
 
 mod decide;
+mod rejected;
 
 use std::sync::Arc;
 
@@ -9,8 +10,7 @@ use futures::FutureExt;
 use kube::ResourceExt;
 use kube::core::DeserializeGuard;
 use pyramid_crds::Subscription;
-use pyramid_crds::condition::ConditionStatus::Unknown;
-use pyramid_crds::condition::{find, reasons, types};
+use pyramid_crds::condition::{find, types};
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -25,12 +25,11 @@ use crate::controllers::cache::writers::{WriterAvailability, WriterTarget};
 use crate::controllers::pause;
 use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
 use crate::controllers::resolve::{StreamResolution, resolve};
-use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
+use crate::controllers::stats::delivery::{DELIVERY_TYPES, DeliverySummary};
+use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
 use crate::kubernetes::{FIELD_MANAGER, STATS_MANAGER};
 use crate::metrics::Controller;
 use crate::writer_client::AdminError;
-
-pub(crate) use decide::is_paused;
 
 /// The number of Subscriptions that are reconciled concurrently.
 const CONCURRENCY: u16 = 16;
@@ -38,8 +37,8 @@ const CONCURRENCY: u16 = 16;
 /// the status update.
 const STEPS_MAX: usize = 16;
 /// The condition types that this controller owns.
-const CONDITION_TYPES: [&str; 4] =
-    [types::READY, types::RESOLVED_REFS, types::PROGRAMMED, types::STALLED];
+const CONDITION_TYPES: [&str; 5] =
+    [types::READY, types::RESOLVED_REFS, types::PROGRAMMED, types::PARKING_READY, types::STALLED];
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
@@ -220,13 +219,10 @@ impl<'a> SubscriptionReconciliation<'a> {
         };
         let client = &self.cache.context.client;
         status::write(client, &current, &update).await.map_err(Error::kube("update status"))?;
-        // The statistics controller owns `Delivering` but runs later. Initialize it on that
+        // The statistics controller owns these conditions but runs later. Initialize them on that
         // controller's behalf, so that all conditions exist after the first reconciliation.
         if find(conditions, types::DELIVERING).is_none() {
-            let text = "Waiting for pusher reports";
-            let condition =
-                DesiredCondition::new(types::DELIVERING, Unknown, reasons::PENDING, text);
-            let (types, desired) = (&[types::DELIVERING], &[condition]);
+            let (types, desired) = (&DELIVERY_TYPES, &DeliverySummary::pending().conditions());
             let update =
                 StatusUpdate { manager: STATS_MANAGER, fields: Vec::new(), types, desired };
             status::write(client, &current, &update).await.map_err(Error::kube("update status"))?;

@@ -38,8 +38,15 @@ const WRITER_TYPES: &[&str] = &[
 ];
 const STREAM_TYPES: &[&str] =
     &[types::READY, types::ACCEPTED, types::PROGRAMMED, types::STALLED, types::DELETING];
-const SUBSCRIPTION_TYPES: &[&str] =
-    &[types::READY, types::RESOLVED_REFS, types::PROGRAMMED, types::DELIVERING, types::STALLED];
+const SUBSCRIPTION_TYPES: &[&str] = &[
+    types::READY,
+    types::RESOLVED_REFS,
+    types::PROGRAMMED,
+    types::DELIVERING,
+    types::CAUGHT_UP,
+    types::PARKING_READY,
+    types::STALLED,
+];
 
 /// An object that fails to deserialize is still counted.
 type GuardedObject<K> = DeserializeGuard<K>;
@@ -387,7 +394,7 @@ mod tests {
         let objects = ObjectMetrics::default();
         assert_eq!(series(&scrape(&objects), "pyramid_objects{"), [""; 0]);
         objects.set_caches(Some(caches(&[], &[])));
-        assert_eq!(series(&scrape(&objects), "pyramid_objects{").len(), 3 * 19);
+        assert_eq!(series(&scrape(&objects), "pyramid_objects{").len(), 3 * 21);
         objects.set_caches(None);
         assert_eq!(series(&scrape(&objects), "pyramid_objects{"), [""; 0]);
     }

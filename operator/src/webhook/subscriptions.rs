@@ -60,6 +60,7 @@ fn strip_subscription(guarded: &mut GuardedSubscription) {
         subscription.status = None;
         subscription.spec.streams = None;
         subscription.spec.selector = None;
+        subscription.spec.skips = Vec::new();
     }
 }
 
@@ -99,6 +100,7 @@ mod tests {
     #[test]
     fn cache_keeps_only_service_accounts() {
         let spec = json!({
+            "skips": [{"stream": "a", "streamId": 7, "epoch": 0, "offset": 1, "reason": "bad"}],
             "streams": [{ "name": "orders" }],
             "selector": { "matchLabels": { "team": "shop" } },
             "serviceAccounts": ["auditor"],

@@ -24,14 +24,14 @@ struct AdminScript {
     puts: VecDeque<pb::PutStreamsResponse>,
     put_subscriptions: VecDeque<pb::PutSubscriptionsResponse>,
     pages: VecDeque<pb::ListConfigResponse>,
-    /// The `after` token of each `ListConfig` request.
+    /// The `after` token of each `ListConfig` and `ListSubscriptionStats` request.
     page_tokens: Vec<String>,
-    stats: Vec<pb::WatchStatsResponse>,
+    stats: VecDeque<pb::ListSubscriptionStatsResponse>,
     /// The operator term of each `GetInfo` request.
     terms: Vec<Option<OperatorTerm>>,
     /// Makes `GetInfo` hang.
     is_unresponsive: bool,
-    /// Makes `ListConfig` return another page every second, forever.
+    /// Makes listings return another page every second, forever.
     is_endless: bool,
 }
 
@@ -160,12 +160,28 @@ impl Admin for FakeAdmin {
         &self,
         _: Request<pb::WatchStatsRequest>,
     ) -> Result<Response<Self::WatchStatsStream>, Status> {
-        let stats = std::mem::take(&mut self.script().stats);
-        let (sender, receiver) = mpsc::channel(8);
-        for response in stats {
-            sender.try_send(Ok(response)).expect("the channel has capacity");
+        unexpected_call()
+    }
+
+    async fn get_subscription(
+        &self,
+        _: Request<pb::GetSubscriptionRequest>,
+    ) -> Result<Response<pb::GetSubscriptionResponse>, Status> {
+        unexpected_call()
+    }
+
+    async fn list_subscription_stats(
+        &self,
+        request: Request<pb::ListSubscriptionStatsRequest>,
+    ) -> Result<Response<pb::ListSubscriptionStatsResponse>, Status> {
+        let after = request.into_inner().after;
+        if self.script().is_endless {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            return Ok(Response::new(stats_page(&[&format!("{after}x")], true)));
         }
-        Ok(Response::new(ReceiverStream::new(receiver)))
+        let mut script = self.script();
+        script.page_tokens.push(after);
+        Ok(Response::new(script.stats.pop_front().expect("a response is scripted for each call")))
     }
 
     async fn adopt(
@@ -481,14 +497,51 @@ async fn endless_listing_times_out() {
     assert_eq!(start.elapsed(), LISTING_TIMEOUT);
 }
 
-#[tokio::test]
-async fn stats_returns_the_first_response() {
+fn stats_page(names: &[&str], more: bool) -> pb::ListSubscriptionStatsResponse {
+    let stats = |name: &&str| pb::SubscriptionStats { name: (*name).into(), ..Default::default() };
+    pb::ListSubscriptionStatsResponse { subscriptions: names.iter().map(stats).collect(), more }
+}
+
+/// Returns the number of subscriptions that are listed if the Writer responds with these pages.
+async fn count_stats(
+    fixture: &Fixture,
+    pages: Vec<pb::ListSubscriptionStatsResponse>,
+) -> Result<usize, AdminError> {
+    fixture.fake.script().stats = pages.into();
+    let mut count = 0;
+    fixture.replica().list_subscription_stats(|_| count += 1).await?;
+    Ok(count)
+}
+
+#[tokio::test(start_paused = true)]
+async fn stats_are_read_from_all_pages() {
     let fixture = Fixture::new();
-    let stats = |stream_count| pb::WatchStatsResponse { stream_count, ..Default::default() };
-    fixture.fake.script().stats = vec![stats(3), stats(4)];
-    assert_eq!(fixture.replica().stats().await, Ok(stats(3)));
-    let error = fixture.replica().stats().await.unwrap_err();
-    assert!(matches!(error, AdminError::Internal { .. }), "{error:?}");
+    let pages = vec![stats_page(&["a", "b"], true), stats_page(&["c"], false)];
+    assert_eq!(count_stats(&fixture, pages).await, Ok(3));
+    assert_eq!(fixture.fake.script().page_tokens, ["", "b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stats_of_a_hostile_writer_are_bounded() {
+    let fixture = Fixture::new();
+    let stuck = Err(AdminError::internal("the Writer's statistics do not advance"));
+    assert_eq!(count_stats(&fixture, vec![stats_page(&[], true)]).await, stuck);
+    assert_eq!(count_stats(&fixture, vec![stats_page(&["a"], true); 2]).await, stuck);
+
+    for excess in [0, 1] {
+        let many = stats_page(&vec![""; OBJECTS_MAX - 1 + excess], false);
+        let listed = count_stats(&fixture, vec![stats_page(&["a"], true), many]).await;
+        assert_eq!(listed.is_ok(), excess == 0, "{listed:?}");
+        // The two tags and lengths take eight bytes.
+        let large = stats_page(&[&"n".repeat(STATS_BYTES_MAX - 8 + excess)], false);
+        assert_eq!(large.encoded_len(), STATS_BYTES_MAX + excess);
+        assert_eq!(count_stats(&fixture, vec![large]).await.is_ok(), excess == 0);
+    }
+
+    fixture.fake.script().is_endless = true;
+    let start = Instant::now();
+    assert!(count_stats(&fixture, Vec::new()).await.unwrap_err().is_transient());
+    assert_eq!(start.elapsed(), STATS_TIMEOUT);
 }
 
 #[tokio::test]
@@ -555,24 +608,6 @@ async fn deposed_leader_is_reported_once() {
         }
         assert!(fixture.pipes.address.lock().starts_with(&format!("billing-writer-{ordinal}.")));
     }
-}
-
-#[tokio::test]
-async fn surplus_pusher_reports_are_dropped() {
-    let fixture = Fixture::new();
-    let kept = async |streams: &[usize]| {
-        let pusher = |len: &usize| pb::AttachedPusher {
-            hello: None,
-            streams: vec![pb::AttachedStream::default(); *len],
-        };
-        let pushers = streams.iter().map(pusher).collect();
-        fixture.fake.script().stats =
-            vec![pb::WatchStatsResponse { pushers, ..Default::default() }];
-        let stats = fixture.replica().stats().await.unwrap();
-        stats.pushers.iter().map(|pusher| pusher.streams.capacity()).collect::<Vec<_>>()
-    };
-    assert_eq!(kept(&[REPORTS_MAX - 3, 1]).await, [REPORTS_MAX - 3, 1]);
-    assert_eq!(kept(&[REPORTS_MAX - 3, 2, 0]).await, [REPORTS_MAX - 3, 1]);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use kube::client::Body;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Config, Resource};
-use pyramid_crds::{Stream, Writer, definition};
+use pyramid_crds::{Stream, Subscription, Writer, definition};
 use pyramid_e2e::cluster::ApiServer;
 use pyramid_e2e::process::wait_until;
 use serde::Serialize;
@@ -124,9 +124,12 @@ pub(crate) async fn install_crds(client: &Client) {
             }
             let streams: Api<Stream> = Api::all(client.clone());
             let writers: Api<Writer> = Api::all(client.clone());
-            wait_until("Streams and Writers are served", DEADLINE, async || {
+            let subscriptions: Api<Subscription> = Api::all(client.clone());
+            wait_until("all kinds are served", DEADLINE, async || {
                 let all = ListParams::default();
-                Ok(streams.list(&all).await.is_ok() && writers.list(&all).await.is_ok())
+                Ok(streams.list(&all).await.is_ok()
+                    && writers.list(&all).await.is_ok()
+                    && subscriptions.list(&all).await.is_ok())
             })
             .await
             .unwrap();

@@ -77,12 +77,13 @@ fn paused(value: Option<&str>) -> Value {
     json!({"metadata": {"annotations": {"pyramid.dev/paused": value}}})
 }
 
-/// Returns the API server's error for a new Writer, or an empty string.
-async fn rejection(env: &TestEnv, writer: &Value) -> String {
-    let path = format!("/apis/pyramid.dev/v1alpha1/namespaces/{}/writers", env.namespace);
+/// Returns the API server's error for a new object, or an empty string.
+async fn rejection(env: &TestEnv, object: &Value) -> String {
+    let kind = object["kind"].as_str().unwrap().to_lowercase();
+    let path = format!("/apis/pyramid.dev/v1alpha1/namespaces/{}/{kind}s", env.namespace);
     let request = http::Request::post(format!("{path}?dryRun=All&fieldValidation=Strict"))
         .header("content-type", "application/json")
-        .body(writer.to_string().into_bytes());
+        .body(object.to_string().into_bytes());
     match env.client.request::<Value>(request.unwrap()).await {
         Ok(_) => String::new(),
         Err(kube::Error::Api(status)) => status.message,
@@ -98,12 +99,12 @@ fn sample(path: &Path) -> (String, Value) {
 }
 
 #[tokio::test]
-async fn server_validates_the_writer_samples() {
+async fn server_validates_writer_and_subscription_samples() {
     let env = new_env("writer-samples").await;
     for dir in ["accept", "reject"] {
         for entry in fs::read_dir(Path::new(SAMPLES).join(dir)).unwrap() {
             let (expected, object) = sample(&entry.unwrap().path());
-            if object["kind"] == "Writer" {
+            if object["kind"] != "Stream" {
                 let error = rejection(&env, &object).await;
                 assert_eq!(error.is_empty(), dir == "accept", "{object}: {error}");
                 assert!(error.contains(&expected), "{object}: {error}");
@@ -297,6 +298,52 @@ async fn paused_stream_and_subscription_wait() {
     wait_for::<Stream>(&env, "a", |it| is_resumed(it) && is_bound(it)).await;
     wait_for::<Subscription>(&env, "a", is_resumed).await;
     env.delete::<Writer>("default").await;
+}
+
+#[tokio::test]
+async fn subscription_reports_unknown_lag_and_its_parking_target() {
+    let _exclusive = WEBHOOK_LOCK.write().await;
+    let (env, directory) = (new_env("parking").await, TestDir::new().unwrap());
+    let spec = json!({"selector": {}, "onReject": {"parkTo": {"name": "parked"}}});
+    env.create::<Subscription>(object("a", &spec)).await;
+    let _operator = start_operator(&env, &directory, &Value::Null);
+    let wait_for_parking = async |reason: &str| {
+        let is_expected = |it: &Value| {
+            condition(it, "ParkingReady")["reason"] == reason
+                && condition(it, "CaughtUp")["status"] == "Unknown"
+        };
+        wait_for::<Subscription>(&env, "a", is_expected).await
+    };
+    wait_for_parking("ParkingTargetNotFound").await;
+    env.create::<Stream>(object("parked", &json!({"writerRef": {"name": "none"}}))).await;
+    let found = wait_for_parking("StreamNotReady").await;
+    assert_eq!(found["status"]["streamCount"], 0);
+    assert_eq!([&found["status"]["lagRecords"], &found["status"]["lagSeconds"]], [&Value::Null; 2]);
+
+    env.patch::<Subscription>("a", json!({"spec": {"onReject": null}})).await;
+    let is_selected =
+        |it: &Value| condition(it, "ParkingReady").is_null() && it["status"]["streamCount"] == 1;
+    wait_for::<Subscription>(&env, "a", is_selected).await;
+}
+
+/// Applying a manifest from Git that has no skips keeps those that the CLI has added.
+#[tokio::test]
+async fn server_side_apply_keeps_the_skips_of_others() {
+    let env = new_env("applied-skips").await;
+    let skip =
+        |offset| json!({"stream": "a", "streamId": 7, "epoch": 0, "offset": offset, "reason": "r"});
+    let sync = async |skips: Option<Value>| {
+        let mut manifest = json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Subscription",
+            "metadata": {"name": "a"}, "spec": {"streams": [{"name": "a"}]}});
+        json_patch::merge(&mut manifest, &json!({"spec": {"skips": skips}}));
+        let (params, manifest) = (PatchParams::apply("git").force(), Patch::Apply(manifest));
+        let applied = env.api::<Subscription>().patch("a", &params, &manifest).await.unwrap();
+        applied.spec.skips.iter().map(|skip| skip.offset).collect::<Vec<_>>()
+    };
+    sync(None).await;
+    env.patch::<Subscription>("a", json!({"spec": {"skips": [skip(1)]}})).await;
+    assert_eq!(sync(None).await, [1]);
+    assert_eq!(sync(Some(json!([skip(2)]))).await, [1, 2]);
 }
 
 #[tokio::test]

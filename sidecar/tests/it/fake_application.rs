@@ -36,6 +36,8 @@ pub(crate) struct ApplicationState {
     pub(crate) position_checks: BTreeMap<String, usize>,
     /// The number of non-empty pushes per stream.
     pub(crate) pushes: BTreeMap<String, usize>,
+    /// The offsets of the pushes that moved the position without records, without repetitions.
+    moves: Vec<(u64, u64)>,
     in_flight: BTreeMap<String, usize>,
     violations: Vec<String>,
 }
@@ -62,6 +64,8 @@ pub(crate) enum ApplicationFault {
     HangAfterApply,
     /// Rejects the record at this offset in every push that contains it.
     RejectAt(u64),
+    /// Rejects the first of these offsets that a push contains.
+    RejectEach(Vec<u64>),
     /// Returns an error status for every push that contains this offset.
     FailAt(u64),
     /// Returns this response to every push.
@@ -133,9 +137,18 @@ impl FakeApplication {
         assert_eq!(self.values(stream), values);
     }
 
-    /// Asserts that the pusher never violated the protocol.
+    /// Asserts that the pusher never violated the protocol, and left out no record.
     pub(crate) fn check(&self) {
-        self.inspect(|state| assert_eq!(state.violations, Vec::<String>::new()));
+        self.check_moves(&[]);
+    }
+
+    /// Asserts that the pusher never violated the protocol, and moved the position without records
+    /// only between these pairs of offsets.
+    pub(crate) fn check_moves(&self, moves: &[(u64, u64)]) {
+        self.inspect(|state| {
+            assert_eq!(state.violations, Vec::<String>::new());
+            assert_eq!(state.moves, moves);
+        });
     }
 }
 
@@ -186,6 +199,12 @@ impl ApplicationState {
             }
             at = batch.next_offset().get();
         }
+        if batches.is_empty() && at != next {
+            if !self.moves.contains(&(at, next)) {
+                self.moves.push((at, next));
+            }
+            at = next;
+        }
         if at != next || request.stream_next_offset < next {
             broken.push(format!("a push that ends at {at} but has next = {next}"));
         }
@@ -228,6 +247,15 @@ impl Consumer for FakeConsumerService {
         });
         let all = |state: &mut ApplicationState| state.transact(&request, &batches, u64::MAX);
         let start = request.base.map_or(0, |base| base.offset);
+        let contains = |offset: &u64| {
+            !batches.is_empty() && (start..request.next.unwrap().offset).contains(offset)
+        };
+        let reject = |offsets: &[u64]| match offsets.iter().copied().find(contains) {
+            Some(offset) => {
+                PushResult::Rejected(pb::Rejected { offset, reason: "poison".to_owned() })
+            }
+            None => self.0.change(all),
+        };
         let result = match fault {
             None => Some(self.0.change(all)),
             Some(
@@ -258,16 +286,10 @@ impl Consumer for FakeConsumerService {
                 self.0.change(all);
                 std::future::pending().await
             }
-            Some(ApplicationFault::RejectAt(offset)) => {
-                let pushed = start..request.next.unwrap().offset;
-                Some(if pushed.contains(&offset) {
-                    PushResult::Rejected(pb::Rejected { offset, reason: "poison".to_owned() })
-                } else {
-                    self.0.change(all)
-                })
-            }
+            Some(ApplicationFault::RejectAt(offset)) => Some(reject(&[offset])),
+            Some(ApplicationFault::RejectEach(offsets)) => Some(reject(&offsets)),
             Some(ApplicationFault::FailAt(offset)) => {
-                if (start..request.next.unwrap().offset).contains(&offset) {
+                if contains(&offset) {
                     return Err(Status::internal("injected"));
                 }
                 Some(self.0.change(all))

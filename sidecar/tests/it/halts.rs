@@ -7,16 +7,16 @@ use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::{TestPusher, config, start_all, wait_for_state, writer_with_stream};
 use pyramid_client::fake_writer::{FakeWriter, refusal};
 
-fn position(writer: &FakeWriter, epoch: u32, offset: u64) -> pb::Position {
+pub(crate) fn position(writer: &FakeWriter, epoch: u32, offset: u64) -> pb::Position {
     pb::Position { stream_id: writer.inspect(|writer| writer.streams["a"].id), epoch, offset }
 }
 
-fn store_position(application: &FakeApplication, position: pb::Position) {
+pub(crate) fn store_position(application: &FakeApplication, position: pb::Position) {
     application.change(|state| state.database.positions.insert("a".to_owned(), position));
 }
 
 /// Checks that the stream stays at the stored position, and that this position is reported.
-async fn assert_halted(writer: &FakeWriter, application: &FakeApplication) {
+pub(crate) async fn assert_halted(writer: &FakeWriter, application: &FakeApplication) {
     let before = application.inspect(|state| state.database.clone());
     writer.append("a", &["not pushed"]);
     let checks = application.inspect(|state| state.position_checks["a"]);
@@ -93,7 +93,7 @@ async fn only_a_position_below_the_first_offset_halts() {
     store_position(&application, position(&writer, 1, 6));
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedTrimmed).await;
-    assert!(message.contains("store offset 7"), "{message}");
+    assert!(message.contains("sub move s --stream a --from 1:1:6 --to 1:1:7 "), "{message}");
     assert_halted(&writer, &application).await;
     store_position(&application, position(&writer, 1, 7));
     application.wait_for_values("a", &writer.values("a")[7..]).await;
@@ -135,13 +135,16 @@ async fn only_a_position_above_the_safe_offset_halts() {
 }
 
 #[tokio::test]
-async fn rejected_record_halts_until_it_is_skipped() {
+async fn rejected_record_halts_until_a_position_is_stored() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::RejectAt(17)));
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     assert!(message.contains("offset 17: poison"), "{message}");
-    assert!(message.contains("store offset 18"), "{message}");
+    assert!(
+        message.contains("`pyramid sub skip s --stream a --offset 17 --reason TEXT`"),
+        "{message}"
+    );
     assert_eq!(application.values("a"), writer.values("a")[..17], "earlier records are accepted");
     assert_halted(&writer, &application).await;
     let taken = application.values("a").len();

@@ -8,8 +8,11 @@ mod delivery;
 mod fake_application;
 mod halts;
 mod local;
+mod many_streams;
 mod ops;
+mod parking;
 mod pod;
+mod skips;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -43,6 +46,7 @@ const TIMING: Timing = Timing {
     push_timeout: LONG_TIMEOUT,
     idle_check: Duration::from_millis(200),
     halt_check: Duration::from_millis(50),
+    check_gap: Duration::ZERO,
     call_timeout: DEADLINE,
     drain: LONG_TIMEOUT,
 };

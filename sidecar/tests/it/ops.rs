@@ -56,7 +56,11 @@ async fn scrape(pusher: &TestPusher) -> BTreeMap<String, f64> {
 }
 
 /// Waits until a series has the expected value, and returns all series.
-async fn wait_for_value(pusher: &TestPusher, series: &str, expected: f64) -> BTreeMap<String, f64> {
+pub(crate) async fn wait_for_value(
+    pusher: &TestPusher,
+    series: &str,
+    expected: f64,
+) -> BTreeMap<String, f64> {
     wait_for_series(pusher, series, |value| value == Some(&expected)).await
 }
 

@@ -15,7 +15,7 @@ use tonic::Code;
 
 use self::test_env::{FakeIssuer, TOKEN, TRUST_DOMAIN, TestEnv, authority};
 use crate::eventually;
-use crate::fake_application::FakeApplication;
+use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::local::{append, local_client};
 use crate::ops::wait_for_response;
 use pyramid_client::fake_writer::{FakeWriter, request};
@@ -39,6 +39,20 @@ async fn start_published_env() -> (TestEnv, FakeApplication, FakeWriter, FakeIss
     let issuer = FakeIssuer::start(&mut env).await;
     env.publish();
     (env, application, writer, issuer)
+}
+
+#[tokio::test]
+async fn pod_parks_without_an_append_annotation() {
+    let (env, application, writer, _issuer) = start_published_env().await;
+    // The bootstrap configuration does not list this stream.
+    writer.create("shop/parked");
+    let parking = pb::Parking { stream: "shop/parked".to_owned(), in_a_row_max: 1 };
+    writer.change_assignment("shop/projector", |assignment| assignment.parking = Some(parking));
+    application.set_fault(ORDERS_STREAM, Some(ApplicationFault::RejectAt(1)));
+    let config = pod::Config { append: Vec::new(), ..env.config(&["projector"]) };
+    let _pusher = env.pusher(config).await;
+    application.wait_for_values(ORDERS_STREAM, &["1".to_owned(), "3".to_owned()]).await;
+    assert_eq!(writer.values("shop/parked"), ["2"]);
 }
 
 #[tokio::test]

@@ -1,9 +1,10 @@
 //! Lists, creates, updates and deletes Stream objects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::bail;
+use futures::StreamExt as _;
 use kube::Api;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use pyramid_crds::Stream;
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::connect::AccountNotAllowed;
-use super::{ChartRole, Cluster, explain_api_error};
+use super::{ALL_NAMESPACES, ChartRole, Cluster, explain_api_error};
 use crate::connection::WriterTarget;
 use crate::output::{Output, print_notice};
 
@@ -26,6 +27,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long to wait before printing the reason for the delay.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The number of namespaces that are listed concurrently. Each needs its own certificate.
+const CONCURRENT_NAMESPACES_MAX: usize = 8;
 
 /// The Kubernetes quantity suffixes and their sizes in bytes.
 const QUANTITY_UNITS: [(&str, u64); 8] = [
@@ -142,9 +146,49 @@ impl Cluster {
             print_notice(&format!("no streams found in namespace {namespace}"));
             return Ok(Vec::new());
         }
-        // The prefix may include the namespace, as in the output, or omit it.
-        let prefix = prefix.strip_prefix(&format!("{namespace}/")).unwrap_or(prefix);
-        let prefix = format!("{namespace}/{prefix}");
+        self.query_writers(&objects, prefix).await
+    }
+
+    /// Lists the streams of each namespace as that namespace's service account. Also returns an
+    /// error for each namespace that failed, so that one namespace cannot hide the others.
+    pub(crate) async fn list_all_streams(
+        &self,
+        prefix: &str,
+    ) -> anyhow::Result<(Vec<pb::StreamInfo>, Vec<String>)> {
+        let objects = match Api::all(self.client.clone()).list(&ListParams::default()).await {
+            Ok(found) => found.items,
+            Err(error) => {
+                return Err(explain_api_error(self, &error, &ChartRole::VIEW, ALL_NAMESPACES).await);
+            }
+        };
+        if objects.is_empty() {
+            print_notice("no streams found in any namespace");
+        }
+        let lists = group_by_namespace(objects, prefix).into_iter();
+        let lists = lists.map(async |(namespace, objects)| {
+            let cluster = Self { namespace, ..self.clone() };
+            let listed = cluster.query_writers(&objects, prefix).await;
+            listed.map_err(|error| format!("list namespace {}: {error:#}", cluster.namespace))
+        });
+        let mut lists = futures::stream::iter(lists).buffered(CONCURRENT_NAMESPACES_MAX);
+        let (mut streams, mut errors) = (Vec::new(), Vec::new());
+        while let Some(listed) = lists.next().await {
+            match listed {
+                Ok(found) => streams.extend(found),
+                Err(error) => errors.push(error),
+            }
+        }
+        Ok((streams, errors))
+    }
+
+    /// Queries the Writers for those `objects` of this namespace that match `prefix`.
+    async fn query_writers(
+        &self,
+        objects: &[Stream],
+        prefix: &str,
+    ) -> anyhow::Result<Vec<pb::StreamInfo>> {
+        let namespace = &self.namespace;
+        let prefix = qualify_prefix(namespace, prefix);
         let mut found = Vec::new();
         if let Some(discovery) = self.discovery().await? {
             let Bootstrap { streams, writers, .. } = &discovery.bootstrap;
@@ -162,7 +206,7 @@ impl Cluster {
             }
         }
         found.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-        for object in &objects {
+        for object in objects {
             let name =
                 format!("{namespace}/{}", object.metadata.name.as_deref().unwrap_or_default());
             if !name.starts_with(&prefix) || found.iter().any(|info| info.name == name) {
@@ -263,6 +307,25 @@ impl Cluster {
             &json,
         )
     }
+}
+
+/// Adds the namespace to a prefix. It may already include the namespace, as the output does.
+fn qualify_prefix(namespace: &str, prefix: &str) -> String {
+    let qualifier = format!("{namespace}/");
+    format!("{qualifier}{}", prefix.strip_prefix(&qualifier).unwrap_or(prefix))
+}
+
+/// Groups the Streams that match `prefix` by their namespace.
+fn group_by_namespace(objects: Vec<Stream>, prefix: &str) -> BTreeMap<String, Vec<Stream>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for object in objects {
+        let namespace = object.metadata.namespace.clone().unwrap_or_default();
+        let name = format!("{namespace}/{}", object.metadata.name.as_deref().unwrap_or_default());
+        if name.starts_with(&qualify_prefix(&namespace, prefix)) {
+            groups.entry(namespace).or_default().push(object);
+        }
+    }
+    groups
 }
 
 async fn wait_until_ready(

@@ -153,7 +153,7 @@ fn print_survivors(
             "most_advanced": info.node_id == id,
         })
     });
-    output.print_all(lines.into_iter().chain([advice]), json)
+    output.print_all(lines.into_iter().chain(advice.lines().map(str::to_owned)), json)
 }
 
 fn print_result(info: &pb::GetInfoResponse, output: &mut Output) -> anyhow::Result<()> {
@@ -178,8 +178,8 @@ fn print_result(info: &pb::GetInfoResponse, output: &mut Output) -> anyhow::Resu
     }
     let to_json = |it: &pb::RecoveredStream| json!({ "name": it.name, "next_offset": it.next_offset, "newest_ms": it.newest_ms, "loss": it.loss });
     let streams: Vec<_> = streams.iter().map(to_json).collect();
-    output.print(
-        &lines.join("\n"),
-        &json!({ "id": id, "epoch": epoch, "stream_count": stream_count, "streams": streams }),
+    output.print_all(
+        lines,
+        [json!({ "id": id, "epoch": epoch, "stream_count": stream_count, "streams": streams })],
     )
 }

@@ -286,11 +286,11 @@ fn refusal_error(
     let error = explain_refusal(name, access, refusal);
     match (refusal.effect(), appender) {
         (Effect::Unknown, Appender::Plain { .. }) => anyhow!(
-            "{error:#}\nCheck with `pyramid stream tail` before you retry: without --producer, a \
-             rerun appends all records again."
+            "{error:#}; check with `pyramid stream tail` before you retry: without --producer, a \
+             rerun appends all records again"
         ),
         (Effect::Unknown, Appender::ExactlyOnce(_)) => {
-            anyhow!("{error:#}\nRerun this command to resume without duplicates.")
+            anyhow!("{error:#}; rerun this command to resume without duplicates")
         }
         _ => error,
     }

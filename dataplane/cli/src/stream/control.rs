@@ -141,7 +141,7 @@ pub(super) async fn create(
             }
         }
     }
-    join_errors(&refusals)
+    ErrorList::check(refusals)
 }
 
 /// Creates the streams as Stream objects on a cluster.
@@ -160,11 +160,18 @@ async fn create_objects(
             refusals.push(format!("{error:#}"));
         }
     }
-    join_errors(&refusals)
+    ErrorList::check(refusals)
 }
 
-fn join_errors(refusals: &[String]) -> anyhow::Result<()> {
-    if refusals.is_empty() { Ok(()) } else { bail!("{}", refusals.join("\n")) }
+/// The independent failures of one command, which are printed on separate lines.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.join("; "))]
+pub(crate) struct ErrorList(pub(crate) Vec<String>);
+
+impl ErrorList {
+    fn check(errors: Vec<String>) -> anyhow::Result<()> {
+        if errors.is_empty() { Ok(()) } else { Err(Self(errors).into()) }
+    }
 }
 
 /// Fetches a stream, and fails with a hint if it does not exist.
@@ -345,11 +352,16 @@ const NAME_CHARS_MAX: usize = 60;
 #[command(after_help = "\
 Examples:
   pyramid stream ls                            # Long names are truncated, except in JSON
+  pyramid stream ls -A                         # On a cluster, list the streams of all namespaces
   pyramid stream ls --prefix orders --output json | jq .next_offset")]
 pub(super) struct ListArgs {
     /// List only streams whose names start with this prefix.
     #[arg(long, default_value = "", value_name = "TEXT")]
     prefix: String,
+
+    /// List the streams of all namespaces. A single Writer always lists all streams.
+    #[arg(short = 'A', long)]
+    all_namespaces: bool,
 }
 
 pub(super) async fn list(
@@ -357,14 +369,20 @@ pub(super) async fn list(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let ListArgs { prefix } = args;
-    let streams = match backend.resolve()? {
-        Backend::Writer(target) => target.list_streams(&prefix).await?,
-        Backend::Cluster(cluster) => cluster.open().await?.list_streams(&prefix).await?,
+    let ListArgs { prefix, all_namespaces } = args;
+    let (streams, errors) = match backend.resolve()? {
+        Backend::Writer(target) => (target.list_streams(&prefix).await?, Vec::new()),
+        Backend::Cluster(cluster) if all_namespaces => {
+            cluster.open().await?.list_all_streams(&prefix).await?
+        }
+        Backend::Cluster(cluster) => {
+            (cluster.open().await?.list_streams(&prefix).await?, Vec::new())
+        }
     };
     let heading = ["NAME", "FIRST", "NEXT", "CHUNKS", "SHIPPED", "UNSHIPPED"];
     let rows: Vec<_> = streams.iter().map(table_row).collect();
-    output.print_all(format_table(1, &heading, &rows), streams.iter().map(to_json))
+    output.print_all(format_table(1, &heading, &rows), streams.iter().map(to_json))?;
+    ErrorList::check(errors)
 }
 
 fn table_row(info: &pb::StreamInfo) -> Vec<String> {
@@ -397,10 +415,10 @@ pub(super) async fn info(
     let InfoArgs { name } = args;
     let (target, name) = backend.resolve_stream(name).await?;
     let info = get_stream(&target.client().await?, &name, target.access()).await?;
-    output.print(&to_text(&info), &to_json(&info))
+    output.print_all(to_text(&info), [to_json(&info)])
 }
 
-fn to_text(info: &pb::StreamInfo) -> String {
+fn to_text(info: &pb::StreamInfo) -> Vec<String> {
     let settings = info.settings.unwrap_or_default();
     let or_default = |value: u64, text: String| match value {
         0 => "Writer default".to_owned(),
@@ -425,8 +443,7 @@ fn to_text(info: &pb::StreamInfo) -> String {
         ("chunk age", or_default(settings.chunk_age_ms, format!("{} ms", settings.chunk_age_ms))),
         ("retention", retention_text(&settings)),
     ];
-    let lines = rows.iter().map(|(name, value)| format!("{name:<14}{value}"));
-    lines.collect::<Vec<_>>().join("\n")
+    rows.iter().map(|(name, value)| format!("{name:<14}{value}")).collect()
 }
 
 pub(super) fn to_json(info: &pb::StreamInfo) -> Value {

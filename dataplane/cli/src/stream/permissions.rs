@@ -205,9 +205,9 @@ fn print_permissions(
     let pb::StreamPermissions { appenders, readers, managers } = permissions;
     let mut lines = vec![format!("stream {name}")];
     for (permission, list) in [("append", appenders), ("read", readers), ("manage", managers)] {
-        let identities =
-            if list.is_empty() { "<none>".to_owned() } else { list.join("\n          ") };
-        lines.push(format!("  {permission:<8}{identities}"));
+        let first = list.first().map_or("<none>", String::as_str);
+        lines.push(format!("  {permission:<8}{first}"));
+        lines.extend(list.iter().skip(1).map(|identity| format!("{:10}{identity}", "")));
     }
     let json = json!({
         "stream": name.as_str(),

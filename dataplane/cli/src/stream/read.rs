@@ -1,34 +1,41 @@
 //! Implements `pyramid stream read` and `tail`.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use futures::StreamExt;
-use pyramid_client::read::{Error, Options, ReadEvent, Start};
-use pyramid_client::{Client, Reader};
-use pyramid_protocol::pb::v1::{self as pb, Reason, refusal};
-use pyramid_protocol::{Batch, Offset, StreamName};
-use pyramid_storage::Fetcher;
+use pyramid_client::read::{Options, Start};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{Clock, Offset, StreamName, SystemClock};
 use serde_json::{Map, Value};
+use tokio::time::timeout;
 
+use super::scan::Scanner;
+use super::selection::{HeaderFilter, Selection};
 use crate::backend::BackendArgs;
-use crate::connection::{AccessMethod, ChunkArgs, explain_refusal};
-use crate::output::{
-    Output, OutputClosed, OutputFormat, ProgressIndicator, parse_time, print_notice, put_bytes,
-};
+use crate::connection::ChunkArgs;
+use crate::output::{Output, OutputClosed, OutputFormat, parse_time, put_bytes};
 use crate::signals::{InterruptedError, ShutdownSignal};
 
-/// Without `--follow`, a read fails after being disconnected for this long.
-const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long `--follow` continues after `--to-time`, for appends that are still in flight and for a
+/// Writer whose clock is behind.
+const END_TIME_GRACE: Duration = Duration::from_secs(2);
+
+/// The flags are valid one by one, but are probably a mistake.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct UsageError(String);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid stream read orders                   # Print all records, one per line
-  pyramid stream read orders --from 1000 --max-records 10
+  pyramid stream read orders --from 1000 --to-offset 1010
   pyramid stream read orders --from-time 2026-11-24T18:30:00Z --output json
-  pyramid stream read orders --last 5")]
+  pyramid stream read orders --from-time 15m --to-time 5m
+  pyramid stream read orders --header source=shop --max-records 10
+  pyramid stream read orders --last 5
+
+On a terminal, control characters are escaped. A pipe or a file gets the exact bytes.")]
 pub(super) struct ReadArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -39,38 +46,63 @@ pub(super) struct ReadArgs {
         conflicts_with_all = ["from_time", "last"])]
     from: Option<u64>,
 
-    /// Start at the first record appended at or after this time. Accepts an RFC 3339 timestamp or
-    /// milliseconds since the Unix epoch.
-    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "last")]
+    /// Start at the first record appended at or after this time. Accepts an age such as 15m, 1h30m
+    /// or 2d, an RFC 3339 timestamp, or milliseconds since the Unix epoch.
+    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true,
+        conflicts_with = "last")]
     from_time: Option<u64>,
 
-    /// Start this many records before the end.
+    /// Start with the last N matching records before the end.
     #[arg(long, value_name = "N")]
     last: Option<u64>,
 
-    /// Stop after this many records.
+    /// Stop after this many matching records.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_records: Option<u64>,
 
     #[command(flatten)]
-    chunks: ChunkArgs,
+    common: CommonArgs,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid stream tail orders                   # Print the last 10 records
-  pyramid stream tail orders -n 1 -f           # Print the last record, then follow")]
+  pyramid stream tail orders --last 1 -f       # Print the last record, then follow
+  pyramid stream tail orders --header source   # Print the last 10 records that have this header")]
 pub(super) struct TailArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Number of records to print.
-    #[arg(short = 'n', long = "lines", value_name = "N", default_value_t = 10)]
-    lines: u64,
+    /// Number of matching records to print.
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    last: u64,
 
-    /// Keep printing new records as they are appended, until Ctrl-C.
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// The flags that `read` and `tail` share.
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+struct CommonArgs {
+    /// Stop before this offset (exclusive).
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
+    to_offset: Option<u64>,
+
+    /// Stop before the first record appended at or after this time (exclusive). Accepts an age such
+    /// as 5m, a future time such as +5m, an RFC 3339 timestamp, or milliseconds since the Unix
+    /// epoch.
+    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
+    to_time: Option<u64>,
+
+    /// Print only records that have this header, with exactly this value if one is given. If the
+    /// flag is repeated, all must match.
+    #[arg(long = "header", value_name = "NAME[=VALUE]")]
+    headers: Vec<HeaderFilter>,
+
+    /// Keep printing new records as they are appended, until the end that is given or Ctrl-C.
     #[arg(short, long)]
     follow: bool,
 
@@ -84,168 +116,107 @@ pub(super) fn parse_offset(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| expected.to_owned())
 }
 
-pub(super) async fn read(
-    args: ReadArgs,
-    backend: BackendArgs,
-    output: &mut Output,
-) -> anyhow::Result<()> {
-    let ReadArgs { name, from, from_time, last, max_records, chunks } = args;
-    let (target, name) = backend.resolve_stream(name).await?;
-    let client = target.client().await?;
-    let start = match (from, from_time, last) {
-        (Some(offset), _, _) => Start::Offset(Offset::new(offset)),
-        (None, Some(time_ms), _) => Start::TimeMs(time_ms),
-        // A count beyond the stream's length reads all records.
-        (None, None, last) => Start::LastRecords(last.unwrap_or(u64::MAX)),
-    };
-    let options = Options {
-        give_up_after: Some(DISCONNECT_TIMEOUT),
-        ..options(name, start, target.fetcher(chunks)?)
-    };
-    print_stream(client, options, max_records.unwrap_or(u64::MAX), target.access(), output).await
-}
-
 pub(super) async fn tail(
     args: TailArgs,
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let TailArgs { name, lines, follow, chunks } = args;
-    let (target, name) = backend.resolve_stream(name).await?;
-    let client = target.client().await?;
-    let options = Options {
-        follow,
-        give_up_after: (!follow).then_some(DISCONNECT_TIMEOUT),
-        ..options(name, Start::LastRecords(lines), target.fetcher(chunks)?)
-    };
-    print_stream(client, options, u64::MAX, target.access(), output).await
+    let TailArgs { name, last, common } = args;
+    let last = Some(last);
+    let args = ReadArgs { name, from: None, from_time: None, last, max_records: None, common };
+    read(args, backend, output).await
 }
 
-/// Fetches chunks directly if possible, so that they do not pass through the Writer.
-fn options(name: StreamName, start: Start, fetcher: Fetcher) -> Options {
-    Options { fetcher: Some(fetcher), falls_back: true, ..Options::new(name, start) }
-}
-
-/// Prints up to `records_max` records.
-async fn print_stream(
-    client: Client,
-    options: Options,
-    records_max: u64,
-    access: AccessMethod,
+pub(super) async fn read(
+    args: ReadArgs,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let name = options.stream.clone();
-    let follow = options.follow;
+    check_usage(&args, &backend)?;
+    let ReadArgs { name, from, from_time, last, max_records, common } = args;
+    let CommonArgs { to_offset, to_time, headers, follow, chunks } = common;
+    let (target, name) = backend.resolve_stream(name).await?;
+    let client = target.client().await?;
+    let start = match (from, from_time) {
+        (Some(offset), _) => Start::Offset(Offset::new(offset)),
+        (None, Some(time_ms)) => Start::TimeMs(time_ms),
+        // A count beyond the stream's length reads all records.
+        (None, None) => Start::LastRecords(last.unwrap_or(u64::MAX)),
+    };
+    // Fetch chunks directly if possible, so that they do not pass through the Writer.
+    let fetcher = Some(target.fetcher(chunks)?);
+    let options = Options { fetcher, falls_back: true, follow, ..Options::new(name, start) };
+    let mut scanner = Scanner::new(client, options, target.access());
+    let mut selection = Selection {
+        headers,
+        start_time_ms: from_time,
+        end_time_ms: to_time,
+        end_offset: to_offset.map(Offset::new),
+        records_max: max_records,
+        ..Selection::default()
+    };
     let interrupt = ShutdownSignal::listen()?;
-    let mut next = None;
-    let mut remaining = records_max;
-    let mut progress = None;
-    let mut has_started = false;
-    let mut notices =
-        ConnectionReporter { client: client.clone(), follow, printed_reasons: Vec::new() };
-    let mut reader = Reader::new(client, options);
-    let mut closed = pin!(output.wait_until_closed());
-    loop {
-        let item = tokio::select! {
+    let closed = output.wait_until_closed();
+    if let Some(count) = last.filter(|_| selection.has_filter_or_end()) {
+        tokio::select! {
             biased;
-            () = interrupt.wait() => break,
-            // Otherwise a closed pipe is only noticed at the next record, which may never come.
-            () = &mut closed, if follow => return Err(OutputClosed.into()),
-            item = reader.next() => item,
-        };
-        let Some(item) = item else { return Ok(()) };
-        match item.map_err(|error| read_error(&name, access, error))? {
-            // This item is repeated after each reconnect.
-            ReadEvent::Started { position, next_offset, is_stale, .. } => {
-                next = Some(position.offset);
-                notices.report_started(position.offset, is_stale);
-                if follow || is_stale || std::mem::replace(&mut has_started, true) {
-                    continue;
-                }
-                // Stop at the current end, or the read might never finish on a busy stream.
-                remaining = remaining.min(next_offset.get().saturating_sub(position.offset.get()));
-                if remaining == 0 {
-                    return Ok(());
-                }
-                // On a terminal, the progress bar would be mixed with the records.
-                progress = output.is_file().then(|| ProgressIndicator::records(remaining));
-            }
-            ReadEvent::Batches(batches) => {
-                for batch in &batches.batches {
-                    let printed = print_batch(batch, remaining, output)?;
-                    remaining -= printed;
-                    if let Some(progress) = &progress {
-                        progress.add(printed);
-                    }
-                    next = Some(batch.next_offset());
-                }
-                output.flush()?;
-                if remaining == 0 {
-                    return Ok(());
-                }
-            }
-            ReadEvent::Interrupted(reason) => notices.report_interruption(reason),
-            ReadEvent::CaughtUp(_) => {}
+            () = interrupt.wait() => return Err(InterruptedError.into()),
+            found = scanner.seek_last(count, &mut selection) => found?,
         }
+    }
+    tokio::select! {
+        biased;
+        () = interrupt.wait() => {}
+        // Otherwise a closed pipe is only noticed at the next match, which may never come.
+        () = closed => return Err(OutputClosed.into()),
+        printed = print_selection(&mut scanner, &mut selection, output) => return printed,
     }
     if follow {
         return Ok(());
     }
-    Err(match next {
+    Err(match scanner.next_offset().filter(|_| selection.records_to_skip == 0) {
         Some(next) => anyhow!("resume with --from {next}").context(InterruptedError),
         None => InterruptedError.into(),
     })
 }
 
-/// Prints notices when a read loses or regains its connection.
-struct ConnectionReporter {
-    client: Client,
-    follow: bool,
-    /// The reasons that were printed since the read last started.
-    printed_reasons: Vec<String>,
+fn check_usage(args: &ReadArgs, backend: &BackendArgs) -> Result<(), UsageError> {
+    if let Some(count) = backend.numeric_short_namespace() {
+        return Err(UsageError(format!(
+            "-n is the namespace, as in kubectl; use --last {count} for the last records, or \
+             --namespace for a namespace whose name is a number"
+        )));
+    }
+    let is_reversed = |start: Option<u64>, end| start.zip(end).is_some_and(|(a, b)| a > b);
+    if is_reversed(args.from, args.common.to_offset) {
+        return Err(UsageError("--from is after --to-offset; swap them".to_owned()));
+    }
+    if is_reversed(args.from_time, args.common.to_time) {
+        return Err(UsageError(
+            "--from-time is after --to-time; an age counts back from now, as in --from-time 15m \
+             --to-time 5m"
+                .to_owned(),
+        ));
+    }
+    Ok(())
 }
 
-impl ConnectionReporter {
-    fn report_started(&mut self, offset: Offset, is_stale: bool) {
-        if self.follow && !self.printed_reasons.is_empty() {
-            print_notice(&format!("read resumed at offset {offset}"));
+async fn print_selection(
+    scanner: &mut Scanner,
+    selection: &mut Selection,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    if let Some(end_ms) = selection.end_time_ms.filter(|_| scanner.is_following()) {
+        // An idle stream has no later record that would end the read.
+        let now = Duration::from_millis(SystemClock.wall_ms());
+        let time_left = (Duration::from_millis(end_ms) + END_TIME_GRACE).saturating_sub(now);
+        if let Ok(printed) = timeout(time_left, scanner.scan(selection, Some(output))).await {
+            return printed;
         }
-        self.printed_reasons.clear();
-        if is_stale {
-            print_notice(
-                "no leader was found, so this read may lack the newest records and may return \
-                 trimmed or deleted ones",
-            );
-        }
+        // The reader may be behind, so the rest of the stream is still read.
+        scanner.stop_following();
     }
-
-    /// Prints the first reason of an outage. With several replicas, it also prints each new one,
-    /// because the missing replicas are named only after an election has failed.
-    fn report_interruption(&mut self, reason: String) {
-        let is_new = self.client.replica_count() > 1 && !self.printed_reasons.contains(&reason);
-        if !self.printed_reasons.is_empty() && !is_new {
-            return;
-        }
-        let action = match self.follow {
-            true => "reconnecting".to_owned(),
-            false => format!("reconnecting for up to {} seconds", DISCONNECT_TIMEOUT.as_secs()),
-        };
-        print_notice(&format!("read interrupted, {action}: {reason}"));
-        self.printed_reasons.push(reason);
-    }
-}
-
-fn print_batch(batch: &Batch, records_max: u64, output: &mut Output) -> anyhow::Result<u64> {
-    let mut printed = 0;
-    for record in batch.iter() {
-        if printed == records_max {
-            break;
-        }
-        let (offset, record) = record?;
-        print_record(offset, batch.append_time_ms, &record, output)?;
-        printed += 1;
-    }
-    Ok(printed)
+    scanner.scan(selection, Some(output)).await
 }
 
 /// Prints the value of a record as text, or the whole record as JSON.
@@ -275,20 +246,4 @@ fn to_json(offset: Offset, time_ms: u64, record: &pb::Record) -> Value {
     });
     object.insert("headers".to_owned(), headers.collect());
     Value::Object(object)
-}
-
-fn read_error(name: &StreamName, access: AccessMethod, error: Error) -> anyhow::Error {
-    let Error::Refused(refusal) = error else { return error.into() };
-    match (refusal.reason(), &refusal.detail) {
-        (Reason::Trimmed, Some(refusal::Detail::FirstOffset(first))) => {
-            anyhow!("{}; resume with --from {first}", refusal.message)
-        }
-        (Reason::BeyondNext, Some(refusal::Detail::NextOffset(next))) => {
-            anyhow!(
-                "the offset is beyond the end of stream {name}, whose next offset is {next}; use \
-                 --from {next} to start there"
-            )
-        }
-        _ => explain_refusal(name, access, &refusal),
-    }
 }

@@ -1,21 +1,31 @@
-//! `pyramid sub create` and `remove`. On Kubernetes, Subscription objects do this.
+//! `pyramid sub create`, `remove`, `pause`, `resume` and `retry`.
 
-use anyhow::{Context, bail, ensure};
-use pyramid_protocol::StreamName;
+use anyhow::ensure;
+use pyramid_protocol::limits::PARKED_IN_A_ROW_MAX;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{Clock, StreamName, SystemClock};
 use serde_json::json;
 
+use super::client::SubscriptionClient;
+use super::model::{Change, StreamProgress, Summary};
+use super::status::STREAM_ROWS_MAX;
+use super::writer;
 use crate::admin::{AdminConnection, CallerIdentity};
+use crate::backend::BackendArgs;
 use crate::dev_dir::certificates::IdentityArg;
-use crate::output::Output;
+use crate::output::{Output, format_time, pluralize, print_notice};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid sub create billing --stream orders --allow spiffe://example.org/ns/shop/sa/billing
+  pyramid sub create billing --stream orders --allow billing --park-to orders-parked
 
-With that identity, `pyramid-pusher --subscriptions billing` can then push the streams.
-Repeating the command replaces the settings, and keeps the applications' positions.")]
+With that identity, `pyramid-pusher --subscriptions billing` can then push the streams. Repeating
+the command replaces these settings, and keeps the skips, a pause and the applications' positions.
+
+The stream for --park-to must exist in the namespace of the pushed streams, allow the pusher to
+append, and have no readers that they lack. Otherwise a rejected record halts its stream.")]
 pub(super) struct CreateArgs {
     /// Name of the subscription.
     name: String,
@@ -36,6 +46,30 @@ pub(super) struct CreateArgs {
     /// Start an application that has no position at the end of each stream, instead of at its start.
     #[arg(long)]
     from_latest: bool,
+
+    #[command(flatten)]
+    parking: ParkingArgs,
+}
+
+/// The flags that park rejected records.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ParkingArgs {
+    /// Append records that the application rejects to this stream, and continue without them.
+    /// Default: halt at a rejected record.
+    #[arg(long, value_name = "STREAM")]
+    pub(crate) park_to: Option<StreamName>,
+
+    /// Halt instead of parking more than this many records in a row, up to 1000.
+    #[arg(long, value_name = "N", default_value_t = 10, requires = "park_to",
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(PARKED_IN_A_ROW_MAX)))]
+    park_max: u32,
+}
+
+impl ParkingArgs {
+    pub(crate) fn to_request(&self) -> Option<pb::Parking> {
+        let stream = self.park_to.as_ref()?.to_string();
+        Some(pb::Parking { stream, in_a_row_max: self.park_max })
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -43,8 +77,45 @@ pub(super) struct CreateArgs {
 Examples:
   pyramid sub remove billing
 
-Its pushers stop pushing. The streams and the applications' positions are not affected.")]
+Its pushers stop pushing, and its skips are deleted. The streams and the applications' positions
+are not affected. On a cluster, this deletes the Subscription object.")]
 pub(super) struct RemoveArgs {
+    /// Name of the subscription.
+    name: String,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid sub pause dev-orders
+
+Pushers stay attached, and a push that is under way may still complete. Producers and retention
+continue, so watch the lag with `pyramid sub ls`. On a cluster, this sets spec.state.")]
+pub(super) struct PauseArgs {
+    /// Name of the subscription.
+    pub(super) name: String,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid sub resume dev-orders
+
+Each application continues at its stored position.")]
+pub(super) struct ResumeArgs {
+    /// Name of the subscription.
+    pub(super) name: String,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid sub retry dev-orders
+
+Run this after you have fixed the cause of a rejection. No Pod is restarted, and if the application
+rejects the record again, its stream halts again. On a cluster, this changes the annotation
+pyramid.dev/retry.")]
+pub(super) struct RetryArgs {
     /// Name of the subscription.
     name: String,
 }
@@ -54,30 +125,26 @@ pub(super) async fn create(
     mut admin: AdminConnection,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let CreateArgs { name, streams, allow, exclusive, from_latest } = args;
+    let CreateArgs { name, streams, allow, exclusive, from_latest, parking } = args;
     ensure!(
         !allow.is_empty() || *admin.caller() == CallerIdentity::Anonymous,
         "no pusher could attach; pass --allow with the identity in its certificate"
     );
     let resolve = |it| Ok(admin.resolve_identity(it)?.as_str().to_owned());
     let service_accounts = allow.iter().map(resolve).collect::<anyhow::Result<_>>()?;
-    let existing = find(&mut admin, &name).await?;
-    let is_new = existing.is_none();
-    let object = existing.unwrap_or(pb::ObjectRef { uid: name.clone(), ..Default::default() });
     let mode = if exclusive { pb::DeliveryMode::Exclusive } else { pb::DeliveryMode::Broadcast };
     let start_from = if from_latest { pb::StartFrom::Latest } else { pb::StartFrom::Earliest };
-    let put = pb::PutSubscription {
-        object: Some(pb::ObjectRef { generation: object.generation.saturating_add(1), ..object }),
+    let wanted = pb::PutSubscription {
+        object: Some(pb::ObjectRef { uid: name.clone(), ..Default::default() }),
         name: name.clone(),
         streams: streams.iter().map(StreamName::to_string).collect(),
         start_from: start_from.into(),
         mode: mode.into(),
         service_accounts,
+        parking: parking.to_request(),
         ..pb::PutSubscription::default()
     };
-    if let Some(refusal) = admin.put_subscriptions(vec![put]).await?.pop().flatten() {
-        bail!("create subscription {name}: {}", refusal.message);
-    }
+    let is_new = writer::declare(&mut admin, &wanted).await?;
     let verb = if is_new { "created" } else { "updated" };
     output
         .print(&format!("{verb} subscription {name}"), &json!({ "name": name, "created": is_new }))
@@ -85,20 +152,73 @@ pub(super) async fn create(
 
 pub(super) async fn remove(
     args: RemoveArgs,
-    mut admin: AdminConnection,
+    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let name = args.name;
-    let object = find(&mut admin, &name).await?;
-    let object = object.with_context(|| {
-        format!("subscription {name} not found; list subscriptions with `pyramid sub status`")
-    })?;
-    admin.delete_subscription(&name, object).await?;
-    output.print(&format!("removed subscription {name}"), &json!({ "name": name }))
+    let mut client = SubscriptionClient::open(backend).await?;
+    let name = client.resolve(&args.name);
+    let skips = client.remove(&name).await?;
+    let more = match skips {
+        0 => String::new(),
+        _ => format!(" and its {}", pluralize(skips as u64, "skip")),
+    };
+    let json = name.to_json(&json!({ "skips_removed": skips }));
+    output.print(&format!("removed subscription {name}{more}"), &json)
 }
 
-/// Returns the object that has declared a subscription, if it exists.
-async fn find(admin: &mut AdminConnection, name: &str) -> anyhow::Result<Option<pb::ObjectRef>> {
-    let mut all = admin.list_config("subscription").await?.into_iter();
-    Ok(all.find(|it| it.name == name).and_then(|it| it.object))
+pub(super) async fn set_paused(
+    name: &str,
+    paused: bool,
+    backend: BackendArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let mut client = SubscriptionClient::open(backend).await?;
+    let name = client.resolve(name);
+    let changed = client.update(&name, &Change::SetPaused(paused)).await?;
+    let text = match (paused, changed) {
+        (true, true) => {
+            format!("paused subscription {name}; continue with `pyramid sub resume {name}`")
+        }
+        (true, false) => format!("subscription {name} is already paused"),
+        (false, true) => format!("resumed subscription {name}"),
+        (false, false) => format!("subscription {name} is not paused"),
+    };
+    output.print(&text, &name.to_json(&json!({ "changed": changed, "paused": paused })))
+}
+
+pub(super) async fn retry(
+    args: RetryArgs,
+    backend: BackendArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let mut client = SubscriptionClient::open(backend).await?;
+    let name = client.resolve(&args.name);
+    let subscription = client.get(&name, STREAM_ROWS_MAX).await?;
+    if subscription.streams.iter().any(StreamProgress::needs_move) {
+        print_notice(&format!(
+            "warning: a stream lacks the position of the application, which a retry does not fix; \
+             `pyramid sub status {name}` shows the command that does"
+        ));
+    }
+    let token = format_time(SystemClock.wall_ms());
+    client.update(&name, &Change::Retry { token: token.clone() }).await?;
+    let lines = [
+        format!("requested a retry of subscription {name}"),
+        "Its pushers deliver rejected records again, and end their backoffs.".to_owned(),
+        next_steps(&subscription.summary),
+    ];
+    output.print_all(lines, [name.to_json(&json!({ "retry_token": token }))])
+}
+
+/// Returns what a change is still waiting for, and how to watch its effect.
+pub(super) fn next_steps(summary: &Summary) -> String {
+    let name = &summary.name;
+    let obstacle = if summary.paused {
+        format!("Nothing happens until you run `pyramid sub resume {name}`. ")
+    } else if summary.pushers == Some(0) {
+        "Nothing happens until a pusher is attached. ".to_owned()
+    } else {
+        String::new()
+    };
+    format!("{obstacle}Watch the progress with `pyramid sub status {name}`.")
 }

@@ -2,6 +2,7 @@
 //! messages. `make api-tools` installs the server.
 
 mod data_path;
+mod subscriptions;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use http::Request;
-use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ServiceAccount};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
@@ -94,6 +95,20 @@ impl TestCluster {
         accounts.create(&PostParams::default(), &account).await.unwrap();
     }
 
+    /// Returns the flag that acts as a new user without permissions. A service account with a token
+    /// represents the user.
+    async fn user_flag(&self, name: &str) -> String {
+        self.create_service_account(name).await;
+        let request = json!({"metadata": {}, "spec": {"audiences": [], "expirationSeconds": 600}});
+        let request = serde_json::from_value(request).unwrap();
+        let accounts: Api<ServiceAccount> = Api::namespaced(self.client.clone(), self.namespace);
+        let created = accounts.create_token_request(name, &PostParams::default(), &request).await;
+        let token = created.unwrap().status.unwrap().token;
+        let kubeconfig = self.home.path().join(format!("{name}.kubeconfig"));
+        std::fs::write(&kubeconfig, kubeconfig_with_token(&self.kubeconfig, &token)).unwrap();
+        format!("--kubeconfig={}", kubeconfig.display())
+    }
+
     /// Sets the status of a Stream as the operator would.
     async fn set_ready(&self, name: &str, status: &str, reason: &str, message: &str) {
         let streams: Api<Stream> = Api::namespaced(self.client.clone(), self.namespace);
@@ -140,7 +155,6 @@ async fn streams_are_managed_as_kubernetes_objects() {
     cluster.create_service_account("default").await;
     install_check(&cluster);
     check_data_path(&cluster).await;
-    check_subscriptions(&cluster).await;
     remove_stream(&cluster);
 }
 
@@ -237,37 +251,6 @@ fn install_check(cluster: &TestCluster) {
     assert!(fix.ends_with("--set defaultWriter.spec.objectStorage.bucket=BUCKET"), "{fix}");
 }
 
-/// The status of a Subscription is shown in the same format as a Writer's reports.
-async fn check_subscriptions(cluster: &TestCluster) {
-    let none = cluster.run(&["sub", "status"]);
-    assert_eq!((none.code, &*none.stderr), (Some(0), "no subscriptions found in namespace shop\n"));
-    let subscriptions: Api<Subscription> =
-        Api::namespaced(cluster.client.clone(), cluster.namespace);
-    let object =
-        json!({"metadata": {"name": "projector"}, "spec": {"streams": [{"name": "orders"}]}});
-    let object = serde_json::from_value(object).unwrap();
-    subscriptions.create(&PostParams::default(), &object).await.unwrap();
-    let position = json!({"name": "orders", "namespace": "shop", "acceptedOffset": 1, "lagRecords": 2,
-        "activePod": "web-0", "state": "RETRYING", "message": "record at offset 1: no such item"});
-    let change = Patch::Merge(json!({"status": {"streams": [position], "conditions": [{
-        "type": "Delivering", "status": "True", "reason": "Delivering", "message": "",
-        "lastTransitionTime": "2030-01-01T00:00:00Z",
-    }]}}));
-    subscriptions.patch_status("projector", &PatchParams::default(), &change).await.unwrap();
-    let status = cluster.run(&["sub", "status", "projector", "--output", "json"]).json();
-    let expected = json!({
-        "stream": "shop/orders", "state": "RETRYING", "accepted_offset": 1, "next_offset": 3,
-        "lag": 2, "message": "record at offset 1: no such item", "retrying_seconds": null,
-        "push_records": null,
-    });
-    assert_eq!(status[0]["pushers"][0]["streams"], json!([expected]));
-    let error = cluster.run(&["sub", "status", "other"]).expect_failure(1);
-    assert_eq!(
-        error,
-        "error: subscription other not found; list subscriptions with `pyramid sub status`\n"
-    );
-}
-
 fn remove_stream(cluster: &TestCluster) {
     let printed = cluster.run(&["stream", "rm", "orders", "--yes"]).ok();
     assert!(printed.starts_with("removed stream shop/orders (deletionPolicy Retain): the Writer "));
@@ -297,13 +280,15 @@ async fn check_data_path(cluster: &TestCluster) {
     let error = cluster.run(&["stream", "append", "other", "tea"]).expect_failure(1);
     assert!(error.starts_with("error: stream other not found in namespace shop; "), "{error}");
 
-    let mut follow = cluster.command(&["tail", "orders", "-n", "1", "-f"]);
+    let mut follow = cluster.command(&["tail", "orders", "--last", "1", "-f"]);
     let mut following = follow.stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap();
     let lines = OutputLines::new(following.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "coffee");
     cluster.run(&["stream", "append", "orders", "milk"]).ok();
     assert_eq!(lines.next(), "milk");
     assert_eq!(following.interrupt().0, Some(0));
+
+    check_all_namespaces(cluster).await;
 
     let checked = cluster.run(&["install-check"]);
     assert!(
@@ -315,23 +300,40 @@ async fn check_data_path(cluster: &TestCluster) {
     let error =
         cluster.run(&["stream", "info", "orders", "--service-account", "web"]).expect_failure(1);
     assert!(error.contains("service account web not found in namespace shop; choose"), "{error}");
+    subscriptions::check(cluster).await;
+}
+
+/// A namespace that cannot be listed is reported, and does not hide the others.
+async fn check_all_namespaces(shop: &TestCluster) {
+    let bank = TestCluster::new("bank").await;
+    let stream = serde_json::from_value(json!({"metadata": {"name": "loans"}, "spec": {}}));
+    let streams: Api<Stream> = Api::namespaced(bank.client.clone(), bank.namespace);
+    streams.create(&PostParams::default(), &stream.unwrap()).await.unwrap();
+    let list = |prefix| {
+        let arguments = ["stream", "ls", "-A", "--prefix", prefix, "--output", "json"];
+        // The certificate of `shop` is cached in its home directory.
+        let listed = run(bank.command(&arguments).env("HOME", shop.home.path()));
+        let name = |line| serde_json::from_str::<Value>(line).unwrap()["name"].to_string();
+        (listed.code, listed.stdout.lines().map(name).collect::<String>(), listed.stderr)
+    };
+    let orders = || "\"shop/orders\"".to_owned();
+    let pending = "bank/loans is not ready: Pending: Waiting for the operator\n";
+    assert_eq!(list(""), (Some(0), orders(), pending.to_owned()));
+    assert_eq!(list("bank/"), (Some(0), String::new(), pending.to_owned()));
+
+    let maps: Api<ConfigMap> = Api::namespaced(bank.client.clone(), bank.namespace);
+    let broken = json!({"metadata": {"name": "pyramid-bootstrap"}, "data": {"other": ""}});
+    maps.create(&PostParams::default(), &serde_json::from_value(broken).unwrap()).await.unwrap();
+    let (code, names, error) = list("");
+    assert_eq!((code, names), (Some(1), orders()));
+    assert!(error.starts_with("error: list namespace bank: ConfigMap "), "{error}");
+    assert_eq!(list("or"), (Some(0), orders(), String::new()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_role_is_reported_with_a_grant_command() {
     let cluster = TestCluster::new("rbac").await;
-    // A service account without permissions represents a user with a token.
-    cluster.create_service_account("alice").await;
-    let request = json!({"metadata": {}, "spec": {"audiences": [], "expirationSeconds": 600}});
-    let request = serde_json::from_value(request).unwrap();
-    let accounts: Api<ServiceAccount> = Api::namespaced(cluster.client.clone(), cluster.namespace);
-    let created_token =
-        accounts.create_token_request("alice", &PostParams::default(), &request).await;
-    let token = created_token.unwrap().status.unwrap().token;
-    let kubeconfig = cluster.home.path().join("alice.kubeconfig");
-    std::fs::write(&kubeconfig, kubeconfig_with_token(&cluster.kubeconfig, &token)).unwrap();
-
-    let flag = format!("--kubeconfig={}", kubeconfig.display());
+    let flag = cluster.user_flag("alice").await;
     let error = cluster.run(&["stream", "append", "orders", "tea", &flag]).expect_failure(1);
     let user = "system:serviceaccount:rbac:alice";
     let command = format!(
@@ -340,6 +342,13 @@ async fn missing_role_is_reported_with_a_grant_command() {
     );
     assert!(error.contains("cannot get resource \"configmaps\""), "{error}");
     assert!(error.ends_with(&format!("; an administrator can grant access with {command}\n")));
+
+    let error = cluster.run(&["stream", "ls", "-A", &flag]).expect_failure(1);
+    let command = format!(
+        "`kubectl create clusterrolebinding 'pyramid-view:{user}' --clusterrole=pyramid-view \
+         --user='{user}'`\n"
+    );
+    assert!(error.ends_with(&command), "{error}");
 }
 
 /// Returns the kubeconfig with its client certificate replaced by a token.

@@ -245,8 +245,24 @@ fn invalid_arguments_are_usage_errors() {
         &["stream", "read", "orders", "--from", "1", "--last", "1"],
         &["stream", "read", "orders", "--from-time", "yesterday"],
         &["stream", "read", "orders", "--max-records", "0"],
+        &["stream", "read", "orders", "--from", "2", "--to-offset", "1"],
+        &["stream", "read", "orders", "--from-time", "5m", "--to-time", "15m"],
+        &["stream", "read", "orders", "--header", "=no-name"],
         &["stream", "ls", "--output", "xml"],
     ] {
         run(command().args(arguments)).expect_failure(2);
+    }
+}
+
+#[test]
+fn short_namespace_flag_is_not_a_record_count() {
+    for line in ["tail orders -n 5", "stream tail -n5 orders", "stream read orders -n 5"] {
+        let error = run(command().args(line.split(' '))).expect_failure(2);
+        let expected = "error: -n is the namespace, as in kubectl; use --last 5 for the last ";
+        assert!(error.starts_with(expected), "{line}: {error}");
+    }
+    for line in ["tail orders -n shop", "tail orders --namespace 5", "stream ls -n 5"] {
+        let error = run(command().args(line.split(' '))).expect_failure(1);
+        assert!(error.starts_with("error: no kubeconfig found"), "{line}: {error}");
     }
 }

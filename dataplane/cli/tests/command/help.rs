@@ -23,7 +23,10 @@ const EXAMPLE_FILES: [(&str, &str); 8] = [
 
 /// The examples whose arguments are valid, but that need a cluster, other machines or another
 /// version, and a part of their errors. The test of the replication guide runs most of them.
-const EXPECTED_ERRORS: [(&str, &str); 9] = [
+const EXPECTED_ERRORS: [(&str, &str); 12] = [
+    ("sub status billing -n", "no kubeconfig found: "),
+    ("--reason 'unknown item'", "pass --yes to confirm"),
+    ("sub move", "the stream does not contain position 4711:1:500"),
     ("install-check", "no kubeconfig found: "),
     ("replica bootstrap", "error: "),
     ("replica add", "b.example.org"),
@@ -183,6 +186,10 @@ fn try_examples(help: &HelpPage, sandbox: &ExampleSandbox) {
     sandbox.reset_orders(!examples.iter().any(|line| line == "pyramid stream create orders"));
     if help.subcommands == ["sub", "remove"] {
         sandbox.shell("pyramid sub create billing --stream orders --allow billing").ok();
+    }
+    if help.subcommands == ["sub", "unskip"] {
+        let skip = "pyramid sub skip dev-orders --stream orders --offset 9 --reason test --yes";
+        assert_eq!(sandbox.shell(skip).code, Some(0));
     }
     examples.iter().for_each(|example| sandbox.try_example(example));
 }

@@ -11,5 +11,7 @@ mod pusher;
 mod recover;
 mod replicas;
 mod streams;
+mod subscriptions;
+mod terminal;
 mod tls;
 mod verify;

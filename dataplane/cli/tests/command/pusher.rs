@@ -1,11 +1,10 @@
-//! Tests of the CLI behind a pusher, as in a pod, and of `pyramid sub`.
+//! Tests of the CLI behind a pusher, as in a pod.
 
 use std::net::TcpListener;
 
 use serde_json::{Value, json};
-use tokio::time::{interval, timeout};
 
-use crate::harness::{CommandOutput, DEADLINE, DevProcess, command, run};
+use crate::harness::{CommandOutput, DevProcess, command, run};
 
 #[test]
 fn appends_and_reads_go_through_the_pusher() {
@@ -33,7 +32,7 @@ fn appends_and_reads_go_through_the_pusher() {
         read.json().iter().map(value).collect()
     };
     assert_eq!(values(via_pusher(&["stream", "read", "orders"])), ["tea", "coffee", "milk"]);
-    assert_eq!(values(via_pusher(&["stream", "tail", "orders", "-n", "1"])), ["milk"]);
+    assert_eq!(values(via_pusher(&["stream", "tail", "orders", "--last", "1"])), ["milk"]);
     assert_eq!(via_pusher(&["stream", "info", "orders"]).json()[0]["next_offset"], json!(3));
 
     // Commands that cannot run in a pod suggest an alternative in their error.
@@ -58,55 +57,4 @@ fn missing_pusher_suggests_the_annotation() {
          (init containers must run after the pusher)\n"
     );
     assert_eq!(run(&mut append).expect_failure(1), expected);
-}
-
-#[tokio::test]
-async fn status_shows_an_unreachable_application() {
-    let dev = DevProcess::start_with(&["--subscribe", "orders=1"]);
-    dev.run(["stream", "append", "orders", "tea", "coffee"]).ok();
-    let status = || dev.run(["sub", "status", "dev-orders", "--output", "json"]).json().remove(0);
-    let retries = async {
-        let mut ticks = interval(std::time::Duration::from_millis(50));
-        loop {
-            ticks.tick().await;
-            let mut status = status();
-            // The pusher may not have attached yet.
-            if let Some(stream) = status.pointer_mut("/pushers/0/streams/0")
-                && stream["state"] == "RETRYING"
-            {
-                return stream.take();
-            }
-        }
-    };
-    let mut stream: Value = timeout(DEADLINE, retries).await.unwrap();
-    let message = stream.as_object_mut().unwrap().remove("message").unwrap();
-    assert!(message.as_str().unwrap().contains("127.0.0.1:1"), "{message}");
-    let seconds = stream.as_object_mut().unwrap().remove("retrying_seconds").unwrap();
-    assert!(seconds.is_u64(), "{seconds}");
-    let expected = json!({
-        "stream": "orders", "state": "RETRYING", "accepted_offset": null, "next_offset": 2,
-        "lag": null, "push_records": 0,
-    });
-    assert_eq!(stream, expected);
-    let text = dev.run(["sub", "status"]).ok();
-    assert!(
-        text.contains("\ndev-orders    dev     orders  RETRYING         -     2    -"),
-        "{text}"
-    );
-
-    let error = dev.run(["sub", "status", "orders"]).expect_failure(1);
-    assert_eq!(
-        error,
-        "error: subscription orders not found; list subscriptions with `pyramid sub status`\n"
-    );
-}
-
-#[test]
-fn removed_subscription_is_gone_and_its_stream_stays() {
-    let dev = DevProcess::start().with_orders(&["tea"]);
-    dev.run(["sub", "create", "billing", "--stream", "orders", "--allow", "billing"]).ok();
-    assert_eq!(dev.run(["sub", "remove", "billing"]).ok(), "removed subscription billing\n");
-    let error = dev.run(["sub", "remove", "billing"]).expect_failure(1);
-    assert!(error.starts_with("error: subscription billing not found"), "{error}");
-    assert!(dev.run(["stream", "list"]).ok().contains("\norders "));
 }

@@ -1,14 +1,12 @@
 //! Tests of `pyramid stream` in both output formats.
 
-use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::process::{Command, Stdio};
+use std::io::{BufRead, BufReader, Write};
+use std::process::Stdio;
 
-use nix::pty::{Winsize, openpty};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{ChildGuard, DevProcess, OutputLines, path_str, run};
+use crate::harness::{ChildGuard, DevProcess, OutputLines, path_str, run, wait_until};
 
 fn strip_timestamps(mut records: Vec<Value>) -> Vec<Value> {
     for record in &mut records {
@@ -70,7 +68,7 @@ fn read_flags_select_the_range() {
     for [one, other] in [["a", "b"], ["c", "d"]] {
         dev.run(["stream", "append", "pairs", one, other]).ok();
     }
-    let cases: [(&[&str], &str); 10] = [
+    let cases: [(&[&str], &str); 21] = [
         (&["read", "pairs", "--max-records", "3"], "a b c"),
         (&["read", "orders"], "0 1 2 3 4"),
         (&["read", "orders", "--from", "3"], "3 4"),
@@ -79,8 +77,19 @@ fn read_flags_select_the_range() {
         (&["read", "orders", "--last", "2"], "3 4"),
         (&["read", "orders", "--from-time", &time_ms], "0 1 2 3 4"),
         (&["read", "orders", "--from-time", "2100-01-01T00:00:00Z"], ""),
-        (&["tail", "orders", "-n", "1"], "4"),
+        (&["tail", "orders", "--last", "1"], "4"),
         (&["tail", "orders"], "0 1 2 3 4"),
+        (&["read", "orders", "--from-time", "1d"], "0 1 2 3 4"),
+        (&["read", "orders", "--from-time", "+1d"], ""),
+        (&["read", "orders", "--to-time", "1d"], ""),
+        (&["read", "orders", "--to-time", &time_ms], ""),
+        (&["read", "orders", "--to-time", "+1d"], "0 1 2 3 4"),
+        (&["read", "orders", "--from", "1", "--to-offset", "3"], "1 2"),
+        (&["read", "orders", "--from", "3", "--to-offset", "3"], ""),
+        (&["read", "orders", "--to-offset", "99"], "0 1 2 3 4"),
+        (&["read", "orders", "--to-offset", "5", "--follow"], "0 1 2 3 4"),
+        (&["tail", "orders", "--last", "2", "--to-offset", "3"], "1 2"),
+        (&["tail", "orders", "--to-time", &time_ms], ""),
     ];
     for (arguments, expected) in cases {
         let mut command = dev.command(["stream"]);
@@ -90,9 +99,57 @@ fn read_flags_select_the_range() {
 }
 
 #[test]
+fn headers_are_filtered_before_records_are_counted() {
+    let dev = DevProcess::start().with_orders(&[]);
+    // The matches are at offsets 0, 1, 1502, 1503, 3004 and 3005, so that a search for the last
+    // ones needs several ranges.
+    for (one, other, shop) in [("a", "b", "shop=1"), ("c", "d", "shop=2"), ("e", "f", "shop=1")] {
+        dev.run(["stream", "append", "orders", one, other, "--header", shop, "--header", "paid="])
+            .ok();
+        dev.run_with_input(["stream", "append", "orders"], "x\n".repeat(1500).as_bytes()).ok();
+    }
+    let assert_prints = |arguments: &str, expected: &str| {
+        let read = run(dev.command(["stream"]).args(arguments.split(' '))).ok();
+        assert_eq!(read.lines().collect::<Vec<_>>().join(" "), expected, "{arguments}");
+    };
+    assert_prints("read orders --header shop", "a b c d e f");
+    assert_prints("read orders --header shop=2 --header paid", "c d");
+    assert_prints("read orders --header shop=2 --header other", "");
+    assert_prints("read orders --header shop=1 --max-records 3", "a b e");
+    assert_prints("read orders --header shop=1 --last 3", "b e f");
+    assert_prints("read orders --header shop --last 3 --max-records 2", "d e");
+    assert_prints("tail orders --header shop --last 2 --to-offset 1503", "b c");
+    assert_prints("tail orders --header shop --last 0", "");
+    assert_prints("tail orders --header other", "");
+    dev.run(["stream", "seal", "orders", "--wait"]).ok();
+    dev.run(["stream", "trim", "orders", "1"]).ok();
+    assert_prints("tail orders --header shop", "b c d e f");
+    assert_prints("tail orders --header shop --to-offset 0", "");
+}
+
+#[test]
+fn follow_stops_at_the_end() {
+    let dev = DevProcess::start().with_orders(&["a"]);
+    dev.run(["stream", "append", "orders", "b", "--header", "shop=1"]).ok();
+    let mut tail = dev.command(["tail", "orders", "-f", "--header", "shop", "--to-offset", "4"]);
+    let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
+    let mut stdout = BufReader::new(tail.0.stdout.take().unwrap());
+    let mut printed = String::new();
+    stdout.read_line(&mut printed).unwrap();
+    dev.run(["stream", "append", "orders", "c"]).ok();
+    dev.run(["stream", "append", "orders", "d", "e", "--header", "shop=1"]).ok();
+    assert!(wait_until("the end", || tail.0.try_wait().unwrap()).success());
+    printed.extend(stdout.lines().map(Result::unwrap));
+    assert_eq!(printed, "b\nd");
+    // No later record arrives, so the clock ends this read.
+    let read = dev.run(["stream", "read", "orders", "-f", "--to-time", "+1ms"]).ok();
+    assert_eq!(read, "a\nb\nc\nd\ne\n");
+}
+
+#[test]
 fn tail_follows() {
     let dev = DevProcess::start().with_orders(&["a", "b"]);
-    let mut command = dev.command(["stream", "tail", "orders", "-n", "1", "-f"]);
+    let mut command = dev.command(["stream", "tail", "orders", "--last", "1", "-f"]);
     let mut tail = ChildGuard(command.stdout(Stdio::piped()).spawn().unwrap());
     let lines = OutputLines::new(tail.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "b");
@@ -159,7 +216,7 @@ fn read_without_follow_ends_on_a_busy_stream() {
     let mut input = append.0.stdin.take().unwrap();
     let writing = std::thread::spawn(move || while writeln!(input, "more").is_ok() {});
     for _ in 0..10 {
-        let last = dev.run(["stream", "tail", "orders", "-n", "1"]).ok();
+        let last = dev.run(["stream", "tail", "orders", "--last", "1"]).ok();
         assert_eq!(last.lines().count(), 1, "{last}");
     }
     drop(append);
@@ -298,32 +355,4 @@ fn closed_output_pipe_is_not_a_failure() {
     drop(child.stdout.take());
     let outcome = child.wait_with_output().unwrap();
     assert_eq!((outcome.status.code(), outcome.stderr), (Some(0), Vec::new()));
-}
-
-/// Runs the command with a terminal as standard error, and returns what it wrote there.
-fn run_on_terminal(mut command: Command) -> String {
-    let size = Winsize { ws_row: 24, ws_col: 120, ws_xpixel: 0, ws_ypixel: 0 };
-    let terminal = openpty(Some(&size), None).unwrap();
-    command.env("TERM", "xterm").stdout(Stdio::null()).stderr(terminal.slave);
-    let mut child = command.spawn().unwrap();
-    // The `Command` also holds the terminal open.
-    drop(command);
-    let mut output = Vec::new();
-    // A pseudo-terminal reports an error instead of EOF when its last writer closes.
-    drop(File::from(terminal.master).read_to_end(&mut output));
-    assert!(child.wait().unwrap().success());
-    String::from_utf8_lossy(&output).into_owned()
-}
-
-#[test]
-fn progress_bar_shows_total_and_time_left() {
-    const LINES: usize = 16_000;
-    let dev = DevProcess::start().with_orders(&[]);
-    let file = dev.dir.path().join("orders.txt");
-    std::fs::write(&file, format!("{}\n", "x".repeat(1023)).repeat(LINES)).unwrap();
-    let append = ["stream", "append", "orders", "--file", path_str(&file)];
-    let output = run_on_terminal(dev.command(append));
-    assert!(output.contains(" of 15.62 MiB, ") && output.contains(" left"), "{output:?}");
-    let output = run_on_terminal(dev.command(["bench", "append", "--appends", "200"]));
-    assert!(output.contains(" of 20,000 records, ") && output.contains(" left"), "{output:?}");
 }

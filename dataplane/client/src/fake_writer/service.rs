@@ -473,6 +473,16 @@ fn start_offset(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, R
     Ok(cursor)
 }
 
+/// Copies a report's count of parked records into the assignment, for the next pusher.
+fn remember_parked(state: &mut FakeWriterState, subscription: &str, report: &pb::StreamReport) {
+    let Some(assignment) = state.assignments.get_mut(subscription) else { return };
+    let assigned = assignment.streams.iter_mut().find(|one| one.stream == report.stream);
+    if let (Some(assigned), Some(accepted)) = (assigned, report.accepted) {
+        assigned.parked_up_to = (report.parked_in_a_row > 0).then_some(accepted);
+        assigned.parked_in_a_row = report.parked_in_a_row;
+    }
+}
+
 struct AttachCall {
     shared: Arc<SharedState>,
     subscription: String,
@@ -498,6 +508,7 @@ impl AttachCall {
                     self.shared.change(|state| {
                         state.report_messages += 1;
                         for report in report.streams {
+                            remember_parked(state, &self.subscription, &report);
                             let key = (self.subscription.clone(), report.stream.clone());
                             state.reports.insert(key, report);
                         }

@@ -21,17 +21,19 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::codegen::http::uri::Authority;
 use tonic::{Request, Response, Status};
 
+use crate::api::attach;
 use crate::api::limits::until_interrupted;
 use crate::api::streams::{ID_ATTEMPTS_MAX, page_len, stream_info, unexpected_outcome};
 use crate::log::appender::TransferError;
 use crate::log::data_dir::WalIdentity;
 use crate::log::handover;
+use crate::member::lag::LagSnapshot;
 use crate::member::refusals::{bad_request, control_refusal, stream_recreated};
 use crate::member::{Member, MemberPhase, stats};
 use crate::objects::recover;
 use crate::objects::shipper::CHUNK_BYTES_MAX;
 use crate::state::live_index::LiveIndex;
-use crate::state::{ControlOutcome, ControlRefusal, State, Stream};
+use crate::state::{ControlOutcome, ControlRefusal, State, Stream, check_skips_and_parking};
 
 /// A request that changes which cluster or epoch a replica belongs to.
 pub struct BootstrapCall {
@@ -258,6 +260,22 @@ impl Admin for AdminService {
         Ok(Response::new(pb::PutSubscriptionsResponse { results }))
     }
 
+    async fn get_subscription(
+        &self,
+        request: Request<pb::GetSubscriptionRequest>,
+    ) -> Result<Response<pb::GetSubscriptionResponse>, Status> {
+        let pb::GetSubscriptionRequest { name } = request.into_inner();
+        let member = self.member()?;
+        member.ensure_leader().await?;
+        let found = member.view.read(|state, _| state.subscription(&name).cloned());
+        let found = found.ok_or_else(|| {
+            let name = truncate(&name, NAME_BYTES_MAX);
+            Refusal::new(Reason::NotFound, format!("there is no subscription {name:?}"))
+        })?;
+        let subscription = Some(wire_subscription(&found));
+        Ok(Response::new(pb::GetSubscriptionResponse { subscription }))
+    }
+
     async fn delete_subscription(
         &self,
         request: Request<pb::DeleteSubscriptionRequest>,
@@ -289,6 +307,16 @@ impl Admin for AdminService {
             .view
             .read(|state, live| list_page(state, live, recovery_point_ms, &after, limit))?;
         Ok(Response::new(list))
+    }
+
+    async fn list_subscription_stats(
+        &self,
+        request: Request<pb::ListSubscriptionStatsRequest>,
+    ) -> Result<Response<pb::ListSubscriptionStatsResponse>, Status> {
+        let member = self.member()?;
+        member.ensure_leader().await?;
+        let snapshot = LagSnapshot::take(&member).ok_or_else(|| member.not_leader())?;
+        Ok(Response::new(snapshot.page(request.get_ref()).await))
     }
 
     type WatchStatsStream = BoxStream<'static, Result<pb::WatchStatsResponse, Status>>;
@@ -597,51 +625,48 @@ async fn create_stream(
 }
 
 async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(), Refusal> {
-    let start_from = match put.start_from() {
-        pb::StartFrom::Unspecified | pb::StartFrom::Earliest => stored::StoredStartFrom::Earliest,
-        pb::StartFrom::Latest => stored::StoredStartFrom::Latest,
-    };
-    let mode = match put.mode() {
-        pb::DeliveryMode::Unspecified | pb::DeliveryMode::Broadcast => {
-            stored::StoredDeliveryMode::Broadcast
-        }
-        pb::DeliveryMode::Exclusive => stored::StoredDeliveryMode::Exclusive,
-    };
     if put.name.is_empty() || put.name.len() > NAME_BYTES_MAX {
         return Err(bad_request(format!(
             "a subscription name must be 1 to {NAME_BYTES_MAX} bytes long"
         )));
     }
     check_whitespace(&put.name)?;
-    let mut streams = put.streams;
-    streams.sort_unstable();
-    streams.dedup();
-    if streams.is_empty() || streams.len() > SUBSCRIPTION_STREAMS_MAX {
+    let content = put.content();
+    if content.streams.is_empty() || content.streams.len() > SUBSCRIPTION_STREAMS_MAX {
         return Err(bad_request(format!(
             "a subscription must list 1 to {SUBSCRIPTION_STREAMS_MAX} streams"
         )));
     }
-    for stream in &streams {
+    for stream in &content.streams {
         let parsed: Result<StreamName, _> = stream.parse();
         parsed.map_err(|error| bad_request(format!("stream {stream:?}: {error}")))?;
     }
-    let mut service_accounts = put.service_accounts;
-    check_identities("service_accounts", &service_accounts)?;
-    service_accounts.sort_unstable();
-    service_accounts.dedup();
+    check_identities("service_accounts", &put.service_accounts)?;
+    check_skips_and_parking(&content).map_err(bad_request)?;
+    let object = Some(parse_object(put.object)?);
     let command = Command::PutSubscription(stored::PutSubscription {
-        subscription: Some(stored::Subscription {
-            object: Some(parse_object(put.object)?),
-            name: put.name,
-            streams,
-            start_from: start_from.into(),
-            paused: put.paused,
-            mode: mode.into(),
-            ack_timeout_ms: put.ack_timeout_ms,
-            service_accounts,
-        }),
+        subscription: Some(stored::Subscription { object, ..content }),
+        expected: put.expected.map(stored_object),
     });
     member.command(command).await.map(|_| ())
+}
+
+/// Returns the request that would declare this subscription.
+fn wire_subscription(found: &stored::Subscription) -> pb::PutSubscription {
+    pb::PutSubscription {
+        object: found.object.as_ref().map(wire_object),
+        name: found.name.clone(),
+        streams: found.streams.clone(),
+        start_from: attach::start_from(found.start_from()).into(),
+        paused: found.paused,
+        mode: attach::mode(found.mode()).into(),
+        ack_timeout_ms: found.ack_timeout_ms,
+        service_accounts: found.service_accounts.clone(),
+        skips: found.skips.clone(),
+        retry_token: found.retry_token.clone(),
+        parking: found.parking.clone(),
+        expected: None,
+    }
 }
 
 const KIND_STREAM: &str = "stream";

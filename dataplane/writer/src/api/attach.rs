@@ -18,9 +18,9 @@ use tonic::Status;
 
 use crate::api::limits::{MessageStream, RawRequest};
 use crate::log::appender::Leadership;
-use crate::member::attachments::{AttachGuard, LeaseStatus};
+use crate::member::attachments::{AttachGuard, FinalReports, LeaseStatus};
 use crate::member::permissions::{AccessDecision, Caller, Permission};
-use crate::member::{Member, refusals};
+use crate::member::{Member, lag, parking, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
 use crate::metrics::Call;
 use crate::state::State;
@@ -249,13 +249,16 @@ async fn wait_for_config_change(
     false
 }
 
-/// Returns whether the assignment contains any of the changed streams.
+/// Returns whether the assignment contains any of the changed streams, or parks records in one.
 fn affects_assignment(
     changed: &[(StreamId, StreamName)],
     assignment: Option<&pb::Assignment>,
 ) -> bool {
     let is_assigned = |name: &StreamName| {
-        assignment.is_none_or(|assignment| has_stream(assignment, name.as_str()))
+        assignment.is_none_or(|assignment| {
+            has_stream(assignment, name.as_str())
+                || assignment.parking.as_ref().is_some_and(|it| it.stream == name.as_str())
+        })
     };
     changed.iter().any(|(_, name)| is_assigned(name))
 }
@@ -279,43 +282,72 @@ fn assignment(
     caller: &Caller,
     registration: &PusherRegistration,
 ) -> Result<(pb::Assignment, Option<Instant>), Refusal> {
-    let (found, ids) = member.view.read(|state, _| {
+    let final_reports = registration.attached.final_reports();
+    let (found, mut streams) = member.view.read(|state, _| {
         let found = find_subscription(state, caller, &registration.subscription)?;
-        // A stream that the caller may not read is reported as nonexistent.
-        let id = |name: &String| {
-            let stream = state.stream_by_name(&name.parse().ok()?)?;
-            let access = caller.access(Permission::Read, stream, state);
-            (access == AccessDecision::Allowed).then(|| stream.id.get())
-        };
-        let ids: Vec<_> = found.streams.iter().map(id).collect();
-        Ok::<_, Refusal>((Arc::clone(found), ids))
+        let streams = assigned_streams(state, caller, found, final_reports.as_deref());
+        Ok::<_, Refusal>((Arc::clone(found), streams))
     })?;
+    registration.attached.set_object(lag::uid(&found));
     let LeaseStatus { leased, recheck_at } = match found.mode() {
         StoredDeliveryMode::Exclusive => registration.attached.leases(&found.streams),
         StoredDeliveryMode::Unspecified | StoredDeliveryMode::Broadcast => {
             registration.attached.clear_leases();
-            LeaseStatus { leased: vec![None; ids.len()], recheck_at: None }
+            LeaseStatus { leased: vec![None; streams.len()], recheck_at: None }
         }
     };
     let now = Instant::now();
-    let streams = found.streams.iter().zip(ids).zip(leased);
-    let streams = streams.map(|((name, stream_id), until)| {
+    for (stream, until) in streams.iter_mut().zip(leased) {
         let left = until.map(|until| until.saturating_duration_since(now).as_millis());
-        pb::AssignedStream {
-            stream: name.clone(),
-            stream_id,
-            leased: until.is_some(),
-            lease_ms: left.map_or(0, |left| u32::try_from(left).unwrap_or(u32::MAX)),
-        }
-    });
+        stream.leased = until.is_some();
+        stream.lease_ms = left.map_or(0, |left| u32::try_from(left).unwrap_or(u32::MAX));
+    }
     let assignment = pb::Assignment {
-        streams: streams.collect(),
+        streams,
         start_from: start_from(found.start_from()).into(),
         paused: found.paused,
         mode: mode(found.mode()).into(),
         ack_timeout_ms: found.ack_timeout_ms,
+        retry_token: found.retry_token.clone(),
+        parking: found.parking.clone(),
     };
     Ok((assignment, recheck_at))
+}
+
+/// Returns the streams of the subscription, without their leases.
+fn assigned_streams(
+    state: &State,
+    caller: &Caller,
+    subscription: &stored::Subscription,
+    final_reports: Option<&FinalReports>,
+) -> Vec<pb::AssignedStream> {
+    // A stream that the caller may not read is reported as nonexistent.
+    let readable = |name: &String| {
+        let stream = state.stream_by_name(&name.parse().ok()?)?;
+        let access = caller.access(Permission::Read, stream, state);
+        (access == AccessDecision::Allowed).then_some(&**stream)
+    };
+    let sources: Vec<_> = subscription.streams.iter().map(readable).collect();
+    let parking_refusals = match &subscription.parking {
+        Some(target) => parking::refusals(state, caller, &target.stream, &sources),
+        None => vec![None; sources.len()],
+    };
+    let streams = subscription.streams.iter().zip(sources).zip(parking_refusals);
+    let streams = streams.map(|((name, stream), parking_refusal)| {
+        let skips = stream.map(|it| it.assigned_skips(&subscription.skips, state.epoch()));
+        let last = stream.and_then(|it| lag::last_position(state, subscription, final_reports, it));
+        let parked = last.filter(|it| it.parked_in_a_row > 0).unwrap_or_default();
+        pb::AssignedStream {
+            stream: name.clone(),
+            stream_id: stream.map(|stream| stream.id.get()),
+            skips: skips.unwrap_or_default(),
+            parking_refusal: parking_refusal.map(|it| it.to_string()).unwrap_or_default(),
+            parked_up_to: parked.accepted,
+            parked_in_a_row: parked.parked_in_a_row,
+            ..Default::default()
+        }
+    });
+    streams.collect()
 }
 
 /// Returns whether the stream is assigned. Assignments are sorted by stream name.
@@ -327,16 +359,18 @@ fn is_broadcast(assignment: &pb::Assignment) -> bool {
     assignment.mode() == pb::DeliveryMode::Broadcast
 }
 
-/// Compares two assignments, ignoring the remaining lease times.
+/// Compares two assignments, ignoring the remaining lease times and the parked records. A pusher
+/// needs those only when it starts a stream, which takes a new or a resent assignment anyway.
 fn is_same_assignment(one: &pb::Assignment, other: &pb::Assignment) -> bool {
-    let without_lease_times = |assignment: &pb::Assignment| {
+    let essentials = |assignment: &pb::Assignment| {
         let mut assignment = assignment.clone();
         for stream in &mut assignment.streams {
             stream.lease_ms = 0;
+            (stream.parked_up_to, stream.parked_in_a_row) = (None, 0);
         }
         assignment
     };
-    without_lease_times(one) == without_lease_times(other)
+    essentials(one) == essentials(other)
 }
 
 async fn wait_for_lease_change(leases: Option<&mut watch::Receiver<()>>) {
@@ -361,7 +395,7 @@ fn is_sha256(text: &str) -> bool {
     text.is_empty() || (text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
-fn start_from(stored: StoredStartFrom) -> pb::StartFrom {
+pub(super) fn start_from(stored: StoredStartFrom) -> pb::StartFrom {
     match stored {
         StoredStartFrom::Unspecified => pb::StartFrom::Unspecified,
         StoredStartFrom::Earliest => pb::StartFrom::Earliest,
@@ -369,7 +403,7 @@ fn start_from(stored: StoredStartFrom) -> pb::StartFrom {
     }
 }
 
-fn mode(stored: StoredDeliveryMode) -> pb::DeliveryMode {
+pub(super) fn mode(stored: StoredDeliveryMode) -> pb::DeliveryMode {
     match stored {
         StoredDeliveryMode::Unspecified => pb::DeliveryMode::Unspecified,
         StoredDeliveryMode::Broadcast => pb::DeliveryMode::Broadcast,
@@ -386,7 +420,8 @@ mod tests {
         let stream =
             |name: &str| pb::AssignedStream { stream: name.to_owned(), ..Default::default() };
         let streams = vec![stream("a"), stream("c")];
-        let assignment = pb::Assignment { streams, ..Default::default() };
+        let parking = Some(pb::Parking { stream: "p".into(), in_a_row_max: 1 });
+        let assignment = pb::Assignment { streams, parking, ..Default::default() };
         let concerns = |names: &[&str]| {
             let id = StreamId::new(1).unwrap();
             let changed = names.iter().map(|name| (id, name.parse::<StreamName>().unwrap()));
@@ -394,6 +429,6 @@ mod tests {
             affects_assignment(&changed, Some(&assignment))
         };
         assert!(!concerns(&[]) && !concerns(&["b"]) && !concerns(&["b", "d"]));
-        assert!(concerns(&["c"]) && concerns(&["b", "a"]));
+        assert!(concerns(&["c"]) && concerns(&["b", "a"]) && concerns(&["p"]));
     }
 }

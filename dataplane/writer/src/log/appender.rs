@@ -687,6 +687,7 @@ impl EntryClass {
             Command::CreateStream(_)
             | Command::PutStream(_)
             | Command::InitProducer(_)
+            | Command::RememberPositions(_)
             | Command::PutSubscription(_) => Self::AddsData,
         }
     }

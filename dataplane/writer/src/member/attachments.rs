@@ -1,5 +1,5 @@
 //! Tracks attached pushers, their reports and their leases. This state is kept in the leader's
-//! memory and never written to the log.
+//! memory. Only the reported positions are also written to the log.
 //!
 //! Safety comes from the application's offset check. Reports only show lag, and leases only avoid
 //! duplicate work.
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message as _;
-use pyramid_protocol::limits::{NAME_BYTES_MAX, STREAM_NAME_BYTES_MAX};
+use pyramid_protocol::limits::{NAME_BYTES_MAX, STREAM_NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -26,6 +26,9 @@ const MESSAGE_BYTES_MAX: usize = 1_000;
 
 /// The maximum number of pushers that are attached to one subscription.
 const PUSHERS_PER_SUBSCRIPTION_MAX: usize = 1_024;
+
+/// A pusher's reports are stale once it has sent nothing for this long. It reports every 10 s.
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(25);
 
 /// The subscription has reached its pusher limit. The pusher should retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,6 +48,8 @@ struct PusherRegistry {
     next_id: u64,
     /// The subscriptions that have a pusher or an unexpired lease.
     subscriptions: BTreeMap<String, SubscriptionPushers>,
+    /// The final reports by subscription, until their positions are in the log.
+    final_reports: BTreeMap<String, Arc<FinalReports>>,
     /// The term in which this replica is the leader, and the time from which it grants leases.
     leadership: Option<(u64, Instant)>,
 }
@@ -65,12 +70,47 @@ pub struct Pusher {
     pub caller: Caller,
     /// The pusher's description of itself.
     pub hello: pb::AttachHello,
+    /// The uid of the object that declared the subscription at the last assignment.
+    pub uid: String,
     /// The latest report for each stream.
-    pub reports: BTreeMap<String, pb::StreamReport>,
+    pub reports: Arc<BTreeMap<String, pb::StreamReport>>,
     /// Whether the pusher is retrying or halted on any stream.
     pub is_failing: bool,
     /// When the pusher last sent a message.
     pub last_message_at: Instant,
+}
+
+impl Pusher {
+    pub(crate) fn is_silent(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.last_message_at) > SILENCE_MAX
+    }
+}
+
+/// The last positions that pushers of one subscription reported before they detached.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FinalReports {
+    /// The uid of the object that declared the subscription.
+    pub(crate) uid: String,
+    /// For each stream, the pusher that left last, and its report without any text.
+    pub(crate) streams: BTreeMap<String, (Arc<Caller>, pb::StreamReport)>,
+}
+
+impl FinalReports {
+    fn add(&mut self, pusher: &Pusher) {
+        if self.uid != pusher.uid {
+            *self = Self { uid: pusher.uid.clone(), streams: BTreeMap::new() };
+        }
+        let caller = Arc::new(pusher.caller.clone());
+        for (stream, report) in pusher.reports.iter().filter(|(_, it)| it.accepted.is_some()) {
+            let report =
+                pb::StreamReport { stream: String::new(), message: String::new(), ..*report };
+            self.streams.insert(stream.clone(), (Arc::clone(&caller), report));
+        }
+        // There can only be more if the subscription has changed its streams.
+        if self.streams.len() > SUBSCRIPTION_STREAMS_MAX {
+            self.streams.retain(|stream, _| pusher.reports.contains_key(stream));
+        }
+    }
 }
 
 /// A guard that keeps a pusher attached until it is dropped.
@@ -106,7 +146,7 @@ impl Attachments {
         }
         let now = Instant::now();
         let mut registry = self.0.lock();
-        let PusherRegistry { pushers, next_id, subscriptions, leadership: _ } = &mut *registry;
+        let PusherRegistry { pushers, next_id, subscriptions, .. } = &mut *registry;
         // Drop subscriptions that have no pushers and whose leases have expired.
         subscriptions.retain(|_, group| {
             !group.ids.is_empty() || group.leases.next_expiry().is_some_and(|end| now < end)
@@ -120,9 +160,10 @@ impl Attachments {
         group.ids.insert(id);
         group.leases.take_over(&hello.pod, id, now);
         let (subscription, changes) = (hello.subscription.clone(), group.changes.subscribe());
-        let reports = BTreeMap::new();
-        pushers
-            .insert(id, Pusher { caller, hello, reports, is_failing: false, last_message_at: now });
+        let (uid, reports) = (String::new(), Arc::default());
+        let pusher =
+            Pusher { caller, hello, uid, reports, is_failing: false, last_message_at: now };
+        pushers.insert(id, pusher);
         Ok(AttachGuard { attachments: self.clone(), subscription, id, changes })
     }
 
@@ -132,6 +173,25 @@ impl Attachments {
         self.0.lock().pushers.values().cloned().collect()
     }
 
+    /// Returns the attached pushers, oldest first, and the final reports of each subscription.
+    pub(crate) fn by_subscription(
+        &self,
+    ) -> (BTreeMap<String, Vec<Pusher>>, BTreeMap<String, Arc<FinalReports>>) {
+        let registry = self.0.lock();
+        let mut pushers: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for pusher in registry.pushers.values() {
+            pushers.entry(pusher.hello.subscription.clone()).or_default().push(pusher.clone());
+        }
+        (pushers, registry.final_reports.clone())
+    }
+
+    /// Drops these final reports, unless another pusher has added to them since.
+    pub(crate) fn forget_final_reports(&self, done: &BTreeMap<String, Arc<FinalReports>>) {
+        let is_done =
+            |name: &String, it: &_| done.get(name).is_some_and(|done| Arc::ptr_eq(done, it));
+        self.0.lock().final_reports.retain(|name, it| !is_done(name, it));
+    }
+
     /// Sets the term in which this replica is the leader, if any. A change clears all leases.
     fn set_leader_term(&self, term: Option<u64>) {
         let mut registry = self.0.lock();
@@ -139,6 +199,8 @@ impl Attachments {
             return;
         }
         registry.leadership = term.map(|term| (term, Instant::now() + LEASE_DURATION));
+        // Another leader may record newer positions.
+        registry.final_reports.clear();
         for group in registry.subscriptions.values_mut() {
             group.leases.clear();
             group.changes.send_replace(());
@@ -168,10 +230,23 @@ impl AttachGuard {
                 continue;
             }
             if pusher.reports.len() < REPORTS_MAX || pusher.reports.contains_key(&stream.stream) {
-                pusher.reports.insert(stream.stream.clone(), stream);
+                Arc::make_mut(&mut pusher.reports).insert(stream.stream.clone(), stream);
             }
         }
         pusher.is_failing = pusher.reports.values().any(is_failure);
+    }
+
+    /// Notes the object that declares the subscription, so that a later object of the same name does
+    /// not inherit this pusher's final report.
+    pub(crate) fn set_object(&self, uid: &str) {
+        if let Some(pusher) = self.attachments.0.lock().pushers.get_mut(&self.id) {
+            uid.clone_into(&mut pusher.uid);
+        }
+    }
+
+    /// Returns the final reports of the subscription's earlier pushers that are not in the log yet.
+    pub(crate) fn final_reports(&self) -> Option<Arc<FinalReports>> {
+        self.attachments.0.lock().final_reports.get(&self.subscription).cloned()
     }
 
     /// Returns the encoded size of the stored reports.
@@ -184,7 +259,7 @@ impl AttachGuard {
     /// Removes the reports of streams that are no longer assigned, which would otherwise go stale.
     pub(crate) fn retain_reports(&self, is_assigned: impl Fn(&str) -> bool) {
         if let Some(pusher) = self.attachments.0.lock().pushers.get_mut(&self.id) {
-            pusher.reports.retain(|stream, _| is_assigned(stream));
+            Arc::make_mut(&mut pusher.reports).retain(|stream, _| is_assigned(stream));
             pusher.is_failing = pusher.reports.values().any(is_failure);
         }
     }
@@ -199,7 +274,7 @@ impl AttachGuard {
     pub(crate) fn leases(&self, streams: &[String]) -> LeaseStatus {
         let now = Instant::now();
         let mut registry = self.attachments.0.lock();
-        let PusherRegistry { pushers, subscriptions, leadership, next_id: _ } = &mut *registry;
+        let PusherRegistry { pushers, subscriptions, leadership, .. } = &mut *registry;
         let none = || LeaseStatus { leased: vec![None; streams.len()], recheck_at: None };
         let Some(group) = subscriptions.get_mut(&self.subscription) else { return none() };
         let candidates: Vec<_> = group
@@ -249,7 +324,7 @@ impl AttachGuard {
 }
 
 /// Returns whether the report shows that the pusher cannot currently push its stream.
-fn is_failure(report: &pb::StreamReport) -> bool {
+pub(crate) fn is_failure(report: &pb::StreamReport) -> bool {
     match report.state() {
         PushState::Retrying
         | PushState::HaltedStreamReplaced
@@ -270,7 +345,14 @@ fn is_failure(report: &pb::StreamReport) -> bool {
 impl Drop for AttachGuard {
     fn drop(&mut self) {
         let mut registry = self.attachments.0.lock();
-        registry.pushers.remove(&self.id);
+        // The positions of a silent pusher may be older than the remembered ones.
+        if let Some(pusher) = registry.pushers.remove(&self.id)
+            && !pusher.is_silent(Instant::now())
+            && registry.leadership.is_some()
+        {
+            let reports = registry.final_reports.entry(self.subscription.clone()).or_default();
+            Arc::make_mut(reports).add(&pusher);
+        }
         let Some(group) = registry.subscriptions.get_mut(&self.subscription) else { return };
         group.ids.remove(&self.id);
         if group.ids.is_empty() && group.leases.next_expiry().is_none() {
@@ -427,10 +509,10 @@ mod tests {
         let attached = attachments.attach(hello.clone(), Caller::Local).unwrap();
         let report = pb::StreamReport { stream: "orders".into(), ..Default::default() };
         attached.report(pb::AttachReport { streams: vec![report.clone()] });
-        let reports = [("orders".to_owned(), report)].into();
+        let (uid, reports) = (String::new(), Arc::new([("orders".to_owned(), report)].into()));
         let last_message_at = attachments.pushers()[0].last_message_at;
         let caller = Caller::Local;
-        let pusher = Pusher { caller, hello, reports, is_failing: false, last_message_at };
+        let pusher = Pusher { caller, hello, uid, reports, is_failing: false, last_message_at };
         assert_eq!(attachments.pushers(), [pusher]);
         drop(attached);
         assert_eq!(attachments.pushers(), []);

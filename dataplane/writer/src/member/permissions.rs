@@ -217,6 +217,34 @@ impl Caller {
     }
 }
 
+/// Returns whether an identity that may attach to the subscription may read the stream, so that the
+/// subscription's owner may see its offsets. Only an administrator can declare a subscription
+/// without a namespace.
+pub(crate) fn subscription_may_read(subscription: &Subscription, stream: &Stream) -> bool {
+    let Some((namespace, _)) = subscription.name.split_once('/') else { return true };
+    if stream.closed {
+        return false;
+    }
+    if stream.name.as_str().split_once('/').is_some_and(|(own, _)| own == namespace) {
+        let uid = subscription.object.as_ref().map_or("", |object| &object.namespace_uid);
+        let stream_uid = &stream.object.namespace_uid;
+        return uid.is_empty() || stream_uid.is_empty() || uid == stream_uid;
+    }
+    // The accounts are sorted, and a wildcard only stands for the last segment.
+    let accounts = &subscription.service_accounts;
+    stream.permissions.readers.iter().any(|reader| match reader.rsplit_once('/') {
+        Some((parent, "*")) => {
+            let prefix = format!("{parent}/");
+            let first = accounts.get(accounts.partition_point(|it| *it < prefix));
+            first.is_some_and(|it| it.starts_with(&prefix))
+        }
+        Some((parent, _)) => [reader, &format!("{parent}/*")]
+            .into_iter()
+            .any(|it| accounts.binary_search(it).is_ok()),
+        None => false,
+    })
+}
+
 impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -340,7 +368,7 @@ mod tests {
         ];
         commands.extend(subscriptions.into_iter().map(|one| {
             let subscription = Some(Subscription { object: object(), ..one });
-            Command::PutSubscription(stored::PutSubscription { subscription })
+            Command::PutSubscription(stored::PutSubscription { subscription, expected: None })
         }));
         let mut state = State::default();
         for (number, command) in (1..).zip(commands) {

@@ -290,7 +290,7 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
         ),
         ControlRefusal::DeclarationChanged => Refusal::new(
             Reason::AlreadyExists,
-            "another client has declared the stream since it was read; read it again",
+            "another client has changed the declaration since it was read; read it again",
         ),
         ControlRefusal::BeyondNext { next } => Refusal::new(
             Reason::BeyondNext,

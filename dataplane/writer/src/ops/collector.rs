@@ -1,7 +1,5 @@
 //! The metrics that are computed at scrape time.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -11,15 +9,15 @@ use pyramid_telemetry::metrics::{Collector, Scrape, Unit};
 use tokio::sync::watch;
 
 use crate::log::raft::{Consensus, PeerStatus, Role};
-use crate::member::attachments::Pusher;
+use crate::member::lag::LagSnapshot;
 use crate::member::{Member, MemberPhase};
 use crate::memory::MemoryShare;
 use crate::ops::health::HealthSampler;
 use crate::state::State;
 use crate::state::live_index::LiveIndex;
 
-/// The maximum number of series per metric. Beyond it, per-stream offsets are omitted and only the
-/// largest lags are reported.
+/// The maximum number of series per metric of streams. Beyond it, offsets are omitted and only the
+/// largest closed streams are reported.
 const SERIES_MAX: usize = 1_000;
 
 /// The label of each kind of fault.
@@ -59,7 +57,6 @@ struct StateSample {
     next_offsets: Vec<(StreamName, Offset)>,
     /// The [`SERIES_MAX`] largest closed streams, in descending order.
     closed_streams: Vec<ClosedStream>,
-    lags: LagSummary,
 }
 
 /// A stream whose Kubernetes object is gone but whose records are retained.
@@ -67,23 +64,6 @@ struct ClosedStream {
     name: StreamName,
     id: String,
     size_bytes: u64,
-}
-
-/// The lag of applications, as totals and as the largest individual lags.
-#[derive(Debug, Default, PartialEq)]
-struct LagSummary {
-    /// The [`SERIES_MAX`] largest lags, in descending order.
-    largest: Vec<ConsumerLag>,
-    records: u64,
-    max_records: u64,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-struct ConsumerLag {
-    subscription: String,
-    stream: String,
-    pod: String,
-    records: u64,
 }
 
 /// Writes gauges from a table of name, unit, value and help text. A value of `None` has no series.
@@ -115,10 +95,9 @@ impl Collector for ReplicaCollector {
         write_replication(scrape, member)?;
         write_storage(scrape, member)?;
         write_memory(scrape, member)?;
-        let pushers = member.map(|member| member.attachments.pushers()).unwrap_or_default();
-        let contents = member
-            .map(|member| member.view.read(|state, live| StateSample::read(state, live, &pushers)));
-        contents.unwrap_or_default().write(scrape, member, count(pushers.len()))
+        write_subscriptions(scrape, member)?;
+        let contents = member.map(|member| member.view.read(StateSample::read));
+        contents.unwrap_or_default().write(scrape, member)
     }
 }
 
@@ -269,6 +248,54 @@ fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result
     Ok(())
 }
 
+/// Writes the lag of every subscription. There is no limit, because an alert or an autoscaler must
+/// find its subscription however many others exist.
+fn write_subscriptions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
+    let attached = member.map_or(0, |member| member.attachments.pushers().len());
+    gauges! { scrape;
+        "pushers" = Some(count(attached)), "Number of attached pushers, counted once per subscription";
+    }
+    let all = member.and_then(LagSnapshot::take).map(|it| it.totals()).unwrap_or_default();
+    let labeled = || all.iter().map(|it| ([("subscription", it.name.as_str())], it));
+    scrape.gauges(
+        "subscription_lag",
+        Some(Unit::Seconds),
+        "Age of the oldest record that the application has not accepted, by subscription; absent \
+         if it is unknown",
+        labeled().filter_map(|(labels, it)| Some((labels, seconds(it.lag_ms?)))),
+    )?;
+    let mut write = |name, help, value: fn(&pb::SubscriptionStats) -> Option<u64>| {
+        let series = labeled().filter_map(|(labels, it)| Some((labels, value(it)?)));
+        scrape.gauges(name, None, help, series)
+    };
+    write(
+        "subscription_lag_records",
+        "Number of records that the application has not accepted, by subscription; absent if it is \
+         unknown",
+        |it| it.lag_records,
+    )?;
+    write(
+        "subscription_lag_unknown",
+        "1 if the lag of any stream is unknown, by subscription",
+        |it| Some((it.lag_records.is_none() || it.lag_ms.is_none()).into()),
+    )?;
+    write(
+        "subscription_expiring_records",
+        "Number of unaccepted records that are in the last fifth of their retention or were \
+         removed, by subscription",
+        |it| Some(it.expiring_records),
+    )?;
+    write(
+        "subscription_halted_streams",
+        "Number of streams that an attached pusher has halted, by subscription",
+        |it| Some(it.halted_streams.into()),
+    )?;
+    write("subscription_paused", "1 if the subscription is paused", |it| Some(it.paused.into()))?;
+    write("subscription_pushers", "Number of attached Pods, by subscription", |it| {
+        Some(it.pusher_count.into())
+    })
+}
+
 /// Returns the number of KEKs in use. The newest one always counts.
 fn keys_in_use(member: &Member) -> u64 {
     let keks = member.chunks.keks.loaded();
@@ -276,7 +303,7 @@ fn keys_in_use(member: &Member) -> u64 {
 }
 
 impl StateSample {
-    fn read(state: &State, live: &LiveIndex, pushers: &[Pusher]) -> Self {
+    fn read(state: &State, live: &LiveIndex) -> Self {
         let oldest_seals = state.streams_with_open_seals().filter_map(|it| it.open_seals.first());
         let next_offsets = if state.stream_count() > SERIES_MAX {
             Vec::new()
@@ -295,16 +322,10 @@ impl StateSample {
             oldest_sealed_ms: oldest_seals.map(|seal| seal.sealed_running_ms).min(),
             next_offsets,
             closed_streams: closed_streams(state, live),
-            lags: lags(state, pushers),
         }
     }
 
-    fn write(
-        &self,
-        scrape: &mut Scrape<'_>,
-        member: Option<&Member>,
-        attached: u64,
-    ) -> fmt::Result {
+    fn write(&self, scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
         let age = |at: Option<u64>, now: Option<u64>| {
             Some(at.zip(now).map_or(0.0, |(at, now)| seconds(now.saturating_sub(at))))
         };
@@ -348,38 +369,7 @@ impl StateSample {
                 let labels = [("stream", closed.name.as_str()), ("stream_id", closed.id.as_str())];
                 (labels, closed.size_bytes)
             }),
-        )?;
-        self.write_lags(scrape, attached)
-    }
-
-    fn write_lags(&self, scrape: &mut Scrape<'_>, attached: u64) -> fmt::Result {
-        scrape.gauge(
-            "pushers",
-            None,
-            "Number of attached pushers, counted once per subscription",
-            attached,
-        )?;
-        scrape.gauges(
-            "pusher_lag_records",
-            None,
-            "Number of unaccepted records, by subscription, stream and pod; limited to the 1000 \
-             largest values",
-            self.lags.largest.iter().map(|lag| {
-                let labels = [
-                    ("subscription", lag.subscription.as_str()),
-                    ("stream", lag.stream.as_str()),
-                    ("pod", lag.pod.as_str()),
-                ];
-                (labels, lag.records)
-            }),
-        )?;
-        gauges! { scrape;
-            "lag_records" = Some(self.lags.records),
-                "Number of records that applications have not accepted, summed over all pushers";
-            "lag_max_records" = Some(self.lags.max_records),
-                "Largest lag of any attached pusher on any stream";
-        }
-        Ok(())
+        )
     }
 }
 
@@ -395,91 +385,10 @@ fn closed_streams(state: &State, live: &LiveIndex) -> Vec<ClosedStream> {
     closed
 }
 
-/// Computes one lag per subscription, stream and pod. A reconnecting pusher briefly appears twice,
-/// but series must be unique, so the newer attachment wins.
-fn lags(state: &State, pushers: &[Pusher]) -> LagSummary {
-    let mut lags: BTreeMap<(&str, &str, &str), u64> = BTreeMap::new();
-    for Pusher { hello, reports, .. } in pushers {
-        for report in reports.values() {
-            if let Some(records) = lag(state, report) {
-                lags.insert((&hello.subscription, &report.stream, &hello.pod), records);
-            }
-        }
-    }
-    LagSummary::of(lags.into_iter().collect())
-}
-
-/// A subscription, stream and pod, with the lag in records.
-type LagEntry<'a> = ((&'a str, &'a str, &'a str), u64);
-
-impl LagSummary {
-    /// Keeps the largest lags, so that a subscription with many pushers cannot hide the others.
-    fn of(mut all: Vec<LagEntry<'_>>) -> Self {
-        let records = all.iter().fold(0_u64, |sum, (_, records)| sum.saturating_add(*records));
-        // Break ties by name, so that successive scrapes show the same series.
-        all.sort_unstable_by_key(|(names, records)| (Reverse(*records), *names));
-        let max_records = all.first().map_or(0, |(_, records)| *records);
-        let largest =
-            all.into_iter().take(SERIES_MAX).map(|((subscription, stream, pod), records)| {
-                let [subscription, stream, pod] = [subscription, stream, pod].map(str::to_owned);
-                ConsumerLag { subscription, stream, pod, records }
-            });
-        Self { largest: largest.collect(), records, max_records }
-    }
-}
-
-/// Returns the lag of a stream, or `None` if the application has not responded yet or the stream is
-/// gone.
-fn lag(state: &State, report: &pb::StreamReport) -> Option<u64> {
-    let name: StreamName = report.stream.parse().ok()?;
-    let stream = state.stream_by_name(&name)?;
-    let accepted = report.accepted.as_ref()?;
-    Some(stream.next.get().saturating_sub(accepted.offset))
-}
-
 fn count(count: usize) -> u64 {
     count as u64
 }
 
 fn seconds(ms: u64) -> f64 {
     std::time::Duration::from_millis(ms).as_secs_f64()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns a lag of one record for each pod.
-    fn lags_for_pods(pods: &[String]) -> Vec<LagEntry<'_>> {
-        pods.iter().map(|pod| (("crowd", "s", pod.as_str()), 1)).collect()
-    }
-
-    #[test]
-    fn large_subscription_does_not_hide_larger_lags() {
-        let pods: Vec<String> = (0..SERIES_MAX).map(|number| format!("{number:04}")).collect();
-        let series = |(subscription, pod, records): (&str, &str, u64)| ConsumerLag {
-            subscription: subscription.into(),
-            stream: "s".into(),
-            pod: pod.into(),
-            records,
-        };
-        let of_crowd = |count| pods.iter().take(count).map(|pod| series(("crowd", pod, 1)));
-        let full = u64::try_from(SERIES_MAX).unwrap();
-
-        let lags = LagSummary::of(lags_for_pods(&pods));
-        let expected =
-            LagSummary { largest: of_crowd(SERIES_MAX).collect(), records: full, max_records: 1 };
-        assert_eq!(lags, expected, "all series must fit");
-
-        let mut all = lags_for_pods(&pods);
-        all.extend([(("late", "s", "p"), 7), (("prompt", "s", "p"), 0)]);
-        let mut largest = vec![series(("late", "p", 7))];
-        largest.extend(of_crowd(SERIES_MAX - 1));
-        assert_eq!(LagSummary::of(all), LagSummary { largest, records: full + 7, max_records: 7 });
-    }
-
-    #[test]
-    fn lag_is_zero_without_pushers() {
-        assert_eq!(LagSummary::of(Vec::new()), LagSummary::default());
-    }
 }

@@ -25,6 +25,7 @@ use crate::log::handover::LeadershipMonitor;
 use crate::log::raft::{self, Consensus, InstallRequest, RaftParts, RaftPort, RaftThread};
 use crate::log::wal::{self, Wal};
 use crate::member::attachments::Attachments;
+use crate::member::lag::recorder;
 use crate::member::{Member, free_bytes};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
@@ -339,6 +340,7 @@ impl RunningMember {
             shutdown.clone(),
         ));
         self.spawn(member.attachments.clone().follow_leadership(appender.clone()));
+        self.spawn(recorder::run(Arc::clone(&member)));
         self.spawn(monitor::announce(Arc::clone(&member)));
         self.spawn(monitor::compare_states(Arc::clone(&member)));
         if parts.raft_port.is_some() {

@@ -13,6 +13,7 @@ use super::data::{CLUSTER_ID_LEN, Incarnation, State};
 use super::extents::Extents;
 use super::outcome::{ControlOutcome, ControlRefusal, StateChange};
 use super::producers::InitProducerArgs;
+use super::skips::check_skips_and_parking;
 use super::stream::{DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream};
 use crate::state::entry::LogId;
 
@@ -61,6 +62,10 @@ impl State {
             Command::InitProducer(command) => self.init_producer(command),
             Command::PutSubscription(command) => self.put_subscription(command, change),
             Command::DeleteSubscription(command) => self.delete_subscription(command, change),
+            Command::RememberPositions(command) => {
+                command.subscriptions.iter().for_each(|it| self.remember_positions(it));
+                Ok(ControlOutcome::PositionsRemembered)
+            }
             Command::SetFeatureLevel(command) => self.set_feature_level(command, change),
             Command::SetIncarnation(command) => self.set_incarnation(command),
             Command::UseKek(command) => self.use_kek(at, command),
@@ -382,12 +387,18 @@ impl State {
         let subscription = command.subscription.as_ref().ok_or(invalid("no subscription"))?;
         check_subscription(subscription)?;
         let name = &subscription.name;
+        let expected = command.expected.as_ref();
         if let Some(existing) = self.subscriptions.get(name) {
             let existing_object = object(existing.object.as_ref())?;
+            if expected.is_some_and(|expected| expected != existing_object) {
+                return Err(ControlRefusal::DeclarationChanged);
+            }
             check_generation(existing_object, object(subscription.object.as_ref())?)?;
             if **existing == *subscription {
                 return Ok(ControlOutcome::SubscriptionPut);
             }
+        } else if expected.is_some_and(|expected| !expected.uid.is_empty()) {
+            return Err(ControlRefusal::NotFound);
         }
         Arc::make_mut(&mut self.subscriptions).insert(subscription.clone());
         *change = Some(StateChange::Subscription { name: name.clone() });
@@ -490,6 +501,8 @@ pub(super) fn check_subscription(subscription: &stored::Subscription) -> Result<
     if subscription.streams.iter().any(|name| name.parse::<StreamName>().is_err()) {
         return Err(invalid("the subscription lists an invalid stream name"));
     }
+    check_skips_and_parking(subscription)
+        .map_err(|_| invalid("the subscription has invalid skips, retry token or parking"))?;
     match stored::StoredStartFrom::try_from(subscription.start_from) {
         Ok(stored::StoredStartFrom::Earliest | stored::StoredStartFrom::Latest) => {}
         Ok(stored::StoredStartFrom::Unspecified) | Err(_) => {

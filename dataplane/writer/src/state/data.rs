@@ -8,6 +8,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{SpiffeId, StreamId, StreamName};
 
 use super::entry::LogId;
+use super::positions::Positions;
 use super::stream::{DeletingStream, Stream, StreamCursor, StreamShards};
 use super::subscriptions::Subscriptions;
 
@@ -39,6 +40,7 @@ pub struct State {
     pub(super) removed_node_ids: Arc<BTreeSet<u64>>,
     pub(super) streams: StreamShards,
     pub(super) subscriptions: Arc<Subscriptions>,
+    pub(super) positions: Arc<Positions>,
     pub(super) snapshot: Option<Arc<stored::SnapshotDescriptor>>,
     pub(super) incarnation: Option<Incarnation>,
     pub(super) kek_id: String,
@@ -65,6 +67,7 @@ impl Default for State {
             removed_node_ids: Arc::default(),
             streams: StreamShards::default(),
             subscriptions: Arc::default(),
+            positions: Arc::default(),
             snapshot: None,
             incarnation: None,
             kek_id: String::new(),
@@ -269,6 +272,14 @@ impl State {
     /// Returns the subscriptions whose names sort after `after`, in name order.
     pub fn subscriptions(&self, after: &str) -> impl Iterator<Item = &Arc<stored::Subscription>> {
         self.subscriptions.after(after)
+    }
+
+    /// Returns the subscriptions in a stream's namespace. Only these can grant access to it.
+    pub(crate) fn subscriptions_beside(
+        &self,
+        stream: &str,
+    ) -> impl Iterator<Item = &Arc<stored::Subscription>> {
+        self.subscriptions.beside(stream)
     }
 
     /// Returns whether a subscription in the stream's namespace allows the identity to read it.

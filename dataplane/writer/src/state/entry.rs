@@ -104,6 +104,7 @@ pub struct Stamp {
 
 /// A decoded log entry.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "entries are decoded and applied one at a time")]
 pub enum Entry {
     /// An ordered list of appends.
     Batch {

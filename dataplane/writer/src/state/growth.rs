@@ -75,11 +75,14 @@ fn adds_producer(stream: &Stream, init: &InitProducer) -> bool {
 mod tests {
     use pyramid_protocol::pb::stored::v1 as stored;
     use pyramid_protocol::pb::stored::v1::Subscription;
-    use pyramid_protocol::pb::v1::StreamPermissions;
+    use pyramid_protocol::pb::v1::{Parking, Position, Skip, StreamPermissions};
 
     use super::*;
     use crate::state::ControlOutcome;
-    use crate::state::size::{DELETED_STREAM_BYTES, GRANT_BYTES, STRING_BYTES, SUBSCRIPTION_BYTES};
+    use crate::state::size::{
+        DELETED_STREAM_BYTES, GRANT_BYTES, POSITION_BYTES, SKIP_BYTES, STRING_BYTES,
+        SUBSCRIPTION_BYTES,
+    };
     use crate::state::tests::fixture::{
         ORDERS, TestLog, commit, create, delete, init_producer, key_stored, object, seal, trim,
     };
@@ -108,7 +111,19 @@ mod tests {
             mode: 1,
             ..Subscription::default()
         };
-        Command::PutSubscription(stored::PutSubscription { subscription: Some(subscription) })
+        let subscription = Some(subscription);
+        Command::PutSubscription(stored::PutSubscription { subscription, expected: None })
+    }
+
+    fn with_skip_and_parking(mut command: Command) -> Command {
+        let Command::PutSubscription(put) = &mut command else { panic!("not a subscription") };
+        let subscription = put.subscription.as_mut().unwrap();
+        let at = Some(Position { stream_id: ORDERS, epoch: 0, offset: 0 });
+        subscription.skips =
+            vec![Skip { stream: "b".into(), at, resume_at: None, reason: "r".into() }];
+        subscription.retry_token = "t".into();
+        subscription.parking = Some(Parking { stream: "p".into(), in_a_row_max: 1 });
+        command
     }
 
     #[test]
@@ -120,9 +135,13 @@ mod tests {
             (put_readers(&["x", "y"]), 2 * string),
             (put_readers(&["x", "z"]), 0),
             (put_readers(&["x"]), 0),
-            (put_subscription(&["a"]), SUBSCRIPTION_BYTES + 2 * string + GRANT_BYTES),
-            (put_subscription(&["a", "b"]), string),
+            (
+                put_subscription(&["a"]),
+                SUBSCRIPTION_BYTES + 2 * string + GRANT_BYTES + POSITION_BYTES,
+            ),
+            (put_subscription(&["a", "b"]), string + POSITION_BYTES),
             (put_subscription(&["b"]), 0),
+            (with_skip_and_parking(put_subscription(&["b"])), SKIP_BYTES + 4),
             (init_producer(ORDERS, "p", 70, Some(0)), 0),
             (init_producer(ORDERS, "p", 70, None), PRODUCER_BYTES),
             (init_producer(ORDERS, "p", 71, None), 0),

@@ -32,6 +32,7 @@ const NO_INDEX: u64 = u64::MAX;
 /// The numbers of the long lists in `stored.v1.State` and `stored.v1.Stream`.
 const STREAMS_FIELD: u32 = 12;
 const SUBSCRIPTIONS_FIELD: u32 = 13;
+const POSITIONS_FIELD: u32 = 30;
 const PAGES_FIELD: u32 = 23;
 
 /// An image is damaged or was written by a newer version, and must not be used.
@@ -60,6 +61,7 @@ impl State {
             .chain(streams.into_iter().flat_map(|stream| stream.encode_parts()))
             .chain(subscriptions.map(|item| field(SUBSCRIPTIONS_FIELD, &**item)))
             .chain(std::iter::once_with(|| self.fields_after_subscriptions().encode_to_vec()))
+            .chain(self.positions.values().map(|item| field(POSITIONS_FIELD, &**item)))
     }
 
     /// Decodes an image.
@@ -95,6 +97,7 @@ impl State {
         while let Some(field) = read_field(image)? {
             summary.merge(field.as_slice())?;
             summary.subscriptions.clear();
+            summary.positions.clear();
             if let Some(stream) = summary.streams.pop() {
                 Stream::from_image(stream, summary.epoch).map_err(invalid_data)?;
             }
@@ -219,7 +222,7 @@ impl State {
             check_snapshot(snapshot).map_err(invalid)?;
         }
         let removed_node_ids: BTreeSet<u64> = image.removed_node_ids.into_iter().collect();
-        Ok(Self {
+        let mut state = Self {
             cluster_id,
             epoch: image.epoch,
             feature_level: image.feature_level,
@@ -232,6 +235,7 @@ impl State {
             removed_node_ids: Arc::new(removed_node_ids),
             streams,
             subscriptions: Arc::new(subscriptions),
+            positions: Arc::default(),
             snapshot: image.snapshot.map(Arc::new),
             incarnation,
             kek_id: image.kek_id,
@@ -241,7 +245,9 @@ impl State {
             epoch_starts: Arc::new(image.epoch_starts),
             drained_index: image.drained_index,
             swept_after: image.swept_after,
-        })
+        };
+        image.positions.iter().for_each(|it| state.remember_positions(it));
+        Ok(state)
     }
 }
 

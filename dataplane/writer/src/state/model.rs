@@ -546,6 +546,7 @@ impl StateModel {
                 self.is_drained = set.drained;
                 Ok(ControlOutcome::DrainedSet)
             }
+            Command::RememberPositions(_) => unreachable!("the tests of positions cover this"),
             Command::ChunksReplaced(_)
             | Command::PageTrimmed(_)
             | Command::GarbageDeleted(_)
@@ -754,6 +755,16 @@ impl StateModel {
 
     fn put_subscription(&mut self, put: &stored::PutSubscription) -> Result {
         let subscription = put.subscription.clone().unwrap();
+        let present = self.subscriptions.iter().find(|present| present.name == subscription.name);
+        match (&put.expected, present) {
+            (Some(_), Some(present)) if present.object != put.expected => {
+                return Err(ControlRefusal::DeclarationChanged);
+            }
+            (Some(expected), None) if !expected.uid.is_empty() => {
+                return Err(ControlRefusal::NotFound);
+            }
+            _ => {}
+        }
         if let Some(present) =
             self.subscriptions.iter_mut().find(|present| present.name == subscription.name)
         {

@@ -264,6 +264,8 @@ pub enum ControlOutcome {
     SubscriptionPut,
     /// The subscription was deleted.
     SubscriptionDeleted,
+    /// The positions that still apply were recorded.
+    PositionsRemembered,
     /// The feature level was set.
     FeatureLevelSet,
     /// The new epoch has started.
@@ -326,7 +328,7 @@ pub enum ControlRefusal {
         /// The stored generation.
         generation: u64,
     },
-    /// `PutStream`: the stream was last declared by an unexpected object or generation. Reread it.
+    /// `PutStream`, `PutSubscription`: an unexpected object or generation has declared it. Reread it.
     DeclarationChanged,
     /// `Trim`, `Seal`: the offset is beyond the end of the stream.
     BeyondNext {

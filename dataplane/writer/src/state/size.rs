@@ -16,8 +16,14 @@ pub(super) const PRODUCER_BYTES: usize = 1_500;
 /// The memory of a subscription without its lists.
 pub(super) const SUBSCRIPTION_BYTES: usize = 1_000;
 
+/// The memory that is reserved for the remembered position of each stream of a subscription.
+pub(super) const POSITION_BYTES: usize = 128;
+
 /// The memory of one service account of a subscription in the index by identity.
 pub(super) const GRANT_BYTES: usize = 600;
+
+/// The memory of a skip, in addition to the text of its stream name and reason.
+pub(super) const SKIP_BYTES: usize = 160;
 
 /// The memory of a string in a list, in addition to its text.
 pub(super) const STRING_BYTES: usize = 48;
@@ -26,11 +32,16 @@ pub(super) const STRING_BYTES: usize = 48;
 pub(super) const DELETED_STREAM_BYTES: usize = 16;
 
 pub(super) fn subscription_bytes(subscription: &Subscription) -> usize {
-    let Subscription { streams, service_accounts, .. } = subscription;
+    let Subscription { streams, service_accounts, skips, retry_token, parking, .. } = subscription;
+    let skips = skips.iter().map(|skip| SKIP_BYTES + skip.stream.len() + skip.reason.len());
     SUBSCRIPTION_BYTES
         + list_bytes(streams)
+        + streams.len() * POSITION_BYTES
         + list_bytes(service_accounts)
         + service_accounts.len() * GRANT_BYTES
+        + skips.sum::<usize>()
+        + retry_token.len()
+        + parking.as_ref().map_or(0, |parking| parking.stream.len())
 }
 
 pub(super) fn permissions_bytes(permissions: &StreamPermissions) -> usize {

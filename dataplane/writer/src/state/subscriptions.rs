@@ -35,6 +35,16 @@ impl Subscriptions {
         self.by_name.range::<str, _>(after).map(|(_, subscription)| subscription)
     }
 
+    /// Returns the subscriptions in the namespace of the stream with this name.
+    pub(super) fn beside(&self, stream: &str) -> impl Iterator<Item = &Arc<Subscription>> {
+        let wanted = namespace(stream);
+        let prefix = wanted.map(|namespace| format!("{namespace}/")).unwrap_or_default();
+        let from = self.by_name.range::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
+        from.take_while(move |(name, _)| name.starts_with(&prefix))
+            .filter(move |(name, _)| namespace(name) == wanted)
+            .map(|(_, subscription)| subscription)
+    }
+
     /// Adds a subscription, or replaces the one with the same name.
     pub(super) fn insert(&mut self, subscription: Subscription) {
         self.remove(&subscription.name);
@@ -79,7 +89,7 @@ impl Subscriptions {
 }
 
 /// Returns the namespace of `namespace/name`. Outside Kubernetes a name may have none.
-fn namespace(name: &str) -> Option<&str> {
+pub(crate) fn namespace(name: &str) -> Option<&str> {
     name.split_once('/').map(|(namespace, _)| namespace)
 }
 

@@ -331,7 +331,10 @@ pub(crate) fn is_change(entry: &Entry) -> bool {
         Entry::Batch { .. } => true,
         Entry::Control { command, .. } => !matches!(
             command,
-            Command::SnapshotPublished(_) | Command::SetTime(_) | Command::SweepAdvanced(_)
+            Command::SnapshotPublished(_)
+                | Command::SetTime(_)
+                | Command::SweepAdvanced(_)
+                | Command::RememberPositions(_)
         ),
         Entry::Blank | Entry::Membership(_) => false,
     }

@@ -16,6 +16,7 @@ use crate::harness::{
     CLUSTER, DEADLINE, TestDir, Writer, new_cluster, object_ref, refusal, subscription, wait_until,
     with_stream_a,
 };
+use crate::lag;
 use crate::machine::Machine;
 
 async fn next_update(
@@ -165,20 +166,9 @@ fn report_on(stream: &str) -> ToWriter {
 }
 
 /// Waits until a pusher has reported `stream`, and returns all reported streams.
-async fn wait_for_report(writer: &mut Writer, stream: &str) -> Vec<String> {
-    let request = pb::WatchStatsRequest { interval_ms: 100 };
-    let mut responses = writer.admin.watch_stats(request).await.unwrap().into_inner();
-    let reported = async {
-        loop {
-            let stats = responses.message().await.unwrap().unwrap();
-            let streams = stats.pushers.into_iter().flat_map(|pusher| pusher.streams);
-            let names: Vec<_> = streams.map(|stream| stream.report.unwrap().stream).collect();
-            if names.iter().any(|name| name == stream) {
-                return names;
-            }
-        }
-    };
-    timeout(DEADLINE, reported).await.expect("the report arrives")
+async fn wait_for_report(writer: &Writer, stream: &str) -> Vec<String> {
+    let streams = lag::wait_for_report(writer, stream).await.streams.into_iter();
+    streams.filter(|it| !it.pod.is_empty()).map(|it| it.report.unwrap().stream).collect()
 }
 
 fn assignment(streams: &[(&str, Option<u64>)], paused: bool) -> FromWriter {
@@ -193,6 +183,7 @@ fn assignment(streams: &[(&str, Option<u64>)], paused: bool) -> FromWriter {
         paused,
         mode: pb::DeliveryMode::Broadcast.into(),
         ack_timeout_ms: 7,
+        ..Default::default()
     })
 }
 
@@ -243,13 +234,15 @@ async fn report_is_dropped_when_stream_leaves_subscription() {
     let mut pusher = Pusher::hello(&mut writer).await;
     pusher.receive().await;
     pusher.send(report_on("a")).await;
-    assert_eq!(wait_for_report(&mut writer, "a").await, ["a"]);
+    assert_eq!(wait_for_report(&writer, "a").await, ["a"]);
     writer.put_subscription(subscription("s", 2, &["b"])).await.unwrap();
     // This report races with the new assignment.
     pusher.send(report_on("a")).await;
     pusher.receive().await;
     pusher.send(report_on("b")).await;
-    assert_eq!(wait_for_report(&mut writer, "b").await, ["b"]);
+    assert_eq!(wait_for_report(&writer, "b").await, ["b"]);
+    writer.put_subscription(subscription("s", 3, &["a", "b"])).await.unwrap();
+    assert_eq!(wait_for_report(&writer, "b").await, ["b"]);
     writer.stop().await;
 }
 
@@ -317,30 +310,12 @@ async fn stats_include_pusher_reports_and_stream_offsets() {
     let request = pb::WatchStatsRequest { interval_ms: 100 };
     let mut stats = writer.admin.watch_stats(request).await.unwrap().into_inner();
     pusher.send(report()).await;
-    let received = timeout(DEADLINE, async {
-        loop {
-            let stats = stats.message().await.unwrap().unwrap();
-            if stats.pushers.iter().any(|pusher| !pusher.streams.is_empty()) {
-                return stats;
-            }
-        }
-    });
-    let received = received.await.expect("the stats include the report");
+    let received = stats.message().await.unwrap().unwrap();
     assert_eq!((received.stream_count, received.open_seals), (1, 0));
     assert!(received.live_bytes > 0 && received.wal_bytes > 0, "{received:?}");
-    let pushers: Vec<_> = received
-        .pushers
-        .iter()
-        .map(|pusher| {
-            let hello = pusher.hello.as_ref().unwrap();
-            let streams = pusher
-                .streams
-                .iter()
-                .map(|stream| (stream.report.as_ref().unwrap().stream.clone(), stream.next_offset));
-            (hello.subscription.clone(), streams.collect::<Vec<_>>())
-        })
-        .collect();
-    assert_eq!(pushers, [("s".to_owned(), vec![("a".to_owned(), Some(2))])]);
+    let streams = lag::wait_for_report(&writer, "a").await.streams;
+    let streams: Vec<_> = streams.iter().map(|it| (it.pod.as_str(), it.next_offset)).collect();
+    assert_eq!(streams, [("pod-0", Some(2))]);
     writer.stop().await;
 }
 

@@ -196,6 +196,8 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
         code(admin.delete_stream(delete).await),
         code(admin.set_closed(close).await),
         code(admin.put_subscriptions(subscribe).await),
+        code(admin.get_subscription(pb::GetSubscriptionRequest::default()).await),
+        code(admin.list_subscription_stats(pb::ListSubscriptionStatsRequest::default()).await),
         code(admin.delete_subscription(unsubscribe).await),
         code(admin.list_config(pb::ListConfigRequest::default()).await),
         code(admin.watch_stats(pb::WatchStatsRequest::default()).await),
@@ -213,7 +215,7 @@ async fn admin_service_is_restricted_to_the_operator() {
     let (_dir, writer, tenants) = start_with_stream_a().await;
     for stranger in [TENANT_A, TENANT_B, "spiffe://td/ns/a/writer/w", "spiffe://td/ns/a/operator"] {
         let codes = admin_codes(&tenants.tenant(stranger)).await;
-        assert_eq!(codes, [Code::PermissionDenied; 14], "{stranger}");
+        assert_eq!(codes, [Code::PermissionDenied; 16], "{stranger}");
     }
     let mut a = tenants.tenant(TENANT_A);
     let refused = refusal(a.admin.get_info(pb::GetInfoRequest {}).await.unwrap_err());

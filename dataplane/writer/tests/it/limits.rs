@@ -239,13 +239,13 @@ fn assert_state_full(refusal: &Refusal, refused: &str) {
 #[tokio::test(start_paused = true)]
 async fn full_state_refuses_only_commands_that_grow_it() {
     let machine = Machine::new();
-    // Two streams, a producer and a subscription leave 451 bytes of the 9,000 for commands.
+    // Two streams, a producer and a subscription leave 323 bytes of the 9,000 for commands.
     let (mut writer, _) = machine.bootstrap_with_tenants(with_state_share(&machine, 10_000)).await;
     writer.put_stream("a").await;
     writer.put_stream("b").await;
     writer.init_producer("a", "p", None).await.unwrap();
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
-    wait_for_metric(&writer, "state_memory_bytes", 8_549.0).await;
+    wait_for_metric(&writer, "state_memory_bytes", 8_677.0).await;
     let readers = |len: usize| {
         let reader = format!("{:x<len$}", "spiffe://td/");
         vec![pb::PutStream {
@@ -255,14 +255,14 @@ async fn full_state_refuses_only_commands_that_grow_it() {
     };
     let refusals = [
         writer.try_put(vec![declaration("c")]).await.remove(0).unwrap_err(),
-        writer.try_put(readers(404)).await.remove(0).unwrap_err(),
+        writer.try_put(readers(276)).await.remove(0).unwrap_err(),
         writer.init_producer("a", "q", None).await.unwrap_err(),
         writer.put_subscription(subscription("t", 1, &["a"])).await.unwrap_err(),
     ];
     for refusal in &refusals {
         assert_state_full(refusal, "new streams");
     }
-    writer.try_put(readers(403)).await.remove(0).unwrap();
+    writer.try_put(readers(275)).await.remove(0).unwrap();
     wait_for_metric(&writer, "state_memory_bytes", 9_000.0).await;
 
     writer.ship("a", "appends and chunks use the rest").await;

@@ -14,6 +14,7 @@ mod authorization;
 mod harness;
 mod history;
 mod hostile;
+mod lag;
 mod limits;
 mod machine;
 mod ops;
@@ -24,6 +25,7 @@ mod recover;
 mod replicas;
 mod retention;
 mod shipping;
+mod skips;
 mod store;
 mod wal;
 

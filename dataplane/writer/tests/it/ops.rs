@@ -271,15 +271,15 @@ async fn clock_jump_does_not_age_open_seals() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lag_is_reported_per_pusher() {
+async fn lag_is_reported_per_subscription() {
     let (_dir, mut writer) = new_cluster().await;
     let info = writer.put_stream("a").await;
     writer.append("a", &["1", "2", "3"]).await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
     let hello = pb::AttachHello { subscription: "s".into(), pod: "p".into(), ..Default::default() };
     let accepted = pb::Position { stream_id: info.stream_id, epoch: info.epoch, offset: 1 };
-    let report =
-        pb::StreamReport { stream: "a".into(), accepted: Some(accepted), ..Default::default() };
+    let (accepted, state) = (Some(accepted), pb::PushState::HaltedRejected.into());
+    let report = pb::StreamReport { stream: "a".into(), accepted, state, ..Default::default() };
     let report = pb::AttachReport { streams: vec![report] };
     let messages =
         [pb::attach_request::Message::Hello(hello), pb::attach_request::Message::Report(report)];
@@ -289,13 +289,17 @@ async fn lag_is_reported_per_pusher() {
     }
     let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
     let _responses = writer.calls.attach(requests).await.unwrap();
-    let series = "pusher_lag_records{subscription=\"s\",stream=\"a\",pod=\"p\"}";
-    let all = wait_for_metric(&writer, series, 2.0).await;
-    let totals = values(&all, ["lag_records", "lag_max_records", "pushers"]);
-    assert_eq!(totals, [2.0, 2.0, 1.0]);
+    let series = |name: &str| format!("subscription_{name}{{subscription=\"s\"}}");
+    let all = wait_for_metric(&writer, &series("lag_records"), 2.0).await;
+    let names = ["pushers", "paused", "halted_streams", "expiring_records", "lag_unknown"];
+    assert_eq!(names.map(|name| all[&series(name)]), [1.0, 0.0, 1.0, 0.0, 0.0]);
     drop(sender);
     let all = wait_for_metric(&writer, "pushers", 0.0).await;
-    assert_eq!((all.get(series), all["lag_records"]), (None, 0.0));
+    assert_eq!(["pushers", "lag_records"].map(|name| all[&series(name)]), [0.0, 2.0]);
+    assert!(all.contains_key(&series("lag_seconds")));
+    writer.delete_stream("a").await;
+    let all = wait_for_metric(&writer, &series("lag_unknown"), 1.0).await;
+    assert_eq!(["lag_records", "lag_seconds"].map(|name| all.get(&series(name))), [None; 2]);
     writer.stop().await;
 }
 

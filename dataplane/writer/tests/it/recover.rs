@@ -35,6 +35,7 @@ use tokio::sync::{Notify, watch};
 use crate::harness::{CLUSTER, Writer, append, eventually, read, subscription, wait_until};
 use crate::machine::Machine;
 use crate::read::expect_refusal;
+use crate::skips::{assigned_skips, skip};
 use crate::store::names;
 
 /// The chunk age also sets how soon a change triggers a snapshot.
@@ -261,6 +262,29 @@ async fn archived_data_is_recovered_and_readers_detect_the_loss() {
     snapshot(&writer, &machine.store).await;
     writer.stop().await;
     assert_serves(&machine, &["0", "1", "2", "new"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_skips_of_surviving_records_apply_after_a_recovery() {
+    let (mut machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
+    let stream_id = writer.info("a").await.stream_id;
+    let at = |epoch, offset| pb::Position { stream_id, epoch, offset };
+    let skips = vec![skip("a", at(0, 0)), skip("a", at(0, 1))];
+    let put = pb::PutSubscription { skips, ..subscription("s", 1, &["a"]) };
+    writer.put_subscription(put).await.unwrap();
+    writer.append("a", &["survives"]).await;
+    archived(&writer, &machine.store).await;
+    writer.append("a", &["lost"]).await;
+    assert_eq!(assigned_skips(&mut writer).await, [at(0, 0), at(0, 1)]);
+    for epoch in [1, 2] {
+        machine.kill(writer).await;
+        machine = replacement_machine(&machine);
+        recover(&machine, DEFAULT).await.unwrap();
+        writer = machine.start(&FLAGS).await;
+        assert_eq!(writer.append("a", &["innocent"]).await.first_offset, Some(1));
+        assert_eq!(assigned_skips(&mut writer).await, [at(0, 0), at(epoch, 0)]);
+    }
+    writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,6 +11,7 @@ mod check;
 mod consumer;
 mod database;
 mod produce;
+mod reject;
 mod service;
 
 use std::io::{self, Write};
@@ -43,6 +44,9 @@ struct Args {
     /// Print the body of each stored order on its own line, and exit.
     #[arg(long)]
     print: bool,
+    /// Reject every order that has exactly this body, to try out retries, skips and parking.
+    #[arg(long, value_name = "BODY")]
+    reject: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -73,7 +77,7 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> anyhow::Result<()> {
-    let Args { command, listen, database, print } = args;
+    let Args { command, listen, database, print, reject } = args;
     match command {
         Some(Command::Produce(args)) => {
             return produce::run(*args, shutdown_signal()?, &mut io::stdout()).await;
@@ -96,7 +100,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
     let accept = TcpAccept::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
     let shutdown = shutdown_signal()?;
     writeln!(io::stdout(), "listening on {}", accept.local_address()?)?;
-    service::serve(database, accept, shutdown).await
+    service::serve(database, reject.map(reject::Rejector::new), accept, shutdown).await
 }
 
 /// Returns a future that completes on SIGTERM or SIGINT.

@@ -9,19 +9,27 @@ use rusqlite::Connection;
 use tonic::{Request, Response, Status};
 
 use crate::consumer;
+use crate::reject::Rejector;
 
 struct ConsumerService {
     /// Serializes pushes from different streams. Each stream has at most one push in flight.
     database: Arc<Mutex<Connection>>,
+    rejector: Option<Arc<Rejector>>,
 }
 
 #[tonic::async_trait]
 impl Consumer for ConsumerService {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let database = Arc::clone(&self.database);
+        let rejector = self.rejector.clone();
         let push = move || {
             // Poisoning is harmless, because a panic drops the transaction and rolls it back.
             let mut database = database.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(rejector) = rejector
+                && let Some(rejected) = rejector.check(&database, request.get_ref())?
+            {
+                return Ok(rejected);
+            }
             consumer::push(&mut database, request.into_inner())
         };
         let result = tokio::task::spawn_blocking(push)
@@ -36,10 +44,14 @@ impl Consumer for ConsumerService {
 /// Serves pushes until `shutdown` completes or the listener fails.
 pub(crate) async fn serve(
     database: Connection,
+    rejector: Option<Rejector>,
     accept: impl Accept,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    let service = ConsumerService { database: Arc::new(Mutex::new(database)) };
+    let service = ConsumerService {
+        database: Arc::new(Mutex::new(database)),
+        rejector: rejector.map(Arc::new),
+    };
     net::server()
         .add_service(ConsumerServer::new(service))
         .serve_with_incoming_shutdown(net::incoming(accept), shutdown)
@@ -55,7 +67,7 @@ mod tests {
     use pyramid_protocol::net::{TcpAccept, TcpConnect, channel};
     use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
     use pyramid_protocol::pb::v1::push_response::Result as PushResult;
-    use pyramid_protocol::pb::v1::{Accepted, Position, Record, WrongOffset};
+    use pyramid_protocol::pb::v1::{Accepted, Position, Record, Rejected, WrongOffset};
     use pyramid_protocol::{Batch, Offset, Records};
     use tempfile::TempDir;
     use tokio::task::JoinSet;
@@ -83,7 +95,8 @@ mod tests {
             let address = accept.local_address().unwrap().to_string();
             let database = database::open(&database_path(dir.path())).unwrap();
             let mut serving = JoinSet::new();
-            serving.spawn(serve(database, accept, std::future::pending()));
+            let rejector = Some(Rejector::new("poison".into()));
+            serving.spawn(serve(database, rejector, accept, std::future::pending()));
             let client = ConsumerClient::new(channel(Arc::new(TcpConnect), &address).unwrap());
             Self { dir, client, serving }
         }
@@ -303,6 +316,20 @@ mod tests {
             application.push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4)).await,
             accepted_response(position_at(4))
         );
+    }
+
+    #[tokio::test]
+    async fn poison_is_rejected_only_at_the_stored_position() {
+        let mut application = start_with_three_records().await;
+        let batches = [batch(3, &["d", "poison"])];
+        let result = application.push(Some(position_at(2)), &batches, position_at(5)).await;
+        assert_eq!(result, wrong_offset(Some(position_at(3))));
+        for count in [1, 2] {
+            let result = application.push(Some(position_at(3)), &batches, position_at(5)).await;
+            let reason = format!("not an order (rejection {count})");
+            assert_eq!(result, PushResult::Rejected(Rejected { offset: 4, reason }));
+        }
+        assert_eq!(application.read_database(), (rows(&["a", "b", "c"]), Some(position_at(3))));
     }
 
     #[tokio::test]

@@ -16,27 +16,27 @@ use super::shop::Shop;
 const NAMESPACE: &str = "outside";
 
 /// A user with the `edit` role in one namespace, like a typical developer.
-struct CliUser {
+pub(super) struct CliUser {
     /// Holds the user's kubeconfig and home directory.
     dir: TestDir,
 }
 
 impl CliUser {
-    async fn new(cluster: &Cluster) -> anyhow::Result<Self> {
+    pub(super) async fn new(cluster: &Cluster, namespace: &str) -> anyhow::Result<Self> {
         let dir = TestDir::new()?;
         let user = Self { dir };
         let config = user.kubeconfig().display().to_string();
         let admin = cluster.kubeconfig().display().to_string();
         cluster
             .shell(&format!(
-                "kubectl create serviceaccount alice --namespace {NAMESPACE}
-                 kubectl create rolebinding alice --namespace {NAMESPACE} --clusterrole=edit \
-                   --serviceaccount={NAMESPACE}:alice
-                 token=$(kubectl create token alice --namespace {NAMESPACE})
+                "kubectl create serviceaccount alice --namespace {namespace}
+                 kubectl create rolebinding alice --namespace {namespace} --clusterrole=edit \
+                   --serviceaccount={namespace}:alice
+                 token=$(kubectl create token alice --namespace {namespace})
                  cp {admin} {config}
                  export KUBECONFIG={config}
                  kubectl config set-credentials alice --token=\"$token\"
-                 kubectl config set-context --current --user=alice --namespace={NAMESPACE}"
+                 kubectl config set-context --current --user=alice --namespace={namespace}"
             ))
             .await?;
         Ok(user)
@@ -60,7 +60,7 @@ impl CliUser {
     }
 
     /// Runs the CLI and returns its standard output.
-    async fn pyramid(&self, arguments: &[&str]) -> anyhow::Result<String> {
+    pub(super) async fn pyramid(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let result = self.try_pyramid(arguments).await?;
         ensure!(result.success, "{arguments:?}: {result:?}");
         Ok(result.stdout)
@@ -71,7 +71,7 @@ impl CliUser {
 /// suggests, appends, reads, follows and removes the stream.
 pub(crate) async fn cli_needs_only_a_kubeconfig(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, NAMESPACE).await?;
-    let alice = CliUser::new(cluster).await?;
+    let alice = CliUser::new(cluster, NAMESPACE).await?;
     let output = alice.pyramid(&["stream", "create", "orders"]).await?;
     ensure!(output == "created stream outside/orders\n", "{output}");
 
@@ -121,7 +121,7 @@ async fn use_stream(alice: &CliUser) -> anyhow::Result<()> {
     // The CLI also works under the name of a kubectl plugin.
     let plugin = alice.dir.join("kubectl-pyramid");
     std::os::unix::fs::symlink(program("pyramid")?, &plugin)?;
-    let mut follow = alice.command(&plugin, &["tail", "orders", "-n", "1", "-f"]);
+    let mut follow = alice.command(&plugin, &["tail", "orders", "--last", "1", "-f"]);
     let mut following = follow.stdout(Stdio::piped()).spawn()?;
     let output = following.stdout.take().context("standard output is not piped")?;
     let mut lines = BufReader::new(output).lines();

@@ -45,11 +45,15 @@ pub(crate) async fn columns_show_offsets_and_lag(cluster: &Cluster) -> anyhow::R
 
     let shows_lag = async |lag: u64| {
         let shown = columns(&shop, SUBSCRIPTION).await?;
+        let (_, seconds) = shown.get(4).context("the LAG-SECONDS column is missing")?;
+        ensure!((seconds.parse::<u64>()? > 0) == (lag > 0), "{shown:?}");
         let wanted = expected_columns(&[
             ("NAME", "orders-projector"),
             ("MODE", "Broadcast"),
             ("STREAMS", "1"),
             ("LAG", &lag.to_string()),
+            ("LAG-SECONDS", seconds),
+            ("CAUGHT-UP", if lag == 0 { "True" } else { "False" }),
             ("PUSHERS", "1"),
             ("READY", "True"),
         ]);

@@ -47,7 +47,7 @@ async fn delete_pods(cluster: &Cluster, names: &str) -> anyhow::Result<()> {
 }
 
 /// Kills all processes of the Writer and waits until the kubelet has restarted it in the same Pod.
-async fn kill_writer(cluster: &Cluster) -> anyhow::Result<()> {
+pub(super) async fn kill_writer(cluster: &Cluster) -> anyhow::Result<()> {
     let pod_and_container = async || {
         let columns = "{.metadata.uid} {.status.containerStatuses[0].containerID}";
         let ids = Shop::system(cluster).get(&["pod", WRITER_POD], columns).await?;

@@ -83,10 +83,8 @@ async fn try_bootstrap(
         name: SUBSCRIPTION.to_owned(),
         streams: STREAMS.map(str::to_owned).into(),
         start_from: StartFrom::Earliest.into(),
-        paused: false,
         mode: mode.into(),
-        ack_timeout_ms: 0,
-        service_accounts: Vec::new(),
+        ..Default::default()
     };
     let subscriptions = vec![subscription];
     let request = PutSubscriptionsRequest { cluster_id: cluster_id.into(), subscriptions };

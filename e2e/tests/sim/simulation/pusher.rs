@@ -81,6 +81,7 @@ impl SimPusher {
                 push_timeout: Duration::from_secs(2),
                 idle_check: Duration::from_secs(1),
                 halt_check: Duration::from_millis(500),
+                check_gap: Duration::from_millis(50),
                 ..Timing::DEFAULT
             },
         };

@@ -15,7 +15,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
-use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1 as pb;
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex as AsyncMutex;
@@ -165,30 +164,9 @@ impl DesiredState {
         Self { object: put.object.clone().unwrap_or_default(), content_sha256: sha256(&content) }
     }
 
-    /// Hashes `put` as the Writer does. Its lists must be sorted and free of duplicates.
+    /// Hashes `put` as the Writer does.
     pub(crate) fn subscription(put: &pb::PutSubscription) -> Self {
-        let start_from = match put.start_from() {
-            pb::StartFrom::Unspecified | pb::StartFrom::Earliest => {
-                stored::StoredStartFrom::Earliest
-            }
-            pb::StartFrom::Latest => stored::StoredStartFrom::Latest,
-        };
-        let mode = match put.mode() {
-            pb::DeliveryMode::Unspecified | pb::DeliveryMode::Broadcast => {
-                stored::StoredDeliveryMode::Broadcast
-            }
-            pb::DeliveryMode::Exclusive => stored::StoredDeliveryMode::Exclusive,
-        };
-        let content = stored::Subscription {
-            object: None,
-            name: put.name.clone(),
-            streams: put.streams.clone(),
-            start_from: start_from.into(),
-            paused: put.paused,
-            mode: mode.into(),
-            ack_timeout_ms: put.ack_timeout_ms,
-            service_accounts: put.service_accounts.clone(),
-        };
+        let content = put.content();
         Self { object: put.object.clone().unwrap_or_default(), content_sha256: sha256(&content) }
     }
 }

@@ -32,7 +32,8 @@ use super::writers::{StreamBindings, WriterName, WriterTarget, outage_reason};
 use super::{Cache, ReflectorStores};
 use crate::context::Context;
 use crate::kubernetes::{
-    strip_bootstrap, strip_metadata, strip_stream, strip_writer, watch_backoff, watch_config,
+    strip_bootstrap, strip_metadata, strip_stream, strip_subscription, strip_writer, watch_backoff,
+    watch_config,
 };
 
 type GuardedObject<K> = DeserializeGuard<K>;
@@ -341,7 +342,7 @@ impl Cache {
             .push_all(&stores.subscriptions.state_filter(|object| is_inside(object.meta())));
     }
 
-    /// Enqueues the Subscriptions that name or select the Stream.
+    /// Enqueues the Subscriptions that name or select the Stream, or park in it.
     fn enqueue_subscriptions_of(&self, stream: &GuardedObject<Stream>) {
         let uses = |guarded: &GuardedObject<Subscription>| {
             guarded.0.as_ref().is_ok_and(|subscription| refers_to(subscription, stream.meta()))
@@ -397,7 +398,8 @@ impl Cache {
 fn refers_to(subscription: &Subscription, stream: &ObjectMeta) -> bool {
     let own = subscription.metadata.namespace.as_deref().unwrap_or_default();
     let namespace = stream.namespace.as_deref().unwrap_or_default();
-    let is_named = subscription.spec.streams.iter().flatten().any(|reference| {
+    let target = subscription.spec.on_reject.as_ref().map(|it| &it.park_to);
+    let is_named = subscription.spec.streams.iter().flatten().chain(target).any(|reference| {
         stream.name.as_ref() == Some(&reference.name) && reference.namespace_or(own) == namespace
     });
     let selector = subscription.spec.selector.as_ref().filter(|_| own == namespace);
@@ -468,7 +470,7 @@ pub(crate) fn start(
     tasks.spawn(run(
         shared(),
         all(),
-        strip_metadata,
+        strip_subscription,
         write_subscriptions,
         stop(),
         Cache::on_subscription,
@@ -525,20 +527,47 @@ status:
 
     const MEMBERS_YAML: &str = "[{name: w-writer-0, id: '1'}]";
 
-    #[tokio::test]
-    async fn stream_change_enqueues_only_its_subscriptions() {
-        let (streams, mut write_streams) = store();
-        let (subscriptions, mut write_subscriptions) = store();
+    fn new_cache(
+        streams: store::Store<GuardedObject<Stream>>,
+        subscriptions: store::Store<GuardedObject<Subscription>>,
+    ) -> Cache {
         let (writers, namespaces, bootstraps) = (store().0, store().0, store().0);
         let stores = ReflectorStores { streams, subscriptions, writers, namespaces, bootstraps };
         let client = kube::Client::new(tower::service_fn(never_respond), "shop");
         let context = Context::for_tests(client, Settings::for_tests());
-        let cache = Cache::new(Arc::new(context), stores, Arc::default());
+        Cache::new(Arc::new(context), stores, Arc::default())
+    }
+
+    #[tokio::test]
+    async fn retry_annotation_alone_enqueues_the_subscription() {
+        let cache = new_cache(store().0, store().0);
+        let mut fingerprints = FingerprintMap::default();
+        let mut is_enqueued_by = |annotations: &str| {
+            let metadata = format!("name: s, namespace: shop, annotations: {{{annotations}}}");
+            let yaml = format!("{{metadata: {{{metadata}}}, spec: {{selector: {{}}}}}}");
+            let mut subscription = DeserializeGuard(Ok(serde_saphyr::from_str(&yaml).unwrap()));
+            strip_subscription(&mut subscription);
+            cache.on_subscription(&mut fingerprints, &Event::Apply(subscription));
+            let queue = &cache.queues.subscriptions;
+            queue.next().now_or_never().map(|it| queue.finish(it, Requeue::OnChange)).is_some()
+        };
+        assert!(is_enqueued_by(""));
+        assert!(is_enqueued_by("pyramid.dev/retry: a"));
+        assert!(!is_enqueued_by("pyramid.dev/retry: a, other: b"));
+        assert!(is_enqueued_by("pyramid.dev/retry: b"));
+    }
+
+    #[tokio::test]
+    async fn stream_change_enqueues_only_its_subscriptions() {
+        let (streams, mut write_streams) = store();
+        let (subscriptions, mut write_subscriptions) = store();
+        let cache = new_cache(streams, subscriptions);
         for (metadata, spec) in [
             ("name: red, namespace: shop", "selector: {matchLabels: {team: red}}"),
             ("name: blue, namespace: shop", "selector: {matchLabels: {team: blue}}"),
             ("name: elsewhere, namespace: web", "selector: {}, streams: [{name: orders}]"),
             ("name: named, namespace: web", "streams: [{name: orders, namespace: shop}]"),
+            ("name: parks, namespace: shop", "onReject: {parkTo: {name: orders}}"),
         ] {
             let yaml = format!("{{metadata: {{{metadata}}}, spec: {{{spec}}}}}");
             let subscription = DeserializeGuard(Ok(serde_saphyr::from_str(&yaml).unwrap()));
@@ -557,9 +586,9 @@ status:
             }
             Vec::from_iter(names)
         };
-        assert_eq!(enqueued_by_label("red"), ["named", "red"]);
-        assert_eq!(enqueued_by_label("blue"), ["blue", "named", "red"]);
-        assert_eq!(enqueued_by_label("green"), ["blue", "named"]);
+        assert_eq!(enqueued_by_label("red"), ["named", "parks", "red"]);
+        assert_eq!(enqueued_by_label("blue"), ["blue", "named", "parks", "red"]);
+        assert_eq!(enqueued_by_label("green"), ["blue", "named", "parks"]);
     }
 
     async fn never_respond(_: http::Request<Body>) -> kube::Result<http::Response<Body>> {

@@ -1,143 +1,234 @@
-//! Aggregates pusher reports into the status of a Subscription.
+//! Formats a Writer's statistics of a subscription as the status of the Subscription.
+//!
+//! The Writer computes all totals. The list of streams is truncated, so it only supplies details.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use pyramid_crds::condition::ConditionStatus::{False, True};
+use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{reasons, types};
-use pyramid_crds::subscription::{STATUS_STREAMS_MAX, StreamLag};
+use pyramid_crds::subscription::{STATUS_STREAMS_MAX, StreamLag, SubscriptionStatus};
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use pyramid_protocol::text::truncate;
+use serde_json::{Value, json};
 
 use crate::controllers::status::DesiredCondition;
 use crate::kubernetes::DNS_SUBDOMAIN_LEN_MAX;
 use crate::writer_client::REMOTE_TEXT_BYTES_MAX;
 
-/// The aggregated reports of one Subscription's pushers.
+/// The condition types that the statistics controller owns.
+pub(crate) const DELIVERY_TYPES: [&str; 2] = [types::DELIVERING, types::CAUGHT_UP];
+
+/// A busy stream always has records in flight, so an application is caught up while the oldest
+/// record that it has not accepted is at most this old.
+const CAUGHT_UP_LAG_MS_MAX: u64 = 5_000;
+
+/// The status, reason and message of a condition.
+type Verdict = (ConditionStatus, &'static str, String);
+
+/// The statistics in the status of one Subscription. An unknown number is `None`.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct DeliverySummary {
-    pub(super) connected_pushers: usize,
-    /// The total lag, or `None` if no pusher has reported a position.
-    pub(super) lag_records: Option<i64>,
+pub(crate) struct DeliverySummary {
+    connected_pushers: Option<i32>,
+    lag_records: Option<i64>,
+    lag_seconds: Option<i64>,
     /// Up to ten streams, the worst first.
-    pub(super) streams: Vec<StreamLag>,
-    /// The `Delivering` condition.
-    pub(super) delivering: DesiredCondition,
+    streams: Vec<StreamLag>,
+    delivering: Verdict,
+    caught_up: Verdict,
 }
 
-/// The worst report for one stream.
-struct StreamReport<'a> {
-    pod: &'a str,
-    report: &'a pb::StreamReport,
-    accepted: Option<u64>,
-    lag: Option<u64>,
-}
-
-/// Aggregates the reports for `subscription`, which has the form `namespace/name`.
-pub(super) fn summarize_delivery(
-    subscription: &str,
-    is_paused: bool,
-    pushers: &[pb::AttachedPusher],
-) -> DeliverySummary {
-    let attached: Vec<(&pb::AttachHello, &[pb::AttachedStream])> = pushers
-        .iter()
-        .filter_map(|pusher| Some((pusher.hello.as_ref()?, &*pusher.streams)))
-        .filter(|(hello, _)| hello.subscription == subscription)
-        .collect();
-    let pods: BTreeSet<&str> = attached.iter().map(|(hello, _)| hello.pod.as_str()).collect();
-    let mut worst: BTreeMap<&str, StreamReport<'_>> = BTreeMap::new();
-    for (hello, streams) in &attached {
-        for stream in *streams {
-            let Some(report) = &stream.report else { continue };
-            // The active Pod reports the state of this stream.
-            if report.state() == PushState::Standby {
-                continue;
-            }
-            let accepted = report.accepted.as_ref().map(|position| position.offset);
-            let lag = accepted.zip(stream.next_offset).map(|(at, next)| next.saturating_sub(at));
-            let entry = StreamReport { pod: &hello.pod, report, accepted, lag };
-            match worst.get(report.stream.as_str()) {
-                Some(other) if severity(other) >= severity(&entry) => {}
-                Some(_) | None => {
-                    worst.insert(&report.stream, entry);
-                }
+impl DeliverySummary {
+    pub(super) fn new(stats: &pb::SubscriptionStats) -> Self {
+        let mut streams: Vec<StreamLag> = Vec::new();
+        for stream in stats.streams.iter().take(STATUS_STREAMS_MAX).filter_map(stream_lag) {
+            // The API server would refuse a duplicate, and the old numbers would stay.
+            if !streams.iter().any(|it| it.name == stream.name && it.namespace == stream.namespace)
+            {
+                streams.push(stream);
             }
         }
+        Self {
+            connected_pushers: Some(stats.pusher_count.try_into().unwrap_or(i32::MAX)),
+            lag_records: stats.lag_records.map(to_i64),
+            lag_seconds: stats.lag_ms.map(to_seconds),
+            streams,
+            delivering: delivering(stats),
+            caught_up: caught_up(stats),
+        }
     }
-    let lags = || worst.values().filter_map(|report| report.lag);
-    let sum = lags().fold(0_u64, u64::saturating_add);
-    DeliverySummary {
-        connected_pushers: pods.len(),
-        lag_records: lags().next().map(|_| to_i64(sum)),
-        streams: worst_streams(&worst),
-        delivering: delivering_condition(is_paused, attached.is_empty(), &worst, sum),
+
+    /// Returns the summary of a Subscription that no Writer has reported.
+    pub(crate) fn pending() -> Self {
+        Self::unknown(reasons::PENDING, "Waiting for the Writer to report the Subscription")
+    }
+
+    /// Returns the summary of a Subscription whose Writer does not respond.
+    pub(super) fn unreachable() -> Self {
+        Self::unknown(reasons::ADMIN_UNREACHABLE, "The Writer is not responding")
+    }
+
+    fn unknown(reason: &'static str, text: &str) -> Self {
+        Self {
+            connected_pushers: None,
+            lag_records: None,
+            lag_seconds: None,
+            streams: Vec::new(),
+            delivering: (Unknown, reason, text.to_owned()),
+            caught_up: (Unknown, reason, text.to_owned()),
+        }
+    }
+
+    /// Withdraws the claims about all records, because the Writer's declaration is outdated or lacks
+    /// a Stream. Failures remain visible.
+    pub(super) fn outdated(mut self) -> Self {
+        let text = "The Writer does not have the current spec with all of its Streams; see the \
+             conditions ResolvedRefs and Programmed";
+        let pending = || (Unknown, reasons::PENDING, text.to_owned());
+        if self.delivering.1 == reasons::IDLE {
+            self.delivering = pending();
+        }
+        if self.caught_up.0 == True {
+            self.caught_up = pending();
+        }
+        self
+    }
+
+    /// Returns a copy with those ages of `shown` that have since grown by less than a quarter. The
+    /// age of a stuck Subscription grows forever, which alone must not cause constant updates.
+    pub(super) fn with_ages_of(&self, shown: &SubscriptionStatus) -> Self {
+        let keep = |now: &mut Option<i64>, shown: Option<i64>| {
+            let is_close =
+                |(now, old): (i64, i64)| (old..old.saturating_add(old / 4)).contains(&now);
+            if now.zip(shown).is_some_and(is_close) {
+                *now = shown;
+            }
+        };
+        let mut copy = self.clone();
+        keep(&mut copy.lag_seconds, shown.lag_seconds);
+        for (stream, shown) in copy.streams.iter_mut().zip(&shown.streams) {
+            keep(&mut stream.lag_seconds, shown.lag_seconds);
+        }
+        copy
+    }
+
+    /// Returns the fields of the status. `Null` removes a field.
+    pub(super) fn fields(&self) -> Vec<(&'static str, Value)> {
+        vec![
+            ("connectedPushers", json!(self.connected_pushers)),
+            ("lagRecords", json!(self.lag_records)),
+            ("lagSeconds", json!(self.lag_seconds)),
+            ("streams", json!(Some(&self.streams).filter(|streams| !streams.is_empty()))),
+        ]
+    }
+
+    /// Returns `Delivering` and `CaughtUp`.
+    pub(crate) fn conditions(&self) -> [DesiredCondition; 2] {
+        [(types::DELIVERING, &self.delivering), (types::CAUGHT_UP, &self.caught_up)].map(
+            |(r#type, (status, reason, text))| DesiredCondition::new(r#type, *status, reason, text),
+        )
     }
 }
 
-/// Orders reports by severity: halted first, then retrying, then by lag.
-fn severity(entry: &StreamReport<'_>) -> (bool, bool, Option<u64>) {
-    (
-        halt_reason(entry.report.state()).is_some(),
-        entry.report.state() == PushState::Retrying,
-        entry.lag,
-    )
+/// A tenant's Writer or pusher chooses all texts, and the status is cached.
+fn as_name(text: &str) -> &str {
+    truncate(text, DNS_SUBDOMAIN_LEN_MAX)
 }
 
-fn worst_streams(worst: &BTreeMap<&str, StreamReport<'_>>) -> Vec<StreamLag> {
-    let mut streams: Vec<(&str, &StreamReport<'_>)> =
-        worst.iter().map(|(name, report)| (*name, report)).collect();
-    streams.sort_by_key(|(_, entry)| std::cmp::Reverse(severity(entry)));
-    let shown = streams.into_iter().take(STATUS_STREAMS_MAX).filter_map(|(full, report)| {
-        let (namespace, name) = full.split_once('/')?;
-        // A tenant's Writer or pusher chooses these texts, and the status is cached.
-        let as_name = |text: &str| truncate(text, DNS_SUBDOMAIN_LEN_MAX).to_owned();
-        let message = truncate(&report.report.message, REMOTE_TEXT_BYTES_MAX);
-        Some(StreamLag {
-            name: as_name(name),
-            namespace: as_name(namespace),
-            accepted_offset: report.accepted.map(to_i64),
-            lag_records: report.lag.map(to_i64),
-            active_pod: Some(as_name(report.pod)).filter(|pod| !pod.is_empty()),
-            state: Some(report.report.state().as_str_name().to_owned()),
-            message: Some(message.to_owned()).filter(|message| !message.is_empty()),
-        })
-    });
-    shown.collect()
+fn stream_lag(progress: &pb::StreamProgress) -> Option<StreamLag> {
+    let report = progress.report.as_ref()?;
+    let (namespace, name) = report.stream.split_once('/')?;
+    let unless_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let state = Some(report.state()).filter(|state| *state != PushState::Unspecified);
+    Some(StreamLag {
+        name: as_name(name).to_owned(),
+        namespace: as_name(namespace).to_owned(),
+        stream_id: report.accepted.map(|it| to_i64(it.stream_id)),
+        epoch: report.accepted.map(|it| it.epoch.into()),
+        accepted_offset: report.accepted.map(|it| to_i64(it.offset)),
+        lag_records: progress.lag_records.map(to_i64),
+        lag_seconds: progress.lag_ms.map(to_seconds),
+        active_pod: unless_empty(as_name(&progress.pod)),
+        state: state.map(|state| state.as_str_name().to_owned()),
+        message: unless_empty(truncate(&report.message, REMOTE_TEXT_BYTES_MAX)),
+    })
 }
 
-fn delivering_condition(
-    is_paused: bool,
-    has_no_pushers: bool,
-    worst: &BTreeMap<&str, StreamReport<'_>>,
-    lag: u64,
-) -> DesiredCondition {
-    let condition = |status, reason, text: String| {
-        DesiredCondition::new(types::DELIVERING, status, reason, text)
+fn delivering(stats: &pb::SubscriptionStats) -> Verdict {
+    if stats.paused {
+        return paused();
+    }
+    if stats.pusher_count == 0 {
+        return no_consumers(False);
+    }
+    if let Some(failure) = failure(stats) {
+        return failure;
+    }
+    if !is_fresh(stats) {
+        stale()
+    } else if stats.lag_records == Some(0) {
+        (True, reasons::IDLE, "All records have been accepted".to_owned())
+    } else {
+        (True, reasons::DELIVERING, "Records are being delivered".to_owned())
+    }
+}
+
+/// The messages contain no current numbers, which would change them in every round.
+fn caught_up(stats: &pb::SubscriptionStats) -> Verdict {
+    if stats.pusher_count == 0 {
+        return no_consumers(Unknown);
+    }
+    if let Some((status, reason, _)) = failure(stats) {
+        return (status, reason, "Delivery is failing; see the condition Delivering".to_owned());
+    }
+    if !is_fresh(stats) {
+        return stale();
+    }
+    let seconds = to_seconds(CAUGHT_UP_LAG_MS_MAX);
+    let keeps_up = !stats.paused && stats.lag_ms.is_some_and(|ms| ms <= CAUGHT_UP_LAG_MS_MAX);
+    if stats.lag_records == Some(0) || keeps_up {
+        let text = format!("The application has accepted all records older than {seconds} s");
+        (True, reasons::CAUGHT_UP, text)
+    } else if stats.paused {
+        paused()
+    } else {
+        let text = "The application is behind; see status.lagRecords and status.lagSeconds";
+        (False, reasons::LAGGING, text.to_owned())
+    }
+}
+
+/// Returns whether the lag is known from a current report on every stream.
+fn is_fresh(stats: &pb::SubscriptionStats) -> bool {
+    stats.stream_count > 0 && stats.stale_streams == 0 && stats.lag_records.is_some()
+}
+
+fn paused() -> Verdict {
+    (False, reasons::PAUSED, "spec.state is Paused".to_owned())
+}
+
+fn no_consumers(status: ConditionStatus) -> Verdict {
+    let text = "No pusher is connected; add the Subscription to the pyramid.dev/subscriptions \
+         annotation of the Pods";
+    (status, reasons::NO_CONSUMERS, text.to_owned())
+}
+
+fn stale() -> Verdict {
+    let text = "A pusher has not reported a current position for every Stream; if this persists, \
+         check the pushers' logs";
+    (Unknown, reasons::REPORTS_STALE, text.to_owned())
+}
+
+/// Describes the worst stream if any is halted or retrying. The Writer lists it first.
+fn failure(stats: &pb::SubscriptionStats) -> Option<Verdict> {
+    if stats.halted_streams == 0 && stats.retrying_streams == 0 {
+        return None;
+    }
+    let worst = stats.streams.first().and_then(|it| Some((&it.pod, it.report.as_ref()?)));
+    let Some((pod, report)) = worst else {
+        let text = "The Writer reports a failing Stream without details";
+        return Some((False, reasons::CONSUMER_UNREACHABLE, text.to_owned()));
     };
-    if is_paused {
-        return condition(False, reasons::PAUSED, "spec.state is Paused".to_owned());
-    }
-    if has_no_pushers {
-        let text = "No pusher is connected; add the Subscription to the pyramid.dev/subscriptions \
-             annotation of the Pods";
-        return condition(False, reasons::NO_CONSUMERS, text.to_owned());
-    }
-    let describe = |name: &str, report: &StreamReport<'_>| {
-        format!("Stream {name} in pod {}: {}", report.pod, report.report.message)
-    };
-    let halted = worst.iter().find_map(|(name, report)| {
-        Some((halt_reason(report.report.state())?, describe(name, report)))
-    });
-    if let Some((reason, text)) = halted {
-        return condition(False, reason, text);
-    }
-    let retrying = worst.iter().find(|(_, report)| report.report.state() == PushState::Retrying);
-    if let Some((name, entry)) = retrying {
-        return condition(False, reasons::CONSUMER_UNREACHABLE, describe(name, entry));
-    }
-    if worst.values().all(|report| report.report.state() == PushState::Waiting) && lag == 0 {
-        return condition(True, reasons::IDLE, "All records have been accepted".to_owned());
-    }
-    condition(True, reasons::DELIVERING, "Records are being delivered".to_owned())
+    let reason = halt_reason(report.state()).unwrap_or(reasons::CONSUMER_UNREACHABLE);
+    let message = truncate(&report.message, REMOTE_TEXT_BYTES_MAX);
+    let text = format!("Stream {} in pod {}: {message}", as_name(&report.stream), as_name(pod));
+    Some((False, reason, text))
 }
 
 /// Returns the condition reason if `state` is a halt.
@@ -158,148 +249,136 @@ fn halt_reason(state: PushState) -> Option<&'static str> {
     }
 }
 
+fn to_seconds(ms: u64) -> i64 {
+    to_i64(ms / 1_000)
+}
+
 /// Converts with saturation, because Kubernetes integers are signed.
 pub(super) fn to_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
-mod tests {
-    use pyramid_crds::condition::ConditionStatus;
+pub(super) mod tests {
+    use pb::SubscriptionStats as Stats;
 
     use super::*;
 
-    /// Returns a pusher with the given accepted offsets. Each stream's next offset is 100.
-    fn pusher(pod: &str, streams: &[(&str, u64, PushState)]) -> pb::AttachedPusher {
-        let report = |(stream, offset, state): &(&str, u64, PushState)| pb::AttachedStream {
-            report: Some(pb::StreamReport {
-                stream: (*stream).into(),
-                accepted: Some(pb::Position { stream_id: 1, epoch: 1, offset: *offset }),
-                state: (*state).into(),
-                message: "m".into(),
-                ..pb::StreamReport::default()
-            }),
-            next_offset: Some(100),
+    /// Returns the statistics of one stream, whose pusher reports `state` at offset 90.
+    fn reported(state: PushState, lag_records: u64, lag_ms: u64) -> Stats {
+        let (lag_records, lag_ms) = (Some(lag_records), Some(lag_ms));
+        let report = pb::StreamReport {
+            stream: "shop/orders".into(),
+            accepted: Some(pb::Position { stream_id: 7, epoch: 1, offset: 90 }),
+            state: state.into(),
+            message: "m".into(),
+            ..pb::StreamReport::default()
         };
-        let hello = pb::AttachHello {
-            subscription: "shop/s".into(),
-            pod: pod.into(),
-            ..pb::AttachHello::default()
+        let stream = pb::StreamProgress {
+            report: Some(report),
+            pod: "p".into(),
+            lag_records,
+            lag_ms,
+            ..pb::StreamProgress::default()
         };
-        pb::AttachedPusher { hello: Some(hello), streams: streams.iter().map(report).collect() }
+        let streams = vec![stream];
+        Stats { stream_count: 1, pusher_count: 1, lag_records, lag_ms, streams, ..Stats::default() }
     }
 
-    fn outcome(pushers: &[pb::AttachedPusher], is_paused: bool) -> (ConditionStatus, &'static str) {
-        let condition = summarize_delivery("shop/s", is_paused, pushers).delivering;
-        (condition.status, condition.reason)
+    pub(crate) fn idle() -> Stats {
+        reported(PushState::Waiting, 0, 0)
     }
 
-    #[test]
-    fn lag_sums_the_slowest_pod_of_each_stream() {
-        use PushState::{Pushing, Standby, Waiting};
-        let pushers = [
-            pusher("p0", &[("shop/a", 90, Pushing), ("shop/b", 100, Waiting)]),
-            pusher("p1", &[("shop/a", 70, Pushing), ("shop/b", 10, Standby)]),
-        ];
-        let lag = |name: &str, at, lag, pod: &str, state: &str| StreamLag {
-            name: name.into(),
-            namespace: "shop".into(),
-            accepted_offset: Some(at),
-            lag_records: Some(lag),
-            active_pod: Some(pod.into()),
-            state: Some(state.into()),
-            message: Some("m".into()),
-        };
-        let text = "Records are being delivered";
-        let expected = DeliverySummary {
-            connected_pushers: 2,
-            lag_records: Some(30),
-            streams: vec![lag("a", 70, 30, "p1", "PUSHING"), lag("b", 100, 0, "p0", "WAITING")],
-            delivering: DesiredCondition::new("Delivering", True, "Delivering", text),
-        };
-        assert_eq!(summarize_delivery("shop/s", false, &pushers), expected);
-        assert_eq!(summarize_delivery("shop/other", false, &pushers).connected_pushers, 0);
+    pub(crate) fn lagging(records: u64, ms: u64) -> Stats {
+        reported(PushState::Pushing, records, ms)
+    }
+
+    pub(crate) fn halted() -> Stats {
+        Stats { halted_streams: 1, ..reported(PushState::HaltedRejected, 1, 1) }
+    }
+
+    fn states(summary: &DeliverySummary) -> String {
+        summary.conditions().map(|it| format!("{}/{}", it.status.as_str(), it.reason)).join(" ")
     }
 
     #[test]
-    fn lag_is_unknown_without_a_position() {
-        let mut starting = pusher("p", &[("shop/a", 0, PushState::Asking)]);
-        starting.streams[0].report.as_mut().unwrap().accepted = None;
-        let delivery = summarize_delivery("shop/s", false, &[starting]);
-        assert_eq!((delivery.lag_records, delivery.streams[0].accepted_offset), (None, None));
+    fn lag_is_shown_without_a_pusher() {
+        let mut stats = Stats { pusher_count: 0, ..reported(PushState::Unspecified, 10, 61_900) };
+        stats.streams[0].pod.clear();
+        stats.streams[0].report.as_mut().unwrap().message.clear();
+        let expected = json!({"connectedPushers": 0, "lagRecords": 10, "lagSeconds": 61,
+            "streams": [{"name": "orders", "namespace": "shop", "streamId": 7, "epoch": 1,
+                "acceptedOffset": 90, "lagRecords": 10, "lagSeconds": 61}]});
+        assert_eq!(Value::from_iter(DeliverySummary::new(&stats).fields()), expected);
     }
 
     #[test]
-    fn delivering_reports_the_worst_state() {
-        use PushState::{HaltedRejected, Pushing, Retrying, Waiting};
-        let (yes, no) = (True, False);
-        let single = |streams: &[(&str, u64, PushState)]| vec![pusher("p", streams)];
-        let cases = [
-            (Vec::new(), (no, "NoConsumers")),
-            (single(&[]), (yes, "Idle")),
-            (single(&[("shop/a", 100, Waiting)]), (yes, "Idle")),
-            (single(&[("shop/a", 99, Waiting)]), (yes, "Delivering")),
-            (single(&[("shop/a", 100, Waiting), ("shop/b", 1, Pushing)]), (yes, "Delivering")),
-            (
-                single(&[("shop/a", 1, Pushing), ("shop/b", 9, Retrying)]),
-                (no, "ConsumerUnreachable"),
-            ),
-            (single(&[("shop/a", 1, Retrying), ("shop/b", 9, HaltedRejected)]), (no, "Rejected")),
-        ];
-        for (pushers, expected) in cases {
-            assert_eq!(outcome(&pushers, false), expected, "{pushers:?}");
-            assert_eq!(outcome(&pushers, true), (no, "Paused"));
+    fn unknown_lag_is_absent() {
+        let summary = DeliverySummary::new(&Stats { lag_records: None, lag_ms: None, ..idle() });
+        assert_eq!((summary.lag_records, summary.lag_seconds), (None, None));
+    }
+
+    #[test]
+    fn conditions_claim_only_what_the_totals_prove() {
+        let stale = "Unknown/ReportsStale Unknown/ReportsStale";
+        let retrying = Stats { retrying_streams: 1, ..reported(PushState::Retrying, 0, 0) };
+        let failing = "False/ConsumerUnreachable False/ConsumerUnreachable";
+        for (stats, expected) in [
+            (idle(), "True/Idle True/CaughtUp"),
+            (lagging(900, CAUGHT_UP_LAG_MS_MAX), "True/Delivering True/CaughtUp"),
+            (lagging(1, CAUGHT_UP_LAG_MS_MAX + 1), "True/Delivering False/Lagging"),
+            (Stats { lag_ms: None, ..lagging(1, 0) }, "True/Delivering False/Lagging"),
+            (Stats { stale_streams: 1, ..idle() }, stale),
+            (Stats { lag_records: None, ..idle() }, stale),
+            (Stats { stream_count: 0, ..idle() }, stale),
+            (Stats { pusher_count: 0, ..idle() }, "False/NoConsumers Unknown/NoConsumers"),
+            (Stats { paused: true, ..idle() }, "False/Paused True/CaughtUp"),
+            (Stats { paused: true, ..lagging(1, 0) }, "False/Paused False/Paused"),
+            (retrying, failing),
+            (halted(), "False/Rejected False/Rejected"),
+            (Stats { stale_streams: 1, ..halted() }, "False/Rejected False/Rejected"),
+            (Stats { streams: Vec::new(), ..halted() }, failing),
+        ] {
+            assert_eq!(states(&DeliverySummary::new(&stats)), expected, "{stats:?}");
         }
     }
 
     #[test]
-    fn halted_pod_outranks_lagging_pod() {
-        use PushState::{HaltedTrimmed, Pushing};
-        let pushers = [
-            pusher("p0", &[("shop/a", 99, HaltedTrimmed)]),
-            pusher("p1", &[("shop/a", 0, Pushing)]),
-        ];
-        let delivery = summarize_delivery("shop/s", false, &pushers);
-        assert_eq!(delivery.delivering.message, "Stream shop/a in pod p0: m");
-        assert_eq!(delivery.streams[0].state.as_deref(), Some("HALTED_TRIMMED"));
+    fn halt_stays_visible_while_the_spec_changes() {
+        let summary = DeliverySummary::new(&halted());
+        assert_eq!(summary.delivering.2, "Stream shop/orders in pod p: m");
+        assert_eq!(summary.clone().outdated(), summary);
     }
 
     #[test]
-    fn retrying_stream_outranks_lagging_streams() {
-        let names: Vec<String> = (0..10).map(|n| format!("shop/s{n}")).collect();
-        let lagging = names.iter().map(|name| (name.as_str(), 0, PushState::Pushing));
-        let streams: Vec<_> = lagging.chain([("shop/x", 99, PushState::Retrying)]).collect();
-        let first = summarize_delivery("shop/s", false, &[pusher("p", &streams)]).streams.remove(0);
-        let details =
-            [&first.state, &first.message].map(|text| text.as_deref().unwrap_or_default());
-        assert_eq!((&*first.name, details), ("x", ["RETRYING", "m"]));
-    }
-
-    #[test]
-    fn status_lists_the_ten_worst_streams() {
-        let names: Vec<String> = (0..12).map(|n| format!("shop/s{n}")).collect();
-        let streams: Vec<(&str, u64, PushState)> = names
-            .iter()
-            .zip(0..)
-            .map(|(name, at)| (name.as_str(), at, PushState::Pushing))
-            .collect();
-        let delivery = summarize_delivery("shop/s", false, &[pusher("p", &streams)]);
-        let shown: Vec<&str> = delivery.streams.iter().map(|other| other.name.as_str()).collect();
-        assert_eq!(shown, ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7", "s8", "s9"]);
-        assert_eq!(delivery.lag_records, Some((0..12).map(|at| 100 - at).sum()));
+    fn status_lists_at_most_ten_different_streams() {
+        let shown = |names: Vec<usize>| {
+            let stream = |name| {
+                let mut stream = idle().streams.remove(0);
+                stream.report.as_mut().unwrap().stream = format!("shop/s{name}");
+                stream
+            };
+            let streams = names.into_iter().map(stream).collect();
+            DeliverySummary::new(&Stats { streams, ..idle() }).streams.len()
+        };
+        assert_eq!([(0..10).collect(), (0..11).collect(), vec![1, 2, 1]].map(shown), [10, 10, 2]);
     }
 
     #[test]
     fn reported_texts_are_truncated_in_the_status() {
-        for excess in [0, 1] {
+        let summaries = [0, 1].map(|excess| {
             let name = "n".repeat(DNS_SUBDOMAIN_LEN_MAX + excess);
-            let mut long = pusher(&name, &[(&format!("{name}/{name}"), 0, PushState::Retrying)]);
-            let report = long.streams[0].report.as_mut().unwrap();
+            let mut stats = halted();
+            let report = stats.streams[0].report.as_mut().unwrap();
+            report.stream = format!("{name}/{name}");
             report.message = "m".repeat(REMOTE_TEXT_BYTES_MAX + excess);
-            let shown = summarize_delivery("shop/s", false, &[long]).streams.remove(0);
-            let names = [shown.name, shown.namespace, shown.active_pod.unwrap()];
-            assert_eq!(names.map(|name| name.len()), [DNS_SUBDOMAIN_LEN_MAX; 3]);
-            assert_eq!(shown.message.unwrap().len(), REMOTE_TEXT_BYTES_MAX);
-        }
+            stats.streams[0].pod = name;
+            DeliverySummary::new(&stats)
+        });
+        assert_eq!(summaries[0], summaries[1]);
+        let shown = summaries[0].streams[0].clone();
+        let names = [shown.name, shown.namespace, shown.active_pod.unwrap()];
+        assert_eq!(names.map(|name| name.len()), [DNS_SUBDOMAIN_LEN_MAX; 3]);
+        assert_eq!(shown.message.unwrap().len(), REMOTE_TEXT_BYTES_MAX);
     }
 }

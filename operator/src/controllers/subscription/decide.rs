@@ -9,6 +9,7 @@ use pyramid_crds::subscription::{DeliveryMode, StartPosition, State};
 use pyramid_protocol::limits::SUBSCRIPTION_STREAMS_MAX;
 use pyramid_protocol::pb::v1 as pb;
 
+use super::rejected;
 use crate::controllers::bootstrap::missing_entry_condition;
 use crate::controllers::cache::declarations::DesiredState;
 use crate::controllers::cache::writers::{WriterAvailability, WriterName, WriterTarget};
@@ -49,7 +50,7 @@ pub(super) enum SubscriptionAction {
     /// Look up the Writer's current declaration.
     LookUp(WriterTarget),
     /// Declare the subscription in the Writer.
-    Put { writer: WriterTarget, put: pb::PutSubscription, is_drift: bool },
+    Put { writer: WriterTarget, put: Box<pb::PutSubscription>, is_drift: bool },
     /// Delete the subscription from a Writer that no longer holds any of its Streams.
     Remove(WriterTarget),
 }
@@ -59,7 +60,7 @@ pub(super) enum SubscriptionAction {
 pub(super) struct SubscriptionDecision {
     pub(super) step: SubscriptionAction,
     pub(super) stream_count: usize,
-    /// All conditions except `Delivering`.
+    /// All conditions except `Delivering` and `CaughtUp`.
     pub(super) desired: Vec<DesiredCondition>,
 }
 
@@ -122,7 +123,7 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
         let is_drift = known.last_sent.as_ref() == Some(&wanted);
         let text = format!("Configuring Writer {name}");
         return pending(
-            SubscriptionAction::Put { writer: bootstrapped.clone(), put, is_drift },
+            SubscriptionAction::Put { writer: bootstrapped.clone(), put: Box::new(put), is_drift },
             &text,
         );
     }
@@ -171,6 +172,8 @@ fn put_request(
     let generation =
         subscription.metadata.generation.and_then(|generation| u64::try_from(generation).ok());
     let ack_timeout_seconds = u32::try_from(spec.delivery.ack_timeout_seconds).unwrap_or_default();
+    let skips = rejected::skips(subscription, &streams)?;
+    let parking = rejected::parking(subscription, &streams);
     Ok(pb::PutSubscription {
         object: Some(pb::ObjectRef {
             uid: subscription.uid().unwrap_or_default(),
@@ -184,10 +187,14 @@ fn put_request(
         mode: mode.into(),
         ack_timeout_ms: ack_timeout_seconds.saturating_mul(1_000),
         service_accounts,
+        skips,
+        retry_token: rejected::retry_token(subscription),
+        parking,
+        expected: None,
     })
 }
 
-pub(crate) fn is_paused(subscription: &Subscription) -> bool {
+fn is_paused(subscription: &Subscription) -> bool {
     match subscription.spec.state {
         State::Active => false,
         State::Paused => true,
@@ -244,7 +251,9 @@ fn conditions(
     } else {
         missing_entry_condition(state.is_bootstrap_full)
     };
-    summarize_conditions(state.availability, resolved, programmed, ready)
+    let mut all = summarize_conditions(state.availability, resolved, programmed, ready);
+    all.extend(rejected::parking_condition(state.subscription, state.resolution));
+    all
 }
 
 /// Returns a false `Ready` condition if a pusher has halted. A Subscription without pushers is
@@ -346,6 +355,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 "spiffe://td/ns/shop/sa/a".into(),
                 "spiffe://td/ns/shop/sa/b".into(),
             ],
+            ..pb::PutSubscription::default()
         }
     }
 
@@ -384,7 +394,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             [("Ready", "Unknown", "Pending"), resolved, ("Programmed", "Unknown", "Pending")]
         );
         let absent = Fixture::new(two_streams(), empty_lookup()).decide(&full_subscription());
-        let put = declaration();
+        let put = Box::new(declaration());
         assert_eq!(
             absent.step,
             SubscriptionAction::Put { writer: writer_target("w"), put, is_drift: false }
@@ -470,8 +480,9 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             mode: pb::DeliveryMode::Broadcast.into(),
             ack_timeout_ms: 30_000,
             service_accounts: vec!["spiffe://td/ns/shop/sa/*".into()],
+            ..pb::PutSubscription::default()
         };
-        assert_eq!(put, expected);
+        assert_eq!(*put, expected);
     }
 
     #[test]
@@ -494,6 +505,38 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         let several = Fixture::new(streams, empty_lookup()).decide(&full_subscription());
         assert_eq!(several.step, SubscriptionAction::Idle);
         assert!(summary(&several).contains(&("Stalled", "True", "MultipleWriters")));
+    }
+
+    #[test]
+    fn missing_parking_target_does_not_stop_delivery() {
+        let mut subscription = subscription(
+            "{streams: [{name: orders}], onReject: {parkTo: {name: parked}},
+              skips: [{stream: orders, streamId: 7, epoch: 0, offset: 3, reason: bad}]}",
+        );
+        subscription.annotations_mut().insert("pyramid.dev/retry".into(), "token".into());
+        let step = Fixture::new(two_streams(), empty_lookup()).decide(&subscription).step;
+        let SubscriptionAction::Put { put, .. } = step else { panic!("{step:?}") };
+        let parking = pb::Parking { stream: "shop/parked".into(), in_a_row_max: 10 };
+        assert_eq!((put.skips.len(), &*put.retry_token), (1, "token"));
+        assert_eq!(put.parking, Some(parking));
+
+        let wanted = DesiredState::subscription(&put);
+        let declared = Some(wanted.to_declaration(0, None));
+        let known = DeclarationState { declared, last_sent: Some(wanted) };
+        let fixture = Fixture::new(two_streams(), DeclarationLookup::Done(known));
+        let expected = [
+            ("Ready", "True", "Ready"),
+            ("ResolvedRefs", "True", "ResolvedRefs"),
+            ("Programmed", "True", "Programmed"),
+            ("ParkingReady", "False", "ParkingTargetNotFound"),
+        ];
+        assert_eq!(summary(&fixture.decide(&subscription)), expected);
+
+        // A retry does not change the generation, but is declared, and is not drift.
+        subscription.annotations_mut().insert("pyramid.dev/retry".into(), "other".into());
+        let put = Box::new(pb::PutSubscription { retry_token: "other".into(), ..*put });
+        let expected = SubscriptionAction::Put { writer: writer_target("w"), put, is_drift: false };
+        assert_eq!(fixture.decide(&subscription).step, expected);
     }
 
     #[test]

@@ -137,7 +137,7 @@ async fn create_node(cluster: &TestCluster, kubelet_port: u16) {
     }
 }
 
-async fn create<K>(cluster: &TestCluster, namespace: &str, object: Value)
+pub(super) async fn create<K>(cluster: &TestCluster, namespace: &str, object: Value)
 where
     K: Resource<Scope = NamespaceResourceScope>,
     K: Clone + std::fmt::Debug + Serialize + DeserializeOwned,

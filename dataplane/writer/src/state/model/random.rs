@@ -702,18 +702,7 @@ impl EntryGenerator {
                 }
                 create
             }
-            8..=12 => {
-                let subscription = stored::Subscription {
-                    object: Some(self.object()),
-                    name: format!("s{}", self.random_below(3)),
-                    streams: vec!["a".into()],
-                    start_from: 1,
-                    mode: 1,
-                    ..stored::Subscription::default()
-                };
-                let subscription = Some(subscription);
-                Command::PutSubscription(stored::PutSubscription { subscription })
-            }
+            8..=12 => self.put_subscription(model),
             13..=15 => {
                 let name = format!("s{}", self.random_below(3));
                 Command::DeleteSubscription(stored::DeleteSubscription { name })
@@ -751,6 +740,25 @@ impl EntryGenerator {
                 Command::Bootstrap(stored::Bootstrap { cluster_id: vec![byte; 16].into() })
             }
         }
+    }
+
+    fn put_subscription(&self, model: &StateModel) -> Command {
+        let subscription = stored::Subscription {
+            object: Some(self.object()),
+            name: format!("s{}", self.random_below(3)),
+            streams: vec!["a".into()],
+            start_from: 1,
+            mode: 1,
+            retry_token: self.random_below(2).to_string(),
+            ..stored::Subscription::default()
+        };
+        let present = model.subscriptions.iter().find(|it| it.name == subscription.name);
+        let expected = self.one_in(3).then(|| match self.one_in(3) {
+            true => self.object(),
+            false => present.and_then(|it| it.object.clone()).unwrap_or_default(),
+        });
+        let subscription = Some(subscription);
+        Command::PutSubscription(stored::PutSubscription { subscription, expected })
     }
 
     fn object(&self) -> stored::ObjectRef {

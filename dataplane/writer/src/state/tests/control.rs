@@ -335,7 +335,8 @@ fn subscription(name: &str, generation: u64) -> stored::Subscription {
 }
 
 fn put_subscription(subscription: stored::Subscription) -> Command {
-    Command::PutSubscription(stored::PutSubscription { subscription: Some(subscription) })
+    let subscription = Some(subscription);
+    Command::PutSubscription(stored::PutSubscription { subscription, expected: None })
 }
 
 #[test]
@@ -370,12 +371,9 @@ fn subscriptions_are_put_by_generation_and_removed_by_name() {
 #[test]
 fn invalid_subscription_is_refused() {
     let mut log = TestLog::bootstrapped();
-    assert_invalid(
-        &mut log,
-        Command::PutSubscription(stored::PutSubscription { subscription: None }),
-    );
+    assert_invalid(&mut log, Command::PutSubscription(stored::PutSubscription::default()));
     let many = |count: usize| (0..count).map(|number| format!("{number:04}")).collect();
-    let bad: [fn(&mut stored::Subscription); 12] = [
+    let bad: [fn(&mut stored::Subscription); 13] = [
         |item| item.object = None,
         |item| item.name = String::new(),
         |item| item.name = "n".repeat(257),
@@ -388,6 +386,7 @@ fn invalid_subscription_is_refused() {
         |item| item.start_from = 0,
         |item| item.mode = 0,
         |item| item.mode = 3,
+        |item| item.retry_token = "t".repeat(65),
     ];
     for bad in bad {
         let mut subscription = subscription("s", 1);

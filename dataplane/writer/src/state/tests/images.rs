@@ -1,5 +1,6 @@
 use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::v1 as pb;
 use stored::command::Command;
 
 use super::fixture::*;
@@ -30,6 +31,11 @@ fn populated_log() -> TestLog {
     }
     log.command(delete(105));
     log.command(delete(101));
+    let skip = |offset| pb::Skip {
+        stream: "a".into(),
+        at: Some(pb::Position { stream_id: ORDERS, epoch: 0, offset }),
+        ..pb::Skip::default()
+    };
     for name in ["t", "s"] {
         let subscription = stored::Subscription {
             object: object(1),
@@ -37,9 +43,12 @@ fn populated_log() -> TestLog {
             streams: vec!["a".into()],
             start_from: 1,
             mode: 1,
+            skips: vec![skip(0), skip(1)],
+            retry_token: "1".into(),
+            parking: Some(pb::Parking { stream: "p".into(), in_a_row_max: 1 }),
             ..stored::Subscription::default()
         };
-        let put = stored::PutSubscription { subscription: Some(subscription) };
+        let put = stored::PutSubscription { subscription: Some(subscription), expected: None };
         log.command(Command::PutSubscription(put));
     }
     for nodes in [&[1, 2][..], &[2], &[]] {
@@ -144,6 +153,8 @@ fn image_that_violates_an_invariant_is_refused() {
         |image| image.deleting_streams[0].stream_id = 99,
         |image| image.subscriptions.swap(0, 1),
         |image| image.subscriptions[0].mode = 9,
+        |image| image.subscriptions[0].skips.swap(0, 1),
+        |image| image.subscriptions[0].streams = vec!["p".into()],
         |image| image.removed_node_ids.swap(0, 1),
         |image| image.incarnation = vec![2; 15].into(),
         |image| image.incarnation = Bytes::new(),

@@ -1,0 +1,10 @@
+apiVersion: pyramid.dev/v1alpha1
+kind: Subscription
+metadata:
+  name: orders-projector
+spec:
+  streams:
+    - name: orders
+  onReject:
+    parkTo: {name: orders, namespace: branch}
+    maxInARow: 1

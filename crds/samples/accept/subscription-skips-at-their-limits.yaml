@@ -1,0 +1,16 @@
+apiVersion: pyramid.dev/v1alpha1
+kind: Subscription
+metadata:
+  name: orders-projector
+spec:
+  streams:
+    - name: orders
+  skips:
+    - {stream: orders, streamId: 7, epoch: 0, offset: 0, reason: éééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééé}
+    - stream: orders
+      namespace: branch
+      streamId: 9007199254740991
+      epoch: 4294967295
+      offset: 9007199254740991
+      reason: trimmed
+      resumeAt: {streamId: 1, epoch: 0, offset: 0}

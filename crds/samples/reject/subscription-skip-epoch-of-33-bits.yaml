@@ -1,0 +1,10 @@
+# rejected by the schema: spec.skips[0].epoch: Invalid value: 4294967296
+apiVersion: pyramid.dev/v1alpha1
+kind: Subscription
+metadata:
+  name: orders-projector
+spec:
+  streams:
+    - name: orders
+  skips:
+    - {stream: orders, streamId: 7, epoch: 4294967296, offset: 0, reason: bad}

@@ -1,0 +1,10 @@
+# rejected by the schema: spec.skips[0].streamId: Invalid value: 9007199254740992
+apiVersion: pyramid.dev/v1alpha1
+kind: Subscription
+metadata:
+  name: orders-projector
+spec:
+  streams:
+    - name: orders
+  skips:
+    - {stream: orders, streamId: 9007199254740992, epoch: 0, offset: 0, reason: bad}

@@ -1,0 +1,324 @@
+//! A subscription as the commands see it on any backend, and the changes that they make to it.
+
+use anyhow::{anyhow, bail};
+use pyramid_protocol::limits::SKIPS_MAX;
+use pyramid_protocol::pb::v1::{self as pb, PushState};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::output::{escape_for_terminal, shell_quote};
+
+/// How often a change is attempted if other clients keep changing the subscription.
+pub(super) const UPDATE_ATTEMPTS_MAX: usize = 10;
+
+/// The name of a subscription. It is displayed as an argument that can be pasted into a shell.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct SubscriptionName {
+    pub(super) name: String,
+    /// The namespace of the Subscription object. On a Writer, a namespace is part of `name`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) namespace: Option<String>,
+}
+
+impl std::fmt::Display for SubscriptionName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.namespace {
+            Some(namespace) => f.write_str(&argument(&format!("{namespace}/{}", self.name))),
+            None => f.write_str(&argument(&self.name)),
+        }
+    }
+}
+
+impl SubscriptionName {
+    /// Returns the full name of a stream. On a cluster, it defaults to this namespace.
+    pub(super) fn qualify(&self, stream: &str) -> String {
+        match &self.namespace {
+            Some(namespace) if !stream.contains('/') => format!("{namespace}/{stream}"),
+            Some(_) | None => stream.to_owned(),
+        }
+    }
+
+    /// Returns the JSON output of a command: this name, followed by the fields of `result`.
+    pub(super) fn to_json(&self, result: &Value) -> Value {
+        let mut object = json!(self);
+        if let (Some(object), Some(result)) = (object.as_object_mut(), result.as_object()) {
+            object.extend(result.clone());
+        }
+        object
+    }
+
+    pub(super) fn not_found(&self) -> anyhow::Error {
+        let flag = self.namespace.as_ref().map(|it| format!(" -n {}", argument(it)));
+        let flag = flag.unwrap_or_default();
+        anyhow!("subscription {self} not found; list subscriptions with `pyramid sub ls{flag}`")
+    }
+
+    pub(super) fn keeps_changing(&self) -> anyhow::Error {
+        anyhow!("another client keeps changing subscription {self}; run the command again")
+    }
+}
+
+/// Formats a name for a message or a suggested command.
+pub(super) fn argument(name: &str) -> String {
+    shell_quote(&escape_for_terminal(name)).into_owned()
+}
+
+/// Formats a position as `STREAM_ID:EPOCH:OFFSET`.
+pub(super) fn token(position: pb::Position) -> String {
+    let pb::Position { stream_id, epoch, offset } = position;
+    format!("{stream_id}:{epoch}:{offset}")
+}
+
+/// The totals of a subscription. `None` means that a value is unknown.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Summary {
+    pub(super) name: SubscriptionName,
+    pub(super) paused: bool,
+    /// Whether the operator has not applied the Subscription. Always `false` on a Writer.
+    pub(super) is_not_ready: bool,
+    pub(super) has_halted_stream: bool,
+    pub(super) has_retrying_stream: bool,
+    /// Whether the position in some stream has not been reported recently.
+    pub(super) has_stale_stream: bool,
+    pub(super) stream_count: Option<u64>,
+    pub(super) pushers: Option<u64>,
+    pub(super) lag_records: Option<u64>,
+    pub(super) lag_seconds: Option<u64>,
+    /// A problem of the subscription as a whole.
+    pub(super) message: String,
+}
+
+impl Summary {
+    /// Returns the most urgent state that applies.
+    pub(super) fn state(&self) -> &'static str {
+        let states = [
+            (self.has_halted_stream, "HALTED"),
+            (self.is_not_ready, "NOT_READY"),
+            (self.paused, "PAUSED"),
+            (self.has_retrying_stream, "RETRYING"),
+            (self.pushers == Some(0), "NO_PUSHER"),
+            (self.has_stale_stream || self.lag_records.is_none(), "UNKNOWN"),
+            (self.lag_records == Some(0), "CAUGHT_UP"),
+        ];
+        states.into_iter().find(|(applies, _)| *applies).map_or("DELIVERING", |(_, state)| state)
+    }
+}
+
+/// A subscription with its skips and its worst streams.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Subscription {
+    pub(super) summary: Summary,
+    pub(super) park_to: Option<String>,
+    pub(super) skips: Vec<Skip>,
+    pub(super) streams: Vec<StreamProgress>,
+    pub(super) streams_omitted: u64,
+}
+
+/// The progress of one application in one stream. The fields are the JSON output.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub(super) struct StreamProgress {
+    pub(super) stream: String,
+    pub(super) pod: Option<String>,
+    pub(super) state: Option<String>,
+    pub(super) stream_id: Option<u64>,
+    pub(super) epoch: Option<u32>,
+    pub(super) accepted_offset: Option<u64>,
+    pub(super) next_offset: Option<u64>,
+    pub(super) lag_records: Option<u64>,
+    pub(super) lag_seconds: Option<u64>,
+    pub(super) position_source: Option<&'static str>,
+    pub(super) message: String,
+    // The status of a Subscription object lacks the remaining fields.
+    pub(super) expiring_records: Option<u64>,
+    pub(super) retrying_seconds: Option<u64>,
+    /// The number of records in the latest failed push, or 0 if none has been pushed yet.
+    pub(super) push_records: Option<u64>,
+    pub(super) version: Option<String>,
+}
+
+impl StreamProgress {
+    /// Returns the position that the application has stored.
+    pub(super) fn accepted(&self) -> Option<pb::Position> {
+        let offset = self.accepted_offset?;
+        Some(pb::Position { stream_id: self.stream_id?, epoch: self.epoch?, offset })
+    }
+
+    pub(super) fn is(&self, state: PushState) -> bool {
+        self.state.as_deref() == Some(state.as_str_name())
+    }
+
+    pub(super) fn is_halted(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| state.starts_with("HALTED"))
+    }
+
+    /// Returns whether delivery is halted because the stream lacks the application's position.
+    pub(super) fn needs_move(&self) -> bool {
+        self.is_halted() && !self.is(PushState::HaltedRejected)
+    }
+}
+
+/// A record that is left out or, with `resume_at`, a position that a halted application leaves.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Skip {
+    pub(super) stream: String,
+    pub(super) at: pb::Position,
+    pub(super) resume_at: Option<pb::Position>,
+    pub(super) reason: String,
+}
+
+impl Skip {
+    pub(super) fn to_json(&self) -> Value {
+        let Self { stream, at, resume_at, reason } = self;
+        let resume_at = resume_at.map(|pb::Position { stream_id, epoch, offset }| {
+            json!({ "stream_id": stream_id, "epoch": epoch, "offset": offset })
+        });
+        json!({
+            "stream": stream, "stream_id": at.stream_id, "epoch": at.epoch, "offset": at.offset,
+            "resume_at": resume_at, "reason": reason,
+        })
+    }
+}
+
+/// The part of a subscription that commands change.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Settings {
+    pub(super) paused: bool,
+    pub(super) retry_token: String,
+    pub(super) skips: Vec<Skip>,
+}
+
+/// A change of [`Settings`]. Applying it twice has no further effect, so it may be repeated after a
+/// conflict or a lost response.
+#[derive(Debug)]
+pub(super) enum Change {
+    SetPaused(bool),
+    Retry { token: String },
+    AddSkip(Skip),
+    RemoveSkip { at: pb::Position },
+}
+
+impl Change {
+    /// Returns the new settings, or `None` if the change has already been made.
+    pub(super) fn apply(
+        &self,
+        name: &SubscriptionName,
+        old: &Settings,
+    ) -> anyhow::Result<Option<Settings>> {
+        let mut new = old.clone();
+        match self {
+            Self::SetPaused(paused) => new.paused = *paused,
+            Self::Retry { token } => new.retry_token.clone_from(token),
+            Self::AddSkip(skip) if is_new_skip(name, &old.skips, skip)? => {
+                new.skips.push(skip.clone());
+            }
+            Self::AddSkip(_) => {}
+            Self::RemoveSkip { at } => new.skips.retain(|skip| skip.at != *at),
+        }
+        Ok((new != *old).then_some(new))
+    }
+}
+
+/// Returns whether `skip` is missing from the list. Fails if it is missing and cannot be added.
+pub(super) fn is_new_skip(
+    name: &SubscriptionName,
+    skips: &[Skip],
+    skip: &Skip,
+) -> anyhow::Result<bool> {
+    match skips.iter().find(|existing| existing.at == skip.at) {
+        Some(existing) if existing.resume_at == skip.resume_at => Ok(false),
+        Some(existing) => bail!(
+            "subscription {name} already has another skip or move at this position; remove it with \
+             `pyramid sub unskip {name} --stream {} --position {}`",
+            argument(&existing.stream),
+            token(existing.at)
+        ),
+        None if skips.len() >= SKIPS_MAX => bail!(
+            "subscription {name} has the maximum of {SKIPS_MAX} skips; list them with `pyramid sub \
+             status {name}`, and remove one that no replay needs with `pyramid sub unskip {name} \
+             --stream STREAM --offset N`"
+        ),
+        None => Ok(true),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in crate::sub) fn name() -> SubscriptionName {
+        SubscriptionName { name: "billing".to_owned(), namespace: None }
+    }
+
+    pub(in crate::sub) fn at(offset: u64) -> pb::Position {
+        pb::Position { stream_id: 7, epoch: 1, offset }
+    }
+
+    pub(in crate::sub) fn skip(offset: u64) -> Skip {
+        let (stream, reason) = ("orders".to_owned(), "bad".to_owned());
+        Skip { stream, at: at(offset), resume_at: None, reason }
+    }
+
+    pub(in crate::sub) fn progress(state: PushState, accepted: u64) -> StreamProgress {
+        StreamProgress {
+            stream: "orders".to_owned(),
+            pod: Some("web-0".to_owned()),
+            state: Some(state.as_str_name().to_owned()),
+            stream_id: Some(7),
+            epoch: Some(1),
+            accepted_offset: Some(accepted),
+            ..StreamProgress::default()
+        }
+    }
+
+    fn with_skips(count: usize) -> Settings {
+        Settings { skips: (0..).take(count).map(skip).collect(), ..Settings::default() }
+    }
+
+    #[test]
+    fn every_change_is_idempotent() {
+        for change in [
+            Change::SetPaused(true),
+            Change::Retry { token: "1".to_owned() },
+            Change::AddSkip(skip(5)),
+            Change::RemoveSkip { at: at(0) },
+        ] {
+            let once = change.apply(&name(), &with_skips(1)).unwrap().unwrap();
+            assert_eq!(change.apply(&name(), &once).unwrap(), None, "{change:?}");
+        }
+    }
+
+    #[test]
+    fn full_list_refuses_only_new_skips() {
+        let add = |count, offset| Change::AddSkip(skip(offset)).apply(&name(), &with_skips(count));
+        assert_eq!(add(SKIPS_MAX - 1, 500).unwrap().unwrap().skips.len(), SKIPS_MAX);
+        assert_eq!(add(SKIPS_MAX, 0).unwrap(), None);
+        let error = add(SKIPS_MAX, 500).unwrap_err().to_string();
+        assert!(error.contains("`pyramid sub unskip billing --stream"), "{error}");
+    }
+
+    #[test]
+    fn move_does_not_replace_a_skip() {
+        let change = Change::AddSkip(Skip { resume_at: Some(at(9)), ..skip(0) });
+        let error = change.apply(&name(), &with_skips(1)).unwrap_err().to_string();
+        assert!(error.ends_with("unskip billing --stream orders --position 7:1:0`"), "{error}");
+    }
+
+    #[test]
+    fn only_a_fresh_lag_of_zero_is_caught_up() {
+        let state = |change: fn(&mut Summary)| {
+            let mut summary =
+                Summary { pushers: Some(1), lag_records: Some(0), ..Summary::default() };
+            change(&mut summary);
+            summary.state()
+        };
+        assert_eq!(state(|_| {}), "CAUGHT_UP");
+        assert_eq!(state(|it| it.lag_records = Some(1)), "DELIVERING");
+        assert_eq!(state(|it| it.lag_records = None), "UNKNOWN");
+        assert_eq!(state(|it| it.has_stale_stream = true), "UNKNOWN");
+        assert_eq!(state(|it| it.pushers = Some(0)), "NO_PUSHER");
+        assert_eq!(state(|it| it.has_retrying_stream = true), "RETRYING");
+        assert_eq!(state(|it| it.paused = true), "PAUSED");
+        assert_eq!(state(|it| it.is_not_ready = true), "NOT_READY");
+        assert_eq!(state(|it| (it.paused, it.has_halted_stream) = (true, true)), "HALTED");
+    }
+}

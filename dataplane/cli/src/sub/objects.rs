@@ -1,0 +1,359 @@
+//! The subscriptions of a cluster, through their Subscription objects.
+//!
+//! Every request uses the caller's own permissions, so Kubernetes authorizes and audits it. The
+//! progress is what the operator last wrote to the status.
+
+use anyhow::{Context, anyhow};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
+use kube::core::Selector;
+use kube::{Api, ResourceExt};
+use pyramid_crds::condition::{find, types};
+use pyramid_crds::subscription::{self as crd, State, StreamLag, SubscriptionStatus};
+use pyramid_crds::{Stream, Subscription as Object, annotation};
+use pyramid_protocol::pb::v1::{self as pb, PushState};
+use serde_json::{Map, Value, json};
+
+use super::model::{
+    Change, Settings, Skip, StreamProgress, Subscription, SubscriptionName, Summary,
+    UPDATE_ATTEMPTS_MAX,
+};
+use crate::cluster::streams::format_condition;
+use crate::cluster::{ALL_NAMESPACES, ChartRole, Cluster, explain_api_error};
+use crate::output::print_notice;
+
+/// The name under which changes appear in the object's `managedFields`.
+const FIELD_MANAGER: &str = "pyramid-cli";
+
+fn namespace(name: &SubscriptionName) -> &str {
+    name.namespace.as_deref().unwrap_or_default()
+}
+
+fn api(cluster: &Cluster, name: &SubscriptionName) -> Api<Object> {
+    Api::namespaced(cluster.client.clone(), namespace(name))
+}
+
+pub(super) async fn list(
+    cluster: &Cluster,
+    all_namespaces: bool,
+    streams_max: u32,
+) -> anyhow::Result<Vec<Subscription>> {
+    let client = cluster.client.clone();
+    let (api, namespace, scope): (Api<Object>, _, _) = if all_namespaces {
+        (Api::all(client), ALL_NAMESPACES, "any namespace".to_owned())
+    } else {
+        let namespace = cluster.namespace.as_str();
+        (Api::namespaced(client, namespace), namespace, format!("namespace {namespace}"))
+    };
+    let found = match api.list(&ListParams::default()).await {
+        Ok(found) => found.items,
+        Err(error) => {
+            return Err(explain_api_error(cluster, &error, &ChartRole::VIEW, namespace).await);
+        }
+    };
+    if found.is_empty() {
+        print_notice(&format!("no subscriptions found in {scope}"));
+    }
+    found.iter().map(|object| to_subscription(object, streams_max)).collect()
+}
+
+async fn fetch(cluster: &Cluster, name: &SubscriptionName) -> anyhow::Result<Object> {
+    match api(cluster, name).get(&name.name).await {
+        Ok(object) => Ok(object),
+        Err(error) => Err(explain(cluster, name, &error, &ChartRole::VIEW).await),
+    }
+}
+
+async fn explain(
+    cluster: &Cluster,
+    name: &SubscriptionName,
+    error: &kube::Error,
+    role: &ChartRole,
+) -> anyhow::Error {
+    let is_missing = matches!(error, kube::Error::Api(status) if status.is_not_found());
+    if is_missing && !crate::cluster::is_missing_crd(error) {
+        return name.not_found();
+    }
+    explain_api_error(cluster, error, role, namespace(name)).await
+}
+
+pub(super) async fn get(
+    cluster: &Cluster,
+    name: &SubscriptionName,
+    streams_max: u32,
+) -> anyhow::Result<Subscription> {
+    to_subscription(&fetch(cluster, name).await?, streams_max)
+}
+
+pub(super) async fn has_stream(
+    cluster: &Cluster,
+    name: &SubscriptionName,
+    stream: &str,
+) -> anyhow::Result<bool> {
+    let spec = fetch(cluster, name).await?.spec;
+    let own = namespace(name);
+    let mut listed = spec.streams.iter().flatten();
+    if listed.any(|it| format!("{}/{}", it.namespace_or(own), it.name) == stream) {
+        return Ok(true);
+    }
+    let local_name = stream.strip_prefix(&format!("{own}/"));
+    let (Some(selector), Some(local_name)) = (spec.selector, local_name) else { return Ok(false) };
+    let selector = Selector::try_from(selector).context("parse spec.selector")?;
+    let params =
+        ListParams::default().labels_from(&selector).fields(&format!("metadata.name={local_name}"));
+    match Api::<Stream>::namespaced(cluster.client.clone(), own).list(&params).await {
+        Ok(found) => Ok(!found.items.is_empty()),
+        Err(error) => Err(explain_api_error(cluster, &error, &ChartRole::VIEW, own).await),
+    }
+}
+
+pub(super) async fn update(
+    cluster: &Cluster,
+    name: &SubscriptionName,
+    change: &Change,
+) -> anyhow::Result<bool> {
+    let params =
+        PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
+    for _ in 0..UPDATE_ATTEMPTS_MAX {
+        let object = fetch(cluster, name).await?;
+        let old = to_settings(&object)?;
+        let Some(new) = change.apply(name, &old)? else { return Ok(false) };
+        let patch = Patch::Merge(settings_patch(&object, &old, &new));
+        match api(cluster, name).patch(&name.name, &params, &patch).await {
+            Ok(_) => return Ok(true),
+            Err(kube::Error::Api(status)) if status.is_conflict() => {}
+            Err(error) => return Err(explain(cluster, name, &error, &ChartRole::EDIT).await),
+        }
+    }
+    Err(name.keeps_changing())
+}
+
+pub(super) async fn remove(cluster: &Cluster, name: &SubscriptionName) -> anyhow::Result<usize> {
+    let object = fetch(cluster, name).await?;
+    let same_object = Preconditions { uid: object.uid(), resource_version: None };
+    let params = DeleteParams::default().preconditions(same_object);
+    match api(cluster, name).delete(&name.name, &params).await {
+        Ok(_) => Ok(object.spec.skips.len()),
+        Err(error) => Err(explain(cluster, name, &error, &ChartRole::EDIT).await),
+    }
+}
+
+/// Builds a merge patch with only the fields that differ. It replaces the whole list of skips, so
+/// it must fail if the object has changed since it was read.
+fn settings_patch(object: &Object, old: &Settings, new: &Settings) -> Value {
+    let (mut metadata, mut spec) = (Map::new(), Map::new());
+    metadata.insert("resourceVersion".to_owned(), json!(object.resource_version()));
+    if new.retry_token != old.retry_token {
+        metadata.insert("annotations".to_owned(), json!({ annotation::RETRY: new.retry_token }));
+    }
+    if new.paused != old.paused {
+        let state = if new.paused { State::Paused } else { State::Active };
+        spec.insert("state".to_owned(), json!(state));
+    }
+    if new.skips != old.skips {
+        // Existing entries stay as they were written, so that they still match their manifest.
+        let entry = |skip: &Skip| {
+            let mut existing = old.skips.iter().zip(&object.spec.skips);
+            match existing.find(|(old, _)| *old == skip) {
+                Some((_, entry)) => json!(entry),
+                None => new_entry(skip, &object.namespace().unwrap_or_default()),
+            }
+        };
+        let entries: Vec<_> = new.skips.iter().map(entry).collect();
+        spec.insert("skips".to_owned(), json!((!entries.is_empty()).then_some(entries)));
+    }
+    json!({ "metadata": metadata, "spec": spec })
+}
+
+fn new_entry(skip: &Skip, own_namespace: &str) -> Value {
+    let Skip { stream, at, resume_at, reason } = skip;
+    let (namespace, stream) = stream.split_once('/').unwrap_or((own_namespace, stream));
+    let resume_at = resume_at.map(|pb::Position { stream_id, epoch, offset }| {
+        json!({ "streamId": stream_id, "epoch": epoch, "offset": offset })
+    });
+    let mut entry = json!({
+        "stream": stream, "namespace": (namespace != own_namespace).then_some(namespace),
+        "streamId": at.stream_id, "epoch": at.epoch, "offset": at.offset,
+        "reason": reason, "resumeAt": resume_at,
+    });
+    if let Some(fields) = entry.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    entry
+}
+
+fn to_settings(object: &Object) -> anyhow::Result<Settings> {
+    let own = object.namespace().unwrap_or_default();
+    let position = |stream_id: i64, epoch: i64, offset: i64| {
+        let (stream_id, epoch) = (stream_id.try_into().ok()?, epoch.try_into().ok()?);
+        Some(pb::Position { stream_id, epoch, offset: offset.try_into().ok()? })
+    };
+    let to_skip = |skip: &crd::Skip| {
+        Some(Skip {
+            stream: format!("{}/{}", skip.namespace_or(&own), skip.stream),
+            at: position(skip.stream_id, skip.epoch, skip.offset)?,
+            resume_at: match &skip.resume_at {
+                Some(to) => Some(position(to.stream_id, to.epoch, to.offset)?),
+                None => None,
+            },
+            reason: skip.reason.clone(),
+        })
+    };
+    let skips = object.spec.skips.iter().map(to_skip).collect::<Option<_>>();
+    let invalid = || anyhow!("spec.skips of {own}/{} has an invalid position", object.name_any());
+    Ok(Settings {
+        paused: object.spec.state == State::Paused,
+        retry_token: object.annotations().get(annotation::RETRY).cloned().unwrap_or_default(),
+        skips: skips.ok_or_else(invalid)?,
+    })
+}
+
+fn to_count(number: Option<impl TryInto<u64>>) -> Option<u64> {
+    number?.try_into().ok()
+}
+
+fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscription> {
+    let Settings { paused, skips, .. } = to_settings(object)?;
+    let status = object.status.clone().unwrap_or_default();
+    let mut streams: Vec<_> = status.streams.iter().map(to_progress).collect();
+    let condition = |kind| find(&status.conditions, kind).map(|it| it.status.as_str());
+    let summary = Summary {
+        name: SubscriptionName { name: object.name_any(), namespace: object.namespace() },
+        paused,
+        is_not_ready: condition(types::READY) != Some("True"),
+        // The status lists halted and retrying streams first, so these cover omitted ones too.
+        has_halted_stream: streams.iter().any(StreamProgress::is_halted),
+        has_retrying_stream: streams.iter().any(|stream| stream.is(PushState::Retrying)),
+        has_stale_stream: !matches!(condition(types::CAUGHT_UP), Some("True" | "False")),
+        stream_count: to_count(status.stream_count),
+        pushers: to_count(status.connected_pushers),
+        lag_records: to_count(status.lag_records),
+        lag_seconds: to_count(status.lag_seconds),
+        message: message(&status),
+    };
+    let stream_count = summary.stream_count.unwrap_or(0).max(streams.len() as u64);
+    streams.truncate(usize::try_from(streams_max)?);
+    let own = object.namespace().unwrap_or_default();
+    let park_to = object.spec.on_reject.as_ref().map(|it| &it.park_to);
+    Ok(Subscription {
+        summary,
+        park_to: park_to.map(|it| format!("{}/{}", it.namespace_or(&own), it.name)),
+        skips,
+        streams_omitted: stream_count - streams.len() as u64,
+        streams,
+    })
+}
+
+fn to_progress(stream: &StreamLag) -> StreamProgress {
+    let (accepted_offset, lag_records) =
+        (to_count(stream.accepted_offset), to_count(stream.lag_records));
+    let mut progress = StreamProgress {
+        stream: format!("{}/{}", stream.namespace, stream.name),
+        pod: stream.active_pod.clone(),
+        state: stream.state.clone(),
+        stream_id: to_count(stream.stream_id),
+        epoch: stream.epoch.and_then(|epoch| epoch.try_into().ok()),
+        accepted_offset,
+        lag_records,
+        lag_seconds: to_count(stream.lag_seconds),
+        position_source: accepted_offset.or(lag_records).and(Some("operator")),
+        message: stream.message.clone().unwrap_or_default(),
+        ..StreamProgress::default()
+    };
+    // The lag is not the distance to the end if the stream lacks the application's position.
+    if !progress.needs_move() {
+        progress.next_offset = accepted_offset.zip(lag_records).map(|(a, b)| a.saturating_add(b));
+    }
+    progress
+}
+
+/// Returns the problem of the subscription as a whole, unless a stream's row already shows it.
+fn message(status: &SubscriptionStatus) -> String {
+    let with = |kind, wanted: &str| find(&status.conditions, kind).filter(|it| it.status == wanted);
+    if find(&status.conditions, types::READY).is_none() {
+        return "the operator has not reconciled the Subscription yet".to_owned();
+    }
+    let problem = with(types::READY, "False")
+        .or_else(|| with(types::DELIVERING, "False"))
+        .or_else(|| with(types::CAUGHT_UP, "Unknown"))
+        .or_else(|| with(types::PARKING_READY, "False"));
+    let is_in_a_row = |message: &str| {
+        let mut rows = status.streams.iter().filter_map(|stream| stream.message.as_deref());
+        rows.any(|row| !row.is_empty() && message.ends_with(row))
+    };
+    problem.filter(|it| !is_in_a_row(&it.message)).map(format_condition).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sub::model::tests::{at, skip};
+
+    fn object(spec: &Value, status: &Value) -> Object {
+        serde_json::from_value(json!({
+            "apiVersion": "pyramid.dev/v1alpha1",
+            "kind": "Subscription",
+            "metadata": {"namespace": "shop", "name": "billing", "resourceVersion": "41"},
+            "spec": spec,
+            "status": status,
+        }))
+        .unwrap()
+    }
+
+    /// Returns the state and the message of a Subscription with one pusher and no lag.
+    fn describe(streams: &Value, conditions: &[(&str, &str, &str)]) -> (&'static str, String) {
+        let conditions = conditions.iter().map(|(kind, status, message)| {
+            json!({
+                "type": kind, "status": status, "reason": "Why", "message": message,
+                "lastTransitionTime": "2030-01-01T00:00:00Z",
+            })
+        });
+        let status = json!({
+            "connectedPushers": 1, "lagRecords": 0, "streams": streams,
+            "conditions": conditions.collect::<Vec<_>>(),
+        });
+        let summary = to_subscription(&object(&json!({}), &status), 0).unwrap().summary;
+        (summary.state(), summary.message)
+    }
+
+    #[test]
+    fn conditions_give_the_state_and_the_message() {
+        let (none, ready) = (json!([]), ("Ready", "True", ""));
+        let halted = json!([
+            {"name": "x", "namespace": "shop", "state": "HALTED_REJECTED", "message": "bad"},
+        ]);
+        let unseen = "the operator has not reconciled the Subscription yet";
+        for (streams, conditions, state, message) in [
+            (&none, &[ready, ("CaughtUp", "True", "")][..], "CAUGHT_UP", ""),
+            (&none, &[ready, ("CaughtUp", "Unknown", "stale")], "UNKNOWN", "Why: stale"),
+            (&none, &[ready], "UNKNOWN", ""),
+            (&none, &[("Ready", "False", "no stream")], "NOT_READY", "Why: no stream"),
+            (&none, &[], "NOT_READY", unseen),
+            (&halted, &[ready, ("Delivering", "False", "Stream x: bad")], "HALTED", ""),
+        ] {
+            assert_eq!(describe(streams, conditions), (state, message.to_owned()));
+        }
+    }
+
+    #[test]
+    fn patch_has_a_precondition_and_only_the_changes() {
+        let object = object(&json!({}), &Value::Null);
+        let patch = |old: &Settings, new: Settings| settings_patch(&object, old, &new);
+        let (none, metadata) = (Settings::default(), json!({"resourceVersion": "41"}));
+        assert_eq!(
+            patch(&none, Settings { paused: true, ..Settings::default() }),
+            json!({"metadata": metadata, "spec": {"state": "Paused"}})
+        );
+        let stream = "bank/orders".to_owned();
+        let skips = vec![Skip { stream, resume_at: Some(at(9)), ..skip(3) }];
+        let moved = Settings { skips, ..Settings::default() };
+        let entry = json!({
+            "stream": "orders", "namespace": "bank", "streamId": 7, "epoch": 1, "offset": 3,
+            "reason": "bad", "resumeAt": {"streamId": 7, "epoch": 1, "offset": 9},
+        });
+        assert_eq!(
+            patch(&none, moved.clone()),
+            json!({"metadata": metadata, "spec": {"skips": [entry]}})
+        );
+        assert_eq!(patch(&moved, none), json!({"metadata": metadata, "spec": {"skips": null}}));
+    }
+}

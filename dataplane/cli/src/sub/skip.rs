@@ -1,0 +1,489 @@
+//! `pyramid sub skip`, `move` and `unskip`.
+//!
+//! What a command is about to do goes to standard error, and its result to standard output.
+
+use std::io::{self, IsTerminal, Write};
+
+use anyhow::{Context, bail, ensure};
+use pyramid_protocol::limits::SKIP_REASON_BYTES_MAX;
+use pyramid_protocol::pb::v1::{self as pb, PushState};
+use pyramid_protocol::{PositionToken, StreamName};
+use serde_json::json;
+
+use super::client::SubscriptionClient;
+use super::manage::next_steps;
+use super::model::{Change, Skip, StreamProgress, Subscription, argument, is_new_skip, token};
+use super::record::{self, RecordLookup, StreamRange};
+use super::status::STREAM_ROWS_MAX;
+use crate::backend::BackendArgs;
+use crate::output::{Output, escape_for_terminal, pluralize, print_notice};
+
+/// The arguments that select a stream of a subscription.
+#[derive(Debug, clap::Args)]
+struct StreamArgs {
+    /// Name of the subscription.
+    #[arg(value_name = "NAME")]
+    name: String,
+
+    /// Name of the stream. On a cluster, its namespace defaults to that of the Subscription.
+    #[arg(long, value_name = "STREAM")]
+    stream: StreamName,
+}
+
+#[derive(Debug, clap::Args)]
+struct ConfirmArgs {
+    /// Why this is necessary, in up to 256 bytes. It is stored in the subscription.
+    #[arg(long, value_name = "TEXT", value_parser = parse_reason)]
+    reason: String,
+
+    /// Do not ask for confirmation. Required if standard input is not a terminal.
+    #[arg(long)]
+    yes: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid sub skip dev-orders --stream orders --offset 7 --reason 'unknown item'
+  pyramid sub skip dev-orders --stream orders --offset 8 --reason 'ticket 4711' --yes
+
+The command shows the record and asks for confirmation. The record stays in the stream, but no
+pusher of this subscription delivers it, not even in a later replay. The application receives a
+push without records instead, which moves its position past the record.
+
+A subscription holds up to 100 skips. `pyramid sub status` lists them, and `pyramid sub unskip`
+removes one. On a cluster they are in spec.skips; if you keep the Subscription in Git, copy them
+there.")]
+pub(super) struct SkipArgs {
+    #[command(flatten)]
+    target: StreamArgs,
+
+    /// Offset of the record.
+    #[arg(long, value_name = "N")]
+    offset: u64,
+
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid sub move dev-orders --stream orders --from 4711:1:20 --to 4711:1:500 --reason trimmed
+
+Delivery halts if the stream lacks the application's position, because it was trimmed, recreated or
+recovered with data loss. `pyramid sub status` then prints this command with both positions.
+
+A move accepts that the application's data no longer matches the stream. If that is not acceptable,
+rebuild the data instead. The move applies only while an application is halted at exactly --from,
+and counts as one of the subscription's 100 skips.")]
+pub(super) struct MoveArgs {
+    #[command(flatten)]
+    target: StreamArgs,
+
+    /// Position at which the application is halted.
+    #[arg(long, value_name = "ID:EPOCH:OFFSET")]
+    from: PositionToken,
+
+    /// Position at which it continues.
+    #[arg(long, value_name = "ID:EPOCH:OFFSET")]
+    to: PositionToken,
+
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid sub unskip dev-orders --stream orders --offset 9
+
+An application that has passed the record does not go back. One that reaches it later, for example
+in a replay, receives it.")]
+pub(super) struct UnskipArgs {
+    #[command(flatten)]
+    target: StreamArgs,
+
+    /// Offset of the skipped record, or the offset from which a move starts.
+    #[arg(long, value_name = "N", required_unless_present = "position")]
+    offset: Option<u64>,
+
+    /// Position of the skip, if several have the same offset.
+    #[arg(long, value_name = "ID:EPOCH:OFFSET", conflicts_with = "offset")]
+    position: Option<PositionToken>,
+}
+
+fn parse_reason(text: &str) -> Result<String, String> {
+    if text.trim().is_empty() || text.len() > SKIP_REASON_BYTES_MAX {
+        return Err(format!("expected a reason of 1 to {SKIP_REASON_BYTES_MAX} bytes"));
+    }
+    Ok(text.to_owned())
+}
+
+/// One stream of a subscription, whose `streams` contains only the reports on that stream.
+struct SubscribedStream {
+    client: SubscriptionClient,
+    subscription: Subscription,
+    stream: StreamName,
+}
+
+impl SubscribedStream {
+    async fn open(args: &StreamArgs, backend: BackendArgs) -> anyhow::Result<Self> {
+        let mut client = SubscriptionClient::open(backend).await?;
+        let name = client.resolve(&args.name);
+        let stream: StreamName = name.qualify(args.stream.as_str()).parse()?;
+        let mut subscription = client.get(&name, STREAM_ROWS_MAX).await?;
+        subscription.streams.retain(|progress| progress.stream == stream.as_str());
+        Ok(Self { client, subscription, stream })
+    }
+
+    async fn ensure_subscribed(&mut self) -> anyhow::Result<()> {
+        let Self { client, subscription, stream } = self;
+        let name = &subscription.summary.name;
+        ensure!(
+            client.has_stream(name, stream.as_str()).await?,
+            "subscription {name} does not deliver stream {stream}; see its streams with `pyramid \
+             sub status {name}`"
+        );
+        Ok(())
+    }
+
+    /// Shows the record at `offset` and returns its position.
+    async fn show_record(&self, offset: u64) -> anyhow::Result<pb::Position> {
+        let Self { client, subscription, stream } = self;
+        let name = &subscription.summary.name;
+        let lookup = async {
+            record::read_record(&client.stream_target(name, stream).await?, stream, offset).await
+        };
+        match lookup.await {
+            Ok(RecordLookup::Found { at, time_ms, record }) => {
+                print_notice(&format!("record at offset {offset} of stream {stream}:"));
+                record::describe(at, time_ms, &record).iter().for_each(|line| print_notice(line));
+                Ok(at)
+            }
+            Ok(RecordLookup::NotAppended { next_offset }) => bail!(
+                "stream {stream} has no record at offset {offset}, because its next offset is \
+                 {next_offset}; find the offset with `pyramid sub status {name}`"
+            ),
+            Ok(RecordLookup::Trimmed { first_offset }) => bail!(
+                "the record at offset {offset} was trimmed, and stream {stream} starts at offset \
+                 {first_offset}; if an application is halted before that, run the `pyramid sub \
+                 move` that `pyramid sub status {name}` shows"
+            ),
+            Err(error) => {
+                let cause = escape_for_terminal(&format!("{error:#}")).into_owned();
+                let Some(at) = position_without_record(subscription, stream.as_str(), offset)
+                else {
+                    bail!(
+                        "without reading the record, only the offset at which the application has \
+                         rejected one can be skipped, and the read failed: {cause}"
+                    );
+                };
+                print_notice(&format!("warning: the record cannot be shown: {cause}"));
+                print_notice(&format!("using position {} from the subscription", token(at)));
+                Ok(at)
+            }
+        }
+    }
+
+    /// Adds the skip after printing `notices` and asking `question`. Returns whether it is new.
+    async fn add(
+        &mut self,
+        skip: &Skip,
+        notices: &[String],
+        question: Option<&str>,
+    ) -> anyhow::Result<bool> {
+        let name = &self.subscription.summary.name;
+        if !is_new_skip(name, &self.subscription.skips, skip)? {
+            return Ok(false);
+        }
+        notices.iter().for_each(|notice| print_notice(notice));
+        if let Some(question) = question {
+            confirm(question).await?;
+        }
+        self.client.update(name, &Change::AddSkip(skip.clone())).await
+    }
+
+    /// Prints the result of a skip or a move, and what happens next.
+    fn print(
+        &self,
+        done: &str,
+        skip: &Skip,
+        changed: bool,
+        output: &mut Output,
+    ) -> anyhow::Result<()> {
+        let summary = &self.subscription.summary;
+        let json = summary.name.to_json(&json!({ "changed": changed, "skip": skip.to_json() }));
+        output.print_all(done.lines().chain([next_steps(summary).as_str()]), [json])
+    }
+}
+
+pub(super) async fn skip(
+    args: SkipArgs,
+    backend: BackendArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let SkipArgs { target, offset, confirm: ConfirmArgs { reason, yes } } = args;
+    let mut target = SubscribedStream::open(&target, backend).await?;
+    target.ensure_subscribed().await?;
+    let at = target.show_record(offset).await?;
+    let (name, stream) = (target.subscription.summary.name.clone(), target.stream.to_string());
+    let skip = Skip { stream: stream.clone(), at, resume_at: None, reason };
+    let warning = skip_warning(&target.subscription.streams, offset);
+    let question = format!("Never deliver this record to subscription {name}?");
+    let changed = target.add(&skip, warning.as_slice(), (!yes).then_some(&question)).await?;
+    let done = if changed {
+        format!(
+            "skipped offset {offset} of stream {stream} in subscription {name}\nAn application at \
+             that offset gets a push without records, and then the records after it."
+        )
+    } else {
+        format!("offset {offset} of stream {stream} is already skipped in subscription {name}")
+    };
+    target.print(&done, &skip, changed, output)
+}
+
+pub(super) async fn move_position(
+    args: MoveArgs,
+    backend: BackendArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let MoveArgs { target, from, to, confirm: ConfirmArgs { reason, yes } } = args;
+    ensure!(from != to, "--from and --to are the same position");
+    let mut target = SubscribedStream::open(&target, backend).await?;
+    target.ensure_subscribed().await?;
+    let SubscribedStream { client, subscription, stream } = &target;
+    let (name, at, resume_at) = (subscription.summary.name.clone(), from.0.into(), to.0.into());
+    let skip = Skip { stream: stream.to_string(), at, resume_at: Some(resume_at), reason };
+    let mut notices = vec![move_consequence(at, resume_at)];
+    // An existing move stays valid after its target has been trimmed.
+    if is_new_skip(&name, &subscription.skips, &skip)? {
+        let range =
+            async { record::read_range(&client.stream_target(&name, stream).await?, stream).await };
+        match range.await {
+            Ok(range) => check_move_target(range, resume_at)?,
+            Err(error) => notices.push(format!(
+                "warning: --to cannot be checked against the stream: {}",
+                escape_for_terminal(&format!("{error:#}"))
+            )),
+        }
+    }
+    if !subscription.streams.iter().any(|it| it.needs_move() && it.accepted() == Some(at)) {
+        notices.push(format!(
+            "warning: no application is reported as halted at {from} by a position that the stream \
+             lacks; the move has no effect until one is"
+        ));
+    }
+    let positions = format!("from {from} to {to} in stream {stream}");
+    let question = format!("Move subscription {name} {positions}?");
+    let changed = target.add(&skip, &notices, (!yes).then_some(&question)).await?;
+    let done = if changed {
+        format!(
+            "moved subscription {name} {positions}\nAn application that is halted at {from} gets a \
+             push without records, and then the records from offset {}.",
+            resume_at.offset
+        )
+    } else {
+        format!("subscription {name} already has the move {positions}")
+    };
+    target.print(&done, &skip, changed, output)
+}
+
+pub(super) async fn unskip(
+    args: UnskipArgs,
+    backend: BackendArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let UnskipArgs { target, offset, position } = args;
+    let SubscribedStream { mut client, subscription, stream } =
+        SubscribedStream::open(&target, backend).await?;
+    let position = position.map(|token| pb::Position::from(token.0));
+    let is_wanted = |at: pb::Position| Some(at.offset) == offset || Some(at) == position;
+    let skip = find_skip(&subscription, stream.as_str(), is_wanted)?;
+    let name = &subscription.summary.name;
+    let changed = client.update(name, &Change::RemoveSkip { at: skip.at }).await?;
+    let text = format!(
+        "removed the skip at {} of stream {stream} from subscription {name}; it no longer applies \
+         to an application that reaches that position",
+        token(skip.at)
+    );
+    output.print(&text, &name.to_json(&json!({ "changed": changed, "skip": skip.to_json() })))
+}
+
+/// Returns the only skip of a stream whose position is wanted.
+fn find_skip<'a>(
+    subscription: &'a Subscription,
+    stream: &str,
+    is_wanted: impl Fn(pb::Position) -> bool,
+) -> anyhow::Result<&'a Skip> {
+    let name = &subscription.summary.name;
+    let found = subscription.skips.iter().filter(|it| it.stream == stream && is_wanted(it.at));
+    match found.collect::<Vec<_>>()[..] {
+        [skip] => Ok(skip),
+        [] => bail!(
+            "subscription {name} has no such skip in stream {}; list its skips with `pyramid sub \
+             status {name}`",
+            argument(stream)
+        ),
+        ref several => bail!(
+            "several skips have this offset; replace --offset with --position and one of {}",
+            several.iter().map(|skip| token(skip.at)).collect::<Vec<_>>().join(", ")
+        ),
+    }
+}
+
+/// Returns the position of a record that cannot be read: that of an application which has rejected
+/// it, or of an existing skip in the history that an application is following.
+fn position_without_record(
+    subscription: &Subscription,
+    stream: &str,
+    offset: u64,
+) -> Option<pb::Position> {
+    subscription.streams.iter().filter(|it| !it.needs_move()).find_map(|progress| {
+        let accepted = progress.accepted()?;
+        let at = pb::Position { offset, ..accepted };
+        let is_skipped = subscription.skips.iter().any(|it| it.stream == stream && it.at == at);
+        (is_skipped || (progress.is(PushState::HaltedRejected) && accepted == at)).then_some(at)
+    })
+}
+
+/// Returns a warning unless one of the reports on a stream shows a failure at `offset`.
+fn skip_warning(reports: &[StreamProgress], offset: u64) -> Option<String> {
+    let fails_there = |it: &StreamProgress| {
+        let pushed = it.push_records.unwrap_or(0).max(1);
+        let distance = it.accepted_offset.and_then(|accepted| offset.checked_sub(accepted));
+        (it.is(PushState::HaltedRejected) && distance == Some(0))
+            || (it.is(PushState::Retrying) && distance.is_some_and(|distance| distance < pushed))
+    };
+    if reports.iter().any(fails_there) {
+        return None;
+    }
+    let detail = match reports.iter().filter_map(|it| it.accepted_offset).min() {
+        Some(accepted) if accepted > offset => {
+            format!("; the application is already at offset {accepted}, so only replays change")
+        }
+        Some(accepted) => format!("; the application is at offset {accepted}"),
+        None => String::new(),
+    };
+    Some(format!("warning: the subscription is not halted or retrying at offset {offset}{detail}"))
+}
+
+fn check_move_target(range: StreamRange, to: pb::Position) -> anyhow::Result<()> {
+    let StreamRange { first, next_offset } = range;
+    let is_current = (to.stream_id, to.epoch) == (first.stream_id, first.epoch);
+    ensure!(
+        is_current && (first.offset..=next_offset).contains(&to.offset),
+        "the stream does not contain position {}; pass --to with a position from {} to {}",
+        token(to),
+        token(first),
+        token(pb::Position { offset: next_offset, ..first })
+    );
+    Ok(())
+}
+
+/// Explains how the application's data will differ from the stream.
+fn move_consequence(from: pb::Position, to: pb::Position) -> String {
+    let start = to.offset;
+    if from.stream_id != to.stream_id {
+        return format!(
+            "The application keeps what it stored from the earlier stream of this name, and \
+             receives the new stream from offset {start}. It never receives records before that."
+        );
+    }
+    let gap = |count| format!("never receives the {} before that", pluralize(count, "record"));
+    let lost = "keeps what it stored from records that the stream has lost";
+    let effect = match (start.checked_sub(from.offset), from.epoch == to.epoch) {
+        (Some(count), true) => gap(count),
+        (Some(count @ 1..), false) => format!("{}, and {lost}", gap(count)),
+        (Some(0), false) | (None, _) => lost.to_owned(),
+    };
+    format!("The application continues at offset {start}. It {effect}.")
+}
+
+/// Fails unless the user answers yes on a terminal.
+async fn confirm(question: &str) -> anyhow::Result<()> {
+    ensure!(
+        io::stdin().is_terminal(),
+        "nothing was changed; pass --yes to confirm, because standard input is not a terminal"
+    );
+    let question = escape_for_terminal(question);
+    write!(io::stderr(), "{question} [y/N] ").context("ask for confirmation")?;
+    let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await?;
+    let answer = answer.context("read the answer")?.unwrap_or_default();
+    let is_yes = ["y", "yes"].iter().any(|yes| answer.trim().eq_ignore_ascii_case(yes));
+    ensure!(is_yes, "not confirmed; nothing was changed");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sub::model::tests::{at, progress, skip};
+
+    #[test]
+    fn reason_has_a_length_limit() {
+        let is_valid = |len| parse_reason(&"x".repeat(len)).is_ok();
+        let lens = [0, 1, SKIP_REASON_BYTES_MAX, SKIP_REASON_BYTES_MAX + 1];
+        assert_eq!(lens.map(is_valid), [false, true, true, false]);
+    }
+
+    #[test]
+    fn skip_warns_unless_delivery_fails_at_the_record() {
+        let warned = |report: StreamProgress| -> Vec<u64> {
+            let reports = [report];
+            (4..9).filter(|&offset| skip_warning(&reports, offset).is_some()).collect()
+        };
+        assert_eq!(warned(progress(PushState::HaltedRejected, 5)), [4, 6, 7, 8]);
+        assert_eq!(warned(progress(PushState::Retrying, 5)), [4, 6, 7, 8]);
+        let three = StreamProgress { push_records: Some(3), ..progress(PushState::Retrying, 5) };
+        assert_eq!(warned(three), [4, 8]);
+        assert_eq!(warned(progress(PushState::Pushing, 5)), [4, 5, 6, 7, 8]);
+        assert!(skip_warning(&[], 5).is_some());
+    }
+
+    #[test]
+    fn unreadable_record_needs_a_rejection_or_a_skip_there() {
+        let position = |state, accepted, skips: &[Skip]| {
+            let (streams, skips) = (vec![progress(state, accepted)], skips.to_vec());
+            let subscription = Subscription { skips, streams, ..Subscription::default() };
+            position_without_record(&subscription, "orders", 5)
+        };
+        assert_eq!(position(PushState::HaltedRejected, 5, &[]), Some(at(5)));
+        assert_eq!(position(PushState::HaltedRejected, 4, &[]), None);
+        assert_eq!(position(PushState::HaltedEpochChanged, 5, &[]), None);
+        assert_eq!(position(PushState::Retrying, 5, &[]), None);
+        assert_eq!(position(PushState::Waiting, 9, &[skip(5)]), Some(at(5)));
+    }
+
+    #[test]
+    fn move_target_must_be_in_the_stream() {
+        let range = StreamRange { first: at(5), next_offset: 9 };
+        let is_valid = |to| check_move_target(range, to).is_ok();
+        assert_eq!([4, 5, 9, 10].map(at).map(is_valid), [false, true, true, false]);
+        assert!(!is_valid(pb::Position { epoch: 2, ..at(5) }));
+        assert!(!is_valid(pb::Position { stream_id: 8, ..at(5) }));
+    }
+
+    #[test]
+    fn move_explains_what_the_application_loses() {
+        for (to, expected) in [
+            (at(8), "continues at offset 8. It never receives the 3 records before that."),
+            (pb::Position { epoch: 2, ..at(3) }, "offset 3. It keeps what it stored from records"),
+            (pb::Position { epoch: 2, ..at(6) }, "the 1 record before that, and keeps what"),
+            (pb::Position { stream_id: 8, ..at(0) }, "from the earlier stream of this name"),
+        ] {
+            let text = move_consequence(at(5), to);
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn offset_in_two_epochs_needs_a_position() {
+        let later = Skip { at: pb::Position { epoch: 2, ..at(5) }, ..skip(5) };
+        let subscription = Subscription { skips: vec![skip(5), later], ..Subscription::default() };
+        let error = find_skip(&subscription, "orders", |it| it.offset == 5).unwrap_err();
+        assert!(error.to_string().ends_with("one of 7:1:5, 7:2:5"), "{error}");
+        assert_eq!(find_skip(&subscription, "orders", |it| it == at(5)).unwrap(), &skip(5));
+        assert!(find_skip(&subscription, "other", |it| it == at(5)).is_err());
+    }
+}

@@ -1,0 +1,324 @@
+//! `pyramid sub list` and `status`.
+
+use pyramid_protocol::limits::SKIPS_MAX;
+use serde_json::{Value, json};
+
+use super::client::SubscriptionClient;
+use super::model::{Skip, StreamProgress, Subscription, Summary, token};
+use crate::backend::BackendArgs;
+use crate::output::{Output, escape_for_terminal, format_table, pluralize};
+
+/// The largest number of rows that a Writer returns for one subscription.
+pub(super) const STREAM_ROWS_MAX: u32 = 1000;
+
+const UNKNOWN: &str = "unknown";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid sub list
+  pyramid sub ls --output json | jq '.lag_records'
+  pyramid sub ls -A                            # All namespaces of a cluster
+
+LAG is the number of records that the application has not accepted yet, and LAG-TIME is the age of
+the oldest of them. A value that is not known is shown as `unknown`, and is null in JSON.
+
+States, of which the first that applies is shown:
+  HALTED      A stream needs manual intervention; see `pyramid sub status NAME`
+  NOT_READY   The operator has not applied the Subscription
+  PAUSED      Delivery is paused
+  RETRYING    Pushes are failing
+  NO_PUSHER   No pusher is attached
+  UNKNOWN     A position has not been reported recently, or the lag is unknown
+  CAUGHT_UP   The application has accepted all records
+  DELIVERING  Records are being delivered")]
+pub(super) struct ListArgs {
+    /// List the Subscriptions of all namespaces of a cluster.
+    #[arg(short = 'A', long)]
+    all_namespaces: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid sub status
+  pyramid sub status dev-orders --output json | jq '.streams[].lag_records'
+  pyramid sub status billing -n shop           # A Subscription of a cluster
+
+The worst streams come first: halted ones, then retrying ones, then those with the largest lag. A
+Writer shows each stream once per pusher. A cluster shows the 10 streams in the Subscription's
+status. The totals in the first line cover all streams.
+
+ACCEPTED is the offset that the application has stored, and SOURCE is where that position is from:
+  reported    A pusher has reported it recently
+  remembered  A pusher reported it earlier, so the application may have come further
+  start       No pusher has ever reported one, so the lag counts from the starting position
+  operator    The operator last wrote it to the Subscription's status
+
+States of a stream:
+  ASKING     The pusher is querying the application for its position
+  PUSHING    Records are being delivered
+  WAITING    The application has accepted all records
+  PAUSED     The subscription is paused
+  STANDBY    Another Pod holds the stream
+  RETRYING   Pushes are failing; the next line shows the last error
+  HALTED_*   Delivery has stopped; the next line shows the cause and the command that ends it")]
+pub(super) struct StatusArgs {
+    /// Show only this subscription.
+    #[arg(value_name = "NAME", conflicts_with = "all_namespaces")]
+    name: Option<String>,
+
+    /// Show the Subscriptions of all namespaces of a cluster.
+    #[arg(short = 'A', long)]
+    all_namespaces: bool,
+
+    /// Maximum number of rows per subscription, up to 1000.
+    #[arg(long, value_name = "N", default_value_t = 20,
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(STREAM_ROWS_MAX)))]
+    max_rows: u32,
+}
+
+pub(super) async fn list(
+    args: ListArgs,
+    backend: BackendArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let all = SubscriptionClient::open(backend).await?.summaries(args.all_namespaces).await?;
+    output.print_all(summary_table(&all), all.iter().map(summary_json))
+}
+
+pub(super) async fn status(
+    args: StatusArgs,
+    backend: BackendArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let StatusArgs { name, all_namespaces, max_rows } = args;
+    let mut client = SubscriptionClient::open(backend).await?;
+    let all = match name {
+        Some(name) => vec![client.get(&client.resolve(&name), max_rows).await?],
+        None => client.list(all_namespaces, max_rows).await?,
+    };
+    let blocks: Vec<_> = all.iter().map(status_lines).collect();
+    output.print_all(blocks.join(&String::new()), all.iter().map(status_json))
+}
+
+fn summary_json(summary: &Summary) -> Value {
+    summary.name.to_json(&json!({
+        "state": summary.state(),
+        "paused": summary.paused,
+        "stream_count": summary.stream_count,
+        "pushers": summary.pushers,
+        "lag_records": summary.lag_records,
+        "lag_seconds": summary.lag_seconds,
+        "message": summary.message,
+    }))
+}
+
+fn status_json(subscription: &Subscription) -> Value {
+    let mut object = summary_json(&subscription.summary);
+    let details = [
+        ("park_to", json!(subscription.park_to)),
+        ("skips", subscription.skips.iter().map(Skip::to_json).collect()),
+        ("streams", json!(subscription.streams)),
+        ("streams_omitted", json!(subscription.streams_omitted)),
+    ];
+    if let Some(fields) = object.as_object_mut() {
+        fields.extend(details.map(|(name, value)| (name.to_owned(), value)));
+    }
+    object
+}
+
+fn format_count(count: Option<u64>) -> String {
+    count.map_or(UNKNOWN.to_owned(), |count| count.to_string())
+}
+
+/// Formats an age in its two largest units: `59s`, `1m30s`, `2d3h`.
+fn format_age(seconds: Option<u64>) -> String {
+    match seconds {
+        None => UNKNOWN.to_owned(),
+        Some(seconds @ ..60) => format!("{seconds}s"),
+        Some(seconds @ ..3_600) => format!("{}m{}s", seconds / 60, seconds % 60),
+        Some(seconds @ ..86_400) => format!("{}h{}m", seconds / 3_600, seconds % 3_600 / 60),
+        Some(seconds) => format!("{}d{}h", seconds / 86_400, seconds % 86_400 / 3_600),
+    }
+}
+
+fn summary_table(summaries: &[Summary]) -> Vec<String> {
+    let row = |summary: &Summary| {
+        let counts = [summary.stream_count, summary.pushers, summary.lag_records];
+        let mut row = vec![summary.name.to_string(), summary.state().to_owned()];
+        row.extend(counts.map(format_count));
+        row.push(format_age(summary.lag_seconds));
+        row
+    };
+    let heading = ["SUBSCRIPTION", "STATE", "STREAMS", "PUSHERS", "LAG", "LAG-TIME"];
+    format_table(2, &heading, &summaries.iter().map(row).collect::<Vec<_>>())
+}
+
+/// Returns the totals of a subscription, followed by its indented details.
+fn status_lines(subscription: &Subscription) -> Vec<String> {
+    let Subscription { summary, park_to, skips, streams, streams_omitted } = subscription;
+    let mut details = Vec::new();
+    if !summary.message.is_empty() {
+        details.push(summary.message.clone());
+    }
+    if summary.paused {
+        details.push(format!("paused; continue with `pyramid sub resume {}`", summary.name));
+    }
+    details.extend(stream_table(streams));
+    if *streams_omitted > 0 {
+        details.push(format!("{} omitted", pluralize(*streams_omitted, "more row")));
+    }
+    details.extend(park_to.iter().map(|to| format!("Rejected records are parked in {to}")));
+    if !skips.is_empty() {
+        details.push(format!("Skips ({} of {SKIPS_MAX}):", skips.len()));
+        details.extend(skips.iter().map(|skip| format!("  {}", describe_skip(skip))));
+    }
+    let counted = |count: Option<u64>, noun: &str| {
+        count.map_or_else(|| format!("{UNKNOWN} {noun}s"), |count| pluralize(count, noun))
+    };
+    let totals = format!(
+        "{}: {}, {}, lag {}, lag time {}",
+        summary.name,
+        summary.state(),
+        counted(summary.pushers, "pusher"),
+        summary.lag_records.map_or(UNKNOWN.to_owned(), |lag| pluralize(lag, "record")),
+        format_age(summary.lag_seconds)
+    );
+    let details = details.iter().map(|line| format!("  {}", escape_for_terminal(line)));
+    std::iter::once(totals).chain(details).collect()
+}
+
+fn describe_skip(skip: &Skip) -> String {
+    let Skip { stream, at, resume_at, reason } = skip;
+    match resume_at {
+        None => format!("{stream} offset {} ({}): {reason}", at.offset, token(*at)),
+        Some(to) => format!("{stream} from {} to {}: {reason}", token(*at), token(*to)),
+    }
+}
+
+/// Returns a row per stream and pusher, each followed by its notes.
+fn stream_table(streams: &[StreamProgress]) -> Vec<String> {
+    if streams.is_empty() {
+        return Vec::new();
+    }
+    let row = |it: &StreamProgress| {
+        let texts = [Some(&*it.stream), it.pod.as_deref(), it.state.as_deref(), it.position_source];
+        // The cells are escaped before they are aligned.
+        let mut row = texts.map(|text| escape_for_terminal(text.unwrap_or("-")).into()).to_vec();
+        let offset = |offset: Option<u64>| offset.map_or("-".to_owned(), |it| it.to_string());
+        row.extend([it.accepted_offset, it.next_offset].map(offset));
+        row.extend([format_count(it.lag_records), format_age(it.lag_seconds)]);
+        row
+    };
+    let heading = ["STREAM", "PUSHER", "STATE", "SOURCE", "ACCEPTED", "NEXT", "LAG", "LAG-TIME"];
+    let rows = format_table(4, &heading, &streams.iter().map(row).collect::<Vec<_>>());
+    let notes = std::iter::once(Vec::new()).chain(streams.iter().map(stream_notes));
+    rows.into_iter().zip(notes).flat_map(|(row, notes)| [row].into_iter().chain(notes)).collect()
+}
+
+fn stream_notes(progress: &StreamProgress) -> Vec<String> {
+    let message = &progress.message;
+    let message = match (progress.retrying_seconds, progress.push_records) {
+        (None, _) => message.clone(),
+        (Some(seconds), None | Some(0)) => format!("for {seconds} s: {message}"),
+        (Some(seconds), Some(records)) => {
+            let records = pluralize(records, "record");
+            format!("for {seconds} s, pushing {records}; last error: {message}")
+        }
+    };
+    let expiring = progress.expiring_records.filter(|&count| count > 0).map(|count| {
+        format!("retention has removed or will soon remove {}", pluralize(count, "unread record"))
+    });
+    let notes = [message].into_iter().filter(|message| !message.is_empty()).chain(expiring);
+    notes.map(|note| format!("  {note}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::pb::v1::PushState;
+
+    use super::*;
+    use crate::sub::model::tests::{at, name, progress, skip};
+
+    #[test]
+    fn unknown_values_are_never_shown_as_zero() {
+        let unknown = Summary { name: name(), ..Summary::default() };
+        let zero = Some(0);
+        let known =
+            Summary { pushers: Some(2), lag_records: zero, lag_seconds: zero, ..unknown.clone() };
+        let expected = [
+            "SUBSCRIPTION  STATE      STREAMS  PUSHERS      LAG  LAG-TIME",
+            "billing       UNKNOWN    unknown  unknown  unknown   unknown",
+            "billing       CAUGHT_UP  unknown        2        0        0s",
+        ];
+        assert_eq!(summary_table(&[unknown.clone(), known]), expected);
+        let expected = json!({
+            "name": "billing", "state": "UNKNOWN", "paused": false, "stream_count": null,
+            "pushers": null, "lag_records": null, "lag_seconds": null, "message": "",
+        });
+        assert_eq!(summary_json(&unknown), expected);
+    }
+
+    #[test]
+    fn age_has_two_units() {
+        let ages = [59, 60, 3_599, 3_600, 86_399, 86_400].map(|it| format_age(Some(it)));
+        assert_eq!(ages, ["59s", "1m0s", "59m59s", "1h0m", "23h59m", "1d0h"]);
+    }
+
+    fn retrying(text: &str) -> Subscription {
+        let stream = StreamProgress {
+            pod: Some(text.to_owned()),
+            next_offset: Some(10),
+            lag_records: Some(3),
+            lag_seconds: Some(90),
+            position_source: Some("reported"),
+            message: text.to_owned(),
+            expiring_records: Some(2),
+            retrying_seconds: Some(61),
+            push_records: Some(1),
+            ..progress(PushState::Retrying, 7)
+        };
+        let summary = Summary {
+            name: name(),
+            has_retrying_stream: true,
+            pushers: Some(1),
+            message: text.to_owned(),
+            ..Summary::default()
+        };
+        Subscription {
+            summary,
+            park_to: Some("parked".to_owned()),
+            skips: vec![
+                Skip { reason: text.to_owned(), ..skip(2) },
+                Skip { resume_at: Some(at(6)), ..skip(4) },
+            ],
+            streams: vec![stream],
+            streams_omitted: 5,
+        }
+    }
+
+    #[test]
+    fn status_shows_streams_omissions_and_skips() {
+        let expected = [
+            "billing: RETRYING, 1 pusher, lag unknown, lag time unknown",
+            "  text",
+            "  STREAM  PUSHER  STATE     SOURCE    ACCEPTED  NEXT  LAG  LAG-TIME",
+            "  orders  text    RETRYING  reported         7    10    3     1m30s",
+            "    for 61 s, pushing 1 record; last error: text",
+            "    retention has removed or will soon remove 2 unread records",
+            "  5 more rows omitted",
+            "  Rejected records are parked in parked",
+            "  Skips (2 of 100):",
+            "    orders offset 2 (7:1:2): text",
+            "    orders from 7:1:4 to 7:1:6: bad",
+        ];
+        assert_eq!(status_lines(&retrying("text")), expected);
+    }
+
+    #[test]
+    fn remote_text_cannot_control_the_terminal() {
+        let text = status_lines(&retrying("\x1b[2J\r\n\u{9b}")).concat();
+        assert!(!text.contains(char::is_control), "{text:?}");
+    }
+}

@@ -1,0 +1,189 @@
+//! The subscriptions of a Writer outside Kubernetes, through its Admin service.
+
+use anyhow::bail;
+use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState, Reason};
+
+use super::model::{
+    Change, Settings, Skip, StreamProgress, Subscription, SubscriptionName, Summary,
+    UPDATE_ATTEMPTS_MAX,
+};
+use crate::admin::AdminConnection;
+
+pub(super) fn name_of(name: &str) -> SubscriptionName {
+    SubscriptionName { name: name.to_owned(), namespace: None }
+}
+
+pub(super) async fn summaries(admin: &mut AdminConnection) -> anyhow::Result<Vec<Summary>> {
+    let request = pb::ListSubscriptionStatsRequest { streams_max: 1, ..Default::default() };
+    Ok(admin.subscription_stats(request).await?.iter().map(to_summary).collect())
+}
+
+/// Returns the subscription with this name, or all subscriptions if `name` is empty.
+pub(super) async fn list(
+    admin: &mut AdminConnection,
+    name: &str,
+    streams_max: u32,
+) -> anyhow::Result<Vec<Subscription>> {
+    let (name, after) = (name.to_owned(), String::new());
+    let request = pb::ListSubscriptionStatsRequest { after, name, streams_max, per_pusher: true };
+    let mut found = Vec::new();
+    for stats in admin.subscription_stats(request).await? {
+        // The subscription may have been deleted since it was listed.
+        let Some(declared) = admin.subscription(&stats.name).await? else { continue };
+        found.push(Subscription {
+            summary: to_summary(&stats),
+            skips: to_settings(&declared).skips,
+            park_to: declared.parking.map(|parking| parking.stream),
+            streams_omitted: stats.streams_omitted.into(),
+            streams: stats.streams.into_iter().map(to_progress).collect(),
+        });
+    }
+    Ok(found)
+}
+
+pub(super) async fn get(
+    admin: &mut AdminConnection,
+    name: &SubscriptionName,
+    streams_max: u32,
+) -> anyhow::Result<Subscription> {
+    let mut found = list(admin, &name.name, streams_max).await?.into_iter();
+    found.find(|it| it.summary.name == *name).ok_or_else(|| name.not_found())
+}
+
+pub(super) async fn declaration(
+    admin: &mut AdminConnection,
+    name: &SubscriptionName,
+) -> anyhow::Result<pb::PutSubscription> {
+    admin.subscription(&name.name).await?.ok_or_else(|| name.not_found())
+}
+
+pub(super) async fn update(
+    admin: &mut AdminConnection,
+    name: &SubscriptionName,
+    change: &Change,
+) -> anyhow::Result<bool> {
+    let next = |old: Option<&pb::PutSubscription>| {
+        let old = old.ok_or_else(|| name.not_found())?;
+        Ok(change.apply(name, &to_settings(old))?.map(|new| with_settings(old.clone(), new)))
+    };
+    Ok(put(admin, name, next).await?.is_some())
+}
+
+/// Creates a subscription or replaces its declaration, but keeps its skips and its pause. Returns
+/// whether the subscription is new.
+pub(crate) async fn declare(
+    admin: &mut AdminConnection,
+    wanted: &pb::PutSubscription,
+) -> anyhow::Result<bool> {
+    let next = |old: Option<&pb::PutSubscription>| {
+        let Some(old) = old else { return Ok(Some(wanted.clone())) };
+        let new = pb::PutSubscription { object: old.object.clone(), ..wanted.clone() };
+        let new = with_settings(new, to_settings(old));
+        Ok((new != *old).then_some(new))
+    };
+    let replaced = put(admin, &name_of(&wanted.name), next).await?;
+    Ok(replaced.is_some_and(|object| object.uid.is_empty()))
+}
+
+/// Stores the declaration that `next` derives from the current one, if it returns any, and starts
+/// again after a concurrent change. Returns the replaced object, whose uid is empty if there was
+/// none.
+async fn put(
+    admin: &mut AdminConnection,
+    name: &SubscriptionName,
+    next: impl Fn(Option<&pb::PutSubscription>) -> anyhow::Result<Option<pb::PutSubscription>>,
+) -> anyhow::Result<Option<pb::ObjectRef>> {
+    for _ in 0..UPDATE_ATTEMPTS_MAX {
+        let old = admin.subscription(&name.name).await?;
+        let Some(mut new) = next(old.as_ref())? else { return Ok(None) };
+        let expected = old.and_then(|old| old.object).unwrap_or_default();
+        new.object.get_or_insert_default().generation = expected.generation.saturating_add(1);
+        new.expected = Some(expected.clone());
+        match admin.put_subscriptions(vec![new]).await?.pop().flatten() {
+            None => return Ok(Some(expected)),
+            Some(refusal) if refusal.reason() == Reason::AlreadyExists => {}
+            Some(refusal) => bail!("save subscription {name}: {}", refusal.message),
+        }
+    }
+    Err(name.keeps_changing())
+}
+
+pub(super) async fn remove(
+    admin: &mut AdminConnection,
+    name: &SubscriptionName,
+) -> anyhow::Result<usize> {
+    let declared = declaration(admin, name).await?;
+    admin.delete_subscription(&name.name, declared.object.unwrap_or_default()).await?;
+    Ok(declared.skips.len())
+}
+
+fn to_settings(declared: &pb::PutSubscription) -> Settings {
+    let skips = declared.skips.iter().cloned().map(|pb::Skip { stream, at, resume_at, reason }| {
+        Skip { stream, at: at.unwrap_or_default(), resume_at, reason }
+    });
+    let retry_token = declared.retry_token.clone();
+    Settings { paused: declared.paused, retry_token, skips: skips.collect() }
+}
+
+fn with_settings(declared: pb::PutSubscription, settings: Settings) -> pb::PutSubscription {
+    let Settings { paused, retry_token, skips } = settings;
+    let skips = skips.into_iter().map(|Skip { stream, at, resume_at, reason }| pb::Skip {
+        stream,
+        at: Some(at),
+        resume_at,
+        reason,
+    });
+    pb::PutSubscription { paused, retry_token, skips: skips.collect(), ..declared }
+}
+
+/// Rounds up, so that a record that is waiting never has an age of 0.
+fn to_seconds(ms: u64) -> u64 {
+    ms.div_ceil(1_000)
+}
+
+fn to_summary(stats: &pb::SubscriptionStats) -> Summary {
+    let message = if stats.pusher_count == 0 { "no pusher is attached" } else { "" };
+    Summary {
+        name: name_of(&stats.name),
+        paused: stats.paused,
+        is_not_ready: false,
+        has_halted_stream: stats.halted_streams > 0,
+        has_retrying_stream: stats.retrying_streams > 0,
+        has_stale_stream: stats.stale_streams > 0,
+        stream_count: Some(stats.stream_count.into()),
+        pushers: Some(stats.pusher_count.into()),
+        lag_records: stats.lag_records,
+        lag_seconds: stats.lag_ms.map(to_seconds),
+        message: message.to_owned(),
+    }
+}
+
+fn to_progress(progress: pb::StreamProgress) -> StreamProgress {
+    let position_source = match progress.source() {
+        PositionSource::Unspecified => None,
+        PositionSource::Reported => Some("reported"),
+        PositionSource::Remembered => Some("remembered"),
+        PositionSource::Start => Some("start"),
+    };
+    let report = progress.report.unwrap_or_default();
+    let state = report.state();
+    let is_retrying = state == PushState::Retrying;
+    let non_empty = |text: String| (!text.is_empty()).then_some(text);
+    StreamProgress {
+        stream: report.stream,
+        pod: non_empty(progress.pod),
+        state: (state != PushState::Unspecified).then(|| state.as_str_name().to_owned()),
+        stream_id: report.accepted.map(|position| position.stream_id),
+        epoch: report.accepted.map(|position| position.epoch),
+        accepted_offset: report.accepted.map(|position| position.offset),
+        next_offset: progress.next_offset,
+        lag_records: progress.lag_records,
+        lag_seconds: progress.lag_ms.map(to_seconds),
+        position_source,
+        message: report.message,
+        expiring_records: progress.lag_records.and(Some(progress.expiring_records)),
+        retrying_seconds: is_retrying.then_some(report.retrying_ms / 1_000),
+        push_records: is_retrying.then_some(report.push_records),
+        version: non_empty(progress.version),
+    }
+}

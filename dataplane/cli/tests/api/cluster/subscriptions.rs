@@ -1,0 +1,185 @@
+//! Checks `pyramid sub` against Subscription objects. The test writes their status, as the operator
+//! would.
+
+use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
+use kube::api::{Patch, PatchParams};
+use kube::{Api, ResourceExt};
+use pyramid_crds::{Stream, Subscription, annotation};
+use pyramid_e2e::process::wait_until;
+use serde_json::{Value, json};
+
+use super::data_path::create;
+use super::{TIMEOUT, TestCluster};
+use crate::harness::{CommandOutput, run};
+
+/// Runs `pyramid sub` with arguments that are separated by spaces.
+fn sub(cluster: &TestCluster, arguments: &str) -> CommandOutput {
+    run(cluster.command(&["sub"]).args(arguments.split(' ')))
+}
+
+fn api(cluster: &TestCluster) -> Api<Subscription> {
+    Api::namespaced(cluster.client.clone(), cluster.namespace)
+}
+
+async fn spec(cluster: &TestCluster) -> Value {
+    json!(api(cluster).get("projector").await.unwrap().spec)
+}
+
+/// Expects the stream `orders` with the records `tea`, `coffee` and `milk`.
+pub(super) async fn check(cluster: &TestCluster) {
+    let none = sub(cluster, "status");
+    assert_eq!((none.code, &*none.stderr), (Some(0), "no subscriptions found in namespace shop\n"));
+    let info = cluster.run(&["stream", "info", "orders", "--output", "json"]).json().remove(0);
+    let (id, epoch) = (info["stream_id"].as_u64().unwrap(), info["epoch"].as_u64().unwrap());
+    check_status(cluster, id, epoch).await;
+    check_changes(cluster).await;
+    check_permissions(cluster, id, epoch).await;
+    check_skips(cluster, id, epoch).await;
+
+    let printed = sub(cluster, "rm projector").ok();
+    assert_eq!(printed, "removed subscription shop/projector and its 100 skips\n");
+    assert_eq!(
+        sub(cluster, "pause projector").expect_failure(1),
+        "error: subscription shop/projector not found; list subscriptions with `pyramid sub ls -n \
+         shop`\n"
+    );
+}
+
+async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
+    let spec = json!({"selector": {"matchLabels": {"team": "a"}}});
+    let object = |name: &str| json!({"metadata": {"name": name}, "spec": spec});
+    create::<Subscription>(cluster, cluster.namespace, object("projector")).await;
+    create::<Subscription>(cluster, "pyramid-system", object("new")).await;
+    let stream = json!({
+        "name": "orders", "namespace": "shop", "streamId": id, "epoch": epoch, "acceptedOffset": 1,
+        "lagRecords": 2, "lagSeconds": 90, "activePod": "web-0", "state": "HALTED_REJECTED",
+        "message": "no such item\u{1b}[2J",
+    });
+    let status = Patch::Merge(json!({"status": {
+        "streamCount": 3, "connectedPushers": 1, "lagRecords": 2, "lagSeconds": 90,
+        "streams": [stream],
+        "conditions": [{
+            "type": "Ready", "status": "True", "reason": "Ready", "message": "",
+            "lastTransitionTime": "2030-01-01T00:00:00Z",
+        }],
+    }}));
+    api(cluster).patch_status("projector", &PatchParams::default(), &status).await.unwrap();
+    let expected = json!({
+        "name": "projector", "namespace": "shop", "state": "HALTED", "paused": false,
+        "stream_count": 3, "pushers": 1, "lag_records": 2, "lag_seconds": 90, "message": "",
+        "park_to": null, "skips": [], "streams_omitted": 2,
+        "streams": [{
+            "stream": "shop/orders", "pod": "web-0", "state": "HALTED_REJECTED", "stream_id": id,
+            "epoch": epoch, "accepted_offset": 1, "next_offset": 3, "lag_records": 2,
+            "lag_seconds": 90, "position_source": "operator", "message": "no such item\u{1b}[2J",
+            "expiring_records": null, "retrying_seconds": null, "push_records": null,
+            "version": null,
+        }],
+    });
+    assert_eq!(sub(cluster, "status --output json").json(), [expected]);
+    let expected = "\
+SUBSCRIPTION        STATE      STREAMS  PUSHERS      LAG  LAG-TIME
+pyramid-system/new  NOT_READY  unknown  unknown  unknown   unknown
+shop/projector      HALTED           3        1        2     1m30s
+";
+    assert_eq!(sub(cluster, "ls -A").ok(), expected);
+    let text = sub(cluster, "status -A").ok();
+    assert!(text.contains("no such item") && !text.contains('\x1b'), "{text:?}");
+    let text = sub(cluster, "status pyramid-system/new").ok();
+    assert!(text.ends_with("the operator has not reconciled the Subscription yet\n"), "{text}");
+}
+
+async fn check_changes(cluster: &TestCluster) {
+    for (command, state) in [("pause", "Paused"), ("resume", "Active")] {
+        sub(cluster, &format!("{command} projector")).ok();
+        assert_eq!(spec(cluster).await["state"], state);
+    }
+    for _ in 0..2 {
+        let printed = sub(cluster, "retry shop/projector --output json").json().remove(0);
+        let object = api(cluster).get("projector").await.unwrap();
+        assert_eq!(printed["retry_token"], object.annotations()[annotation::RETRY]);
+    }
+    // The selector matches the stream only once it has the label.
+    let error = sub(cluster, "skip projector --stream orders --offset 1 --reason x --yes");
+    assert!(error.expect_failure(1).contains("does not deliver stream shop/orders"));
+    let label = Patch::Merge(json!({"metadata": {"labels": {"team": "a"}}}));
+    let streams: Api<Stream> = Api::namespaced(cluster.client.clone(), cluster.namespace);
+    streams.patch("orders", &PatchParams::default(), &label).await.unwrap();
+}
+
+/// Grants a verb on Streams and Subscriptions to the user `bob`.
+async fn grant(cluster: &TestCluster, verb: &str) {
+    let (metadata, resources) = (json!({"name": verb}), ["streams", "subscriptions"]);
+    let rule = json!({"apiGroups": ["pyramid.dev"], "resources": resources, "verbs": [verb]});
+    create::<Role>(cluster, "shop", json!({"metadata": metadata, "rules": [rule]})).await;
+    let binding = json!({
+        "metadata": metadata,
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": verb},
+        "subjects": [{"kind": "ServiceAccount", "name": "bob", "namespace": "shop"}],
+    });
+    create::<RoleBinding>(cluster, "shop", binding).await;
+}
+
+/// A user who may change the Subscription, but not read the stream, can skip the rejected record.
+async fn check_permissions(cluster: &TestCluster, id: u64, epoch: u64) {
+    let bob = cluster.user_flag("bob").await;
+    let as_bob = |arguments: &str| sub(cluster, &format!("{arguments} {bob}"));
+    for (arguments, binding) in [("status projector", "role"), ("ls -A", "clusterrole")] {
+        let error = as_bob(arguments).expect_failure(1);
+        assert!(
+            error.contains(&format!("kubectl create {binding}binding 'pyramid-view:")),
+            "{error}"
+        );
+    }
+    grant(cluster, "get").await;
+    grant(cluster, "list").await;
+    let skip = |offset: u64| {
+        as_bob(&format!("skip projector --stream orders --offset {offset} --reason x --yes"))
+    };
+    let lacks_edit = async || Ok(skip(1).stderr.contains("--clusterrole=pyramid-edit"));
+    wait_until("only the patch is denied", TIMEOUT, lacks_edit).await.unwrap();
+    grant(cluster, "patch").await;
+    wait_until("the skip succeeds", TIMEOUT, async || Ok(skip(1).code == Some(0))).await.unwrap();
+    let again = skip(1);
+    assert!(again.stderr.starts_with("warning: the record cannot be shown: "), "{again:?}");
+    assert!(again.stdout.contains("is already skipped"), "{again:?}");
+    let error = skip(2).expect_failure(1);
+    assert!(error.starts_with("error: without reading the record, only the offset "), "{error}");
+    assert!(error.contains("--clusterrole=pyramid-use"), "{error}");
+    assert_eq!(spec(cluster).await["skips"], json!([entry(id, epoch, 1)]));
+}
+
+fn entry(id: u64, epoch: u64, offset: u64) -> Value {
+    json!({"stream": "orders", "streamId": id, "epoch": epoch, "offset": offset, "reason": "x"})
+}
+
+async fn check_skips(cluster: &TestCluster, id: u64, epoch: u64) {
+    let skip = |offset: u64| {
+        let record = format!("--stream shop/orders --offset {offset}");
+        sub(cluster, &format!("skip shop/projector {record} --reason x --yes"))
+    };
+    // Both commands replace the whole list, and neither may lose the entry of the other.
+    let [tea, milk] = std::thread::scope(|scope| {
+        [0, 2].map(|offset| scope.spawn(move || skip(offset))).map(|it| it.join().unwrap())
+    });
+    assert!(tea.stderr.contains("\n  value     tea\n") && tea.code == Some(0), "{tea:?}");
+    assert!(milk.stderr.contains("not halted or retrying at offset 2"), "{milk:?}");
+    assert_eq!(spec(cluster).await["skips"].as_array().unwrap().len(), 3);
+    for offset in 0..3 {
+        sub(cluster, &format!("unskip projector --stream orders --offset {offset}")).ok();
+    }
+    let positions = format!("--from {id}:{epoch}:9 --to {id}:{epoch}:3");
+    let moved =
+        sub(cluster, &format!("move projector --stream orders {positions} --reason x --yes"));
+    assert!(moved.stderr.contains("warning: no application is reported as halted"), "{moved:?}");
+    let mut expected = entry(id, epoch, 9);
+    expected["resumeAt"] = json!({"streamId": id, "epoch": epoch, "offset": 3});
+    assert_eq!(spec(cluster).await["skips"], json!([expected]));
+
+    let others: Vec<_> = (101..200).map(|offset| entry(id, epoch, offset)).collect();
+    let fill = Patch::Merge(json!({"spec": {"skips": others}}));
+    api(cluster).patch("projector", &PatchParams::default(), &fill).await.unwrap();
+    assert_eq!(skip(0).code, Some(0));
+    let error = skip(1).expect_failure(1);
+    assert!(error.contains("`pyramid sub unskip shop/projector --stream "), "{error}");
+}

@@ -1,0 +1,304 @@
+//! Tests of `pyramid sub` against `pyramid dev`, its pusher and an application that rejects records.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::sync::{Arc, Mutex};
+
+use nix::pty::openpty;
+use nix::sys::signal::Signal;
+use pyramid_protocol::Batch;
+use pyramid_protocol::net::{self, TcpAccept};
+use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
+use pyramid_protocol::pb::v1::push_response::Result as PushResult;
+use pyramid_protocol::pb::v1::{self as pb, PushRequest, PushResponse};
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+use tonic::{Request, Response, Status};
+
+use crate::harness::{CommandOutput, DevProcess, command, run, wait_until};
+
+/// The contents of an application's database, and the prefix of the values that it rejects.
+struct Database {
+    position: Option<pb::Position>,
+    values: Vec<String>,
+    rejected_prefix: &'static str,
+}
+
+struct RejectingConsumer(Arc<Mutex<Database>>);
+
+#[tonic::async_trait]
+impl Consumer for RejectingConsumer {
+    async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
+        let respond = |result| Ok(Response::new(PushResponse { result: Some(result) }));
+        let push = request.into_inner();
+        let mut database = self.0.lock().unwrap();
+        if push.base != database.position {
+            return respond(PushResult::WrongOffset(pb::WrongOffset { stored: database.position }));
+        }
+        let mut values = Vec::new();
+        for batch in push.batches {
+            for record in Batch::decode(batch).unwrap().iter() {
+                let (offset, record) = record.unwrap();
+                let value = String::from_utf8(record.value.to_vec()).unwrap();
+                if value.starts_with(database.rejected_prefix) {
+                    let (offset, reason) = (offset.get(), format!("cannot parse {value}"));
+                    return respond(PushResult::Rejected(pb::Rejected { offset, reason }));
+                }
+                values.push(value);
+            }
+        }
+        database.values.extend(values);
+        database.position = push.next;
+        respond(PushResult::Accepted(pb::Accepted { next: push.next }))
+    }
+}
+
+/// A running application that rejects the values which start with `bad`.
+struct Application {
+    database: Arc<Mutex<Database>>,
+    /// The flag of `pyramid dev` that pushes the stream `orders` to it.
+    flag: String,
+    _runtime: Runtime,
+}
+
+impl Application {
+    fn start() -> Self {
+        let runtime = Runtime::new().unwrap();
+        let accept = runtime.block_on(TcpAccept::bind("127.0.0.1:0".parse().unwrap())).unwrap();
+        let flag = format!("--subscribe=orders={}", accept.local_address().unwrap().port());
+        let database = Database { position: None, values: Vec::new(), rejected_prefix: "bad" };
+        let database = Arc::new(Mutex::new(database));
+        let service = ConsumerServer::new(RejectingConsumer(Arc::clone(&database)));
+        runtime.spawn(async {
+            net::server().add_service(service).serve_with_incoming(net::incoming(accept)).await
+        });
+        Self { database, flag, _runtime: runtime }
+    }
+
+    /// Waits until the application has stored this offset, and returns its values.
+    fn values_at(&self, offset: u64) -> Vec<String> {
+        wait_until("the application reaches the offset", || {
+            let database = self.database.lock().unwrap();
+            (database.position?.offset == offset).then(|| database.values.clone())
+        })
+    }
+}
+
+/// Runs `pyramid sub` with arguments that are separated by spaces.
+fn sub(dev: &DevProcess, arguments: &str) -> CommandOutput {
+    run(dev.command(["sub"]).args(arguments.split(' ')))
+}
+
+fn status(dev: &DevProcess) -> Value {
+    sub(dev, "status dev-orders --output json").json().remove(0)
+}
+
+/// Waits until the stream is in this state at this offset, and returns the status.
+fn wait_for(dev: &DevProcess, state: &str, offset: Option<u64>) -> Value {
+    wait_until(state, || {
+        let status = status(dev);
+        let stream = &status["streams"][0];
+        (stream["state"] == state && stream["accepted_offset"] == json!(offset)).then_some(status)
+    })
+}
+
+fn names(dev: &DevProcess) -> Vec<Value> {
+    sub(dev, "ls --output json").json().iter().map(|row| row["name"].clone()).collect()
+}
+
+fn restart(mut dev: DevProcess, flags: &[&str]) -> DevProcess {
+    dev.signal(Signal::SIGKILL);
+    let mut dev = dev.with_flags(flags);
+    dev.restart();
+    dev
+}
+
+/// Runs `pyramid sub` with a terminal as standard input, on which the user types `answer`.
+fn sub_with_answer(dev: &DevProcess, arguments: &str, answer: &str) -> CommandOutput {
+    let terminal = openpty(None, None).unwrap();
+    let mut keyboard = File::from(terminal.master);
+    writeln!(keyboard, "{answer}").unwrap();
+    run(dev.command(["sub"]).args(arguments.split(' ')).stdin(terminal.slave))
+}
+
+#[test]
+fn rejected_record_is_retried_after_a_fix() {
+    let application = Application::start();
+    let dev = DevProcess::start_with(&[&application.flag]);
+    dev.run(["stream", "append", "orders", "tea", "bad\x1b[2J", "milk"]).ok();
+    let halted = wait_for(&dev, "HALTED_REJECTED", Some(1));
+    let totals = ["state", "pushers", "lag_records", "streams_omitted"].map(|name| &halted[name]);
+    assert_eq!(json!(totals), json!(["HALTED", 1, 2, 0]));
+    let text = sub(&dev, "status").ok();
+    assert!(text.starts_with("dev-orders: HALTED, 1 pusher, lag 2 records, lag time "), "{text}");
+    assert!(text.contains("cannot parse bad") && !text.contains('\x1b'), "{text:?}");
+    let listed = sub(&dev, "ls").ok();
+    assert!(listed.contains("\ndev-orders    HALTED        1        1    2  "), "{listed}");
+
+    application.database.lock().unwrap().rejected_prefix = "none";
+    let printed = sub(&dev, "retry dev-orders").ok();
+    assert!(printed.ends_with("with `pyramid sub status dev-orders`.\n"), "{printed}");
+    assert_eq!(application.values_at(3), ["tea", "bad\x1b[2J", "milk"]);
+    wait_until("no lag", || (status(&dev)["state"] == "CAUGHT_UP").then_some(()));
+}
+
+#[test]
+fn skip_is_confirmed_and_survives_restarts() {
+    let application = Application::start();
+    let dev = DevProcess::start_with(&[&application.flag]);
+    dev.run(["stream", "append", "orders", "tea", "bad\x1b[2J", "milk"]).ok();
+    wait_for(&dev, "HALTED_REJECTED", Some(1));
+    let skip = |rest: &str| format!("skip dev-orders --reason test --stream {rest}");
+    for (rest, expected) in [
+        ("orders --offset 1", "error: nothing was changed; pass --yes to confirm"),
+        ("orders --offset 2", "not halted or retrying at offset 2; the application is at offset 1"),
+        ("orders --offset 3 --yes", "has no record at offset 3, because its next offset is 3"),
+        ("orders --offset 4 --yes", "has no record at offset 4, because its next offset is 3"),
+        ("other --offset 1 --yes", "subscription dev-orders does not deliver stream other"),
+    ] {
+        let error = sub(&dev, &skip(rest)).expect_failure(1);
+        assert!(error.contains(expected), "{error}");
+    }
+    let skip = skip("orders --offset 1");
+    let shown = sub_with_answer(&dev, &skip, "").expect_failure(1);
+    assert!(shown.contains("\n  value     bad") && !shown.contains('\x1b'), "{shown:?}");
+    assert!(shown.ends_with("[y/N] error: not confirmed; nothing was changed\n"), "{shown}");
+    assert!(!shown.contains("warning"), "{shown}");
+    assert_eq!(status(&dev)["skips"], json!([]));
+
+    let skipped = sub_with_answer(&dev, &skip, "y").stdout;
+    assert!(skipped.starts_with("skipped offset 1 of stream orders in "), "{skipped}");
+    assert_eq!(application.values_at(3), ["tea", "milk"]);
+    let again: Value =
+        serde_json::from_str(&sub(&dev, &format!("{skip} --output json")).stdout).unwrap();
+    let position = application.database.lock().unwrap().position.unwrap();
+    let entry = json!({
+        "stream": "orders", "stream_id": position.stream_id, "epoch": position.epoch, "offset": 1,
+        "resume_at": null, "reason": "test",
+    });
+    assert_eq!(again, json!({"name": "dev-orders", "changed": false, "skip": entry}));
+
+    // A start without the subscription keeps its skip, which then applies to a new database.
+    let dev = restart(dev, &[]);
+    assert_eq!(status(&dev)["skips"], json!([entry]));
+    let replay = Application::start();
+    let dev = restart(dev, &[&replay.flag]);
+    assert_eq!(replay.values_at(3), ["tea", "milk"]);
+    sub(&dev, "unskip dev-orders --stream orders --offset 1").ok();
+    assert_eq!(status(&dev)["skips"], json!([]));
+    let error = sub(&dev, "unskip dev-orders --stream orders --offset 1").expect_failure(1);
+    assert!(error.contains("has no such skip in stream orders"), "{error}");
+}
+
+#[test]
+fn pause_survives_a_restart_and_a_trim_needs_a_move() {
+    let application = Application::start();
+    let dev = DevProcess::start_with(&[&application.flag]);
+    dev.run(["stream", "append", "orders", "tea"]).ok();
+    application.values_at(1);
+    sub(&dev, "pause dev-orders").ok();
+    assert_eq!(sub(&dev, "pause dev-orders").ok(), "subscription dev-orders is already paused\n");
+    let dev = restart(dev, &[&application.flag]);
+    dev.run(["stream", "append", "orders", "lost", "lost"]).ok();
+    dev.run(["stream", "seal", "orders", "--wait"]).ok();
+    dev.run(["stream", "trim", "orders", "3"]).ok();
+    dev.run(["stream", "append", "orders", "milk"]).ok();
+    assert_eq!(status(&dev)["state"], "PAUSED");
+    let printed = sub(&dev, "retry dev-orders").ok();
+    assert!(printed.contains("until you run `pyramid sub resume dev-orders`"), "{printed}");
+
+    assert_eq!(sub(&dev, "resume dev-orders").ok(), "resumed subscription dev-orders\n");
+    let halted = wait_for(&dev, "HALTED_TRIMMED", Some(1));
+    let error = sub(&dev, "skip dev-orders --stream orders --offset 1 --reason test --yes");
+    assert!(error.expect_failure(1).contains("was trimmed, and stream orders starts at offset 3"));
+    let stream = &halted["streams"][0];
+    let at = |offset: u64| format!("{}:{}:{offset}", stream["stream_id"], stream["epoch"]);
+    let move_to = |to| format!("move dev-orders --stream orders --from {} --to {}", at(1), at(to));
+    assert!(stream["message"].as_str().unwrap().contains(&move_to(3)), "{stream}");
+    let error = sub(&dev, &format!("{} --reason test --yes", move_to(2))).expect_failure(1);
+    assert!(error.ends_with(&format!("from {} to {}\n", at(3), at(4))), "{error}");
+    let error = sub(&dev, &format!("{} --reason test", move_to(3))).expect_failure(1);
+    let expected = "The application continues at offset 3. It never receives the 2 records before \
+                    that.\nerror: nothing was changed; pass --yes";
+    assert!(error.starts_with(expected), "{error}");
+    assert_eq!(sub(&dev, &format!("{} --reason test --yes", move_to(3))).code, Some(0));
+    assert_eq!(application.values_at(4), ["tea", "milk"]);
+}
+
+#[test]
+fn dev_parks_rejected_records_up_to_the_limit() {
+    let application = Application::start();
+    let dev = DevProcess::start_with(&[&application.flag, "--park-to=parked", "--park-max=1"]);
+    dev.run(["stream", "append", "orders", "tea", "bad-1", "milk", "bad-3", "bad-4"]).ok();
+    let halted = wait_for(&dev, "HALTED_REJECTED", Some(4));
+    assert_eq!(halted["park_to"], "parked");
+    assert_eq!(application.values_at(4), ["tea", "milk"]);
+    assert_eq!(dev.run(["stream", "read", "parked"]).ok(), "bad-1\nbad-3\n");
+}
+
+#[test]
+fn dev_removes_only_its_own_earlier_subscriptions() {
+    let flags = ["--subscribe=orders=1", "--subscribe=a=1", "--subscribe=b=1"];
+    let dev = DevProcess::start_with(&flags);
+    sub(&dev, "create dev-c --stream c --allow billing").ok();
+    sub(&dev, "pause dev-b").ok();
+    let dev = restart(dev, &flags[..1]);
+    assert_eq!(names(&dev), ["dev-b", "dev-c", "dev-orders"]);
+
+    // Nothing listens on the application's port.
+    let status = wait_for(&dev, "RETRYING", None);
+    assert_eq!(status["state"], "RETRYING");
+    let message = status["streams"][0]["message"].as_str().unwrap();
+    assert!(message.contains("127.0.0.1:1"), "{message}");
+}
+
+#[test]
+fn concurrent_changes_and_create_keep_every_skip() {
+    let dev = DevProcess::start().with_orders(&["a", "b", "c", "d"]);
+    let create = "create billing --stream orders --stream missing --allow billing";
+    assert_eq!(sub(&dev, create).ok(), "created subscription billing\n");
+    std::thread::scope(|scope| {
+        for offset in 0..4 {
+            let skip =
+                format!("sub skip billing --stream orders --offset {offset} --reason x --yes");
+            let mut skip = dev.command(skip.split(' '));
+            scope.spawn(move || assert_eq!(run(&mut skip).code, Some(0)));
+        }
+        sub(&dev, "pause billing").ok();
+    });
+    let park = format!("{create} --park-to parked");
+    assert_eq!(sub(&dev, &park).ok(), "updated subscription billing\n");
+    let status = sub(&dev, "status billing --max-rows 1 --output json").json().remove(0);
+    let fields = ["paused", "park_to", "pushers", "lag_records", "streams_omitted"];
+    assert_eq!(json!(fields.map(|name| &status[name])), json!([true, "parked", 0, null, 1]));
+    let listed = sub(&dev, "ls").ok();
+    assert!(listed.ends_with("PAUSED        2        0  unknown   unknown\n"), "{listed}");
+
+    assert_eq!(sub(&dev, "rm billing").ok(), "removed subscription billing and its 4 skips\n");
+    for command in ["rm", "status", "pause", "retry"] {
+        assert_eq!(
+            sub(&dev, &format!("{command} billing")).expect_failure(1),
+            "error: subscription billing not found; list subscriptions with `pyramid sub ls`\n"
+        );
+    }
+    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "a\nb\nc\nd\n");
+}
+
+#[test]
+fn writer_that_drops_the_call_is_explained() {
+    const EMPTY_SETTINGS_FRAME: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        // The first connection is the CLI's probe, which succeeds. All others are closed.
+        let mut probe = listener.accept().unwrap().0;
+        probe.write_all(EMPTY_SETTINGS_FRAME).unwrap();
+        drop(probe.read_to_end(&mut Vec::new()));
+        listener.incoming().for_each(drop);
+    });
+    let flags = ["sub", "status", "--writer", &address, "--admin", &address];
+    let error = run(command().args(flags)).expect_failure(1);
+    assert!(error.starts_with("error: the Writer did not respond ("), "{error}");
+    assert!(error.contains("it may be overloaded or restarting"), "{error}");
+}

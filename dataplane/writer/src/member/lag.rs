@@ -1,0 +1,380 @@
+//! Computes the lag of subscriptions from the pushers' reports and the remembered positions.
+//!
+//! Everything here is a pure function of a [`LagSnapshot`], which holds no lock.
+
+mod backlog;
+pub(crate) mod recorder;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use prost::Message as _;
+use pyramid_protocol::limits::STATS_BYTES_MAX;
+use pyramid_protocol::pb::stored::v1::{
+    RememberedPosition, StoredDeliveryMode, StoredStartFrom, Subscription,
+};
+use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState};
+use tokio::time::Instant;
+
+use self::backlog::{Backlog, Lag};
+use crate::member::Member;
+use crate::member::attachments::{FinalReports, Pusher, is_failure};
+use crate::member::permissions::{AccessDecision, Caller, Permission, subscription_may_read};
+use crate::state::live_index::LiveIndex;
+use crate::state::{State, Stream};
+
+/// The number of listed streams per subscription, by default and at most.
+const LISTED_STREAMS: usize = 10;
+const LISTED_STREAMS_MAX: usize = 1_000;
+
+/// An upper bound on the size of the tag and length of a nested message, or of a small field.
+const FIELD_OVERHEAD_BYTES: usize = 8;
+
+/// The reports and the State at one point in time.
+pub(crate) struct LagSnapshot {
+    state: State,
+    live: LiveIndex,
+    /// The attached pushers by subscription, in the order in which they attached.
+    pushers: BTreeMap<String, Vec<Pusher>>,
+    final_reports: BTreeMap<String, Arc<FinalReports>>,
+    now: Instant,
+    time_ms: u64,
+    running_ms: u64,
+}
+
+/// One subscription with its pushers.
+struct SubscriptionLag<'a> {
+    snapshot: &'a LagSnapshot,
+    subscription: &'a Subscription,
+    /// The newest attachment of each Pod. A Pod that reconnects is briefly attached twice.
+    pushers: Vec<&'a Pusher>,
+    final_reports: Option<&'a FinalReports>,
+}
+
+/// The progress of one pusher, or of none, in one stream.
+#[derive(Clone, Copy)]
+struct Progress<'a> {
+    stream: &'a str,
+    pusher: Option<&'a Pusher>,
+    report: Option<&'a pb::StreamReport>,
+    accepted: Option<pb::Position>,
+    source: PositionSource,
+    next_offset: Option<u64>,
+    lag: Option<Lag>,
+    /// Whether another pusher is responsible for the stream, so that this one does not count.
+    is_standby: bool,
+}
+
+impl LagSnapshot {
+    /// Returns `None` unless this replica leads.
+    pub(crate) fn take(member: &Member) -> Option<Self> {
+        // The reports are read first, so that no position is ahead of the State, and a final report
+        // that is missing here has been applied.
+        let (pushers, final_reports) = member.attachments.by_subscription();
+        let image = member.view.image();
+        Some(Self {
+            state: image.state,
+            live: image.live,
+            pushers,
+            final_reports,
+            now: Instant::now(),
+            time_ms: member.appender.log_time_ms()?,
+            running_ms: member.appender.running_ms()?,
+        })
+    }
+
+    /// Returns the totals of all subscriptions, without their streams.
+    pub(crate) fn totals(&self) -> Vec<pb::SubscriptionStats> {
+        self.state.subscriptions("").map(|it| self.of(it).stats(0, false)).collect()
+    }
+
+    /// Returns one page of `Admin.ListSubscriptionStats`. It lets other tasks run in between.
+    pub(crate) async fn page(
+        &self,
+        request: &pb::ListSubscriptionStatsRequest,
+    ) -> pb::ListSubscriptionStatsResponse {
+        let streams_max = match usize::try_from(request.streams_max) {
+            Ok(0) => LISTED_STREAMS,
+            requested => requested.unwrap_or(usize::MAX).min(LISTED_STREAMS_MAX),
+        };
+        let listed = self.state.subscriptions(&request.after);
+        let listed = listed.filter(|it| request.name.is_empty() || it.name == request.name);
+        let mut page = pb::ListSubscriptionStatsResponse::default();
+        let mut bytes = FIELD_OVERHEAD_BYTES;
+        for subscription in listed {
+            let stats = self.of(subscription).stats(streams_max, request.per_pusher);
+            bytes += stats.encoded_len() + FIELD_OVERHEAD_BYTES;
+            if bytes > STATS_BYTES_MAX && !page.subscriptions.is_empty() {
+                page.more = true;
+                break;
+            }
+            page.subscriptions.push(stats);
+            tokio::task::yield_now().await;
+        }
+        page
+    }
+
+    fn of<'a>(&'a self, subscription: &'a Subscription) -> SubscriptionLag<'a> {
+        let uid = uid(subscription);
+        let mut pods = BTreeSet::new();
+        let pushers = self.pushers.get(&subscription.name).into_iter().flatten().rev();
+        let pushers = pushers.filter(|it| it.uid == uid).filter(|it| {
+            it.hello.pod.is_empty() || pods.insert((it.caller.identity(), it.hello.pod.as_str()))
+        });
+        let final_reports = self.final_reports.get(&subscription.name).filter(|it| it.uid == uid);
+        let (pushers, final_reports) = (pushers.collect(), final_reports.map(Arc::as_ref));
+        SubscriptionLag { snapshot: self, subscription, pushers, final_reports }
+    }
+}
+
+impl<'a> SubscriptionLag<'a> {
+    /// Sums up all streams and pushers, and then lists the worst `streams_max` entries.
+    fn stats(&self, streams_max: usize, per_pusher: bool) -> pb::SubscriptionStats {
+        let Subscription { name, object, paused, streams, .. } = self.subscription;
+        let mut stats = pb::SubscriptionStats {
+            name: name.clone(),
+            object: object.clone().map(|it| pb::ObjectRef {
+                uid: it.uid,
+                generation: it.generation,
+                namespace_uid: it.namespace_uid,
+            }),
+            paused: *paused,
+            stream_count: count(streams.len()),
+            pusher_count: count(self.pushers.len()),
+            lag_records: Some(0),
+            lag_ms: Some(0),
+            ..Default::default()
+        };
+        let (mut worst, mut entries) = (Vec::new(), 0);
+        for stream in streams {
+            let mut all = self.progress(stream);
+            add_stream(&mut stats, &all);
+            if !per_pusher {
+                all = all.into_iter().min_by_key(Progress::rank).into_iter().collect();
+            }
+            entries += all.len();
+            worst.append(&mut all);
+            // There may be a million entries, so they are never all kept.
+            if worst.len() > 2 * streams_max {
+                keep_worst(&mut worst, streams_max);
+            }
+        }
+        keep_worst(&mut worst, streams_max);
+        let mut bytes = stats.encoded_len() + 3 * FIELD_OVERHEAD_BYTES;
+        let listed = worst.iter().map(Progress::message).take_while(|message| {
+            bytes += message.encoded_len() + FIELD_OVERHEAD_BYTES;
+            bytes <= STATS_BYTES_MAX
+        });
+        stats.streams = listed.collect();
+        stats.streams_omitted = count(entries - stats.streams.len());
+        stats
+    }
+
+    /// Returns the progress of each pusher in a stream. At least one entry is not on standby.
+    fn progress(&self, name: &'a str) -> Vec<Progress<'a>> {
+        let stream = self.stream(name);
+        let backlog = stream.map(|stream| self.backlog(stream));
+        let unknown = Progress {
+            stream: name,
+            pusher: None,
+            report: None,
+            accepted: None,
+            source: PositionSource::Unspecified,
+            next_offset: stream.map(|stream| stream.next.get()),
+            lag: None,
+            is_standby: false,
+        };
+        let at = |position: RememberedPosition, source| Progress {
+            accepted: position.accepted,
+            source,
+            lag: backlog.as_ref().and_then(|backlog| backlog.lag(&position)),
+            ..unknown
+        };
+        let fallback = match (stream.and_then(|stream| self.last_position(stream)), &backlog) {
+            (Some(position), _) => at(position, PositionSource::Remembered),
+            (None, Some(backlog)) if self.starts_at_first(backlog.stream) => Progress {
+                source: PositionSource::Start,
+                lag: Some(backlog.lag_from_first()),
+                ..unknown
+            },
+            (None, _) => unknown,
+        };
+        let of_pusher = |pusher: &&'a Pusher| {
+            let report = pusher.reports.get(name);
+            let is_standby = self.is_standby(report);
+            let progress = match stream.and_then(|stream| self.reported(pusher, stream)) {
+                _ if is_standby => unknown,
+                Some(position) if pusher.is_silent(self.snapshot.now) => {
+                    at(position, PositionSource::Remembered)
+                }
+                Some(position) => at(position, PositionSource::Reported),
+                None => fallback,
+            };
+            Progress { pusher: report.and(Some(*pusher)), report, is_standby, ..progress }
+        };
+        let mut all: Vec<_> = self.pushers.iter().map(of_pusher).collect();
+        all.retain(|it| it.report.is_some() || !it.is_standby);
+        if all.iter().all(|it| it.is_standby) {
+            all.push(fallback);
+        }
+        all
+    }
+
+    /// Returns the positions that differ from the remembered ones.
+    fn changed_positions(&self) -> Vec<RememberedPosition> {
+        let changed = |name: &String| {
+            let stream = self.stream(name)?;
+            let backlog = self.backlog(stream);
+            let current = self.pushers.iter().filter(|it| {
+                !it.is_silent(self.snapshot.now) && !self.is_standby(it.reports.get(name))
+            });
+            // A position that the stream does not contain counts as the furthest behind.
+            let furthest_behind = current
+                .filter_map(|pusher| self.reported(pusher, stream))
+                .min_by_key(|it| (backlog.offset(it), Reverse(it.parked_in_a_row)));
+            let mut position = furthest_behind.or_else(|| self.last_position(stream))?;
+            position.unaccepted_time_ms = backlog.exact_time_ms(&position).unwrap_or(0);
+            (backlog.remembered != Some(&position)).then_some(position)
+        };
+        self.subscription.streams.iter().filter_map(changed).collect()
+    }
+
+    /// Returns the stream if the subscription's owner may learn about it.
+    fn stream(&self, name: &str) -> Option<&'a Stream> {
+        let stream = self.snapshot.state.stream_by_name(&name.parse().ok()?)?;
+        let is_readable = subscription_may_read(self.subscription, stream)
+            || self.pushers.iter().any(|pusher| self.may_read(&pusher.caller, stream));
+        is_readable.then_some(&**stream)
+    }
+
+    fn may_read(&self, caller: &Caller, stream: &Stream) -> bool {
+        caller.access(Permission::Read, stream, &self.snapshot.state) == AccessDecision::Allowed
+    }
+
+    fn backlog(&self, stream: &'a Stream) -> Backlog<'a> {
+        let remembered = self.snapshot.state.position(&self.subscription.name, stream.id);
+        Backlog::new(self.snapshot, stream, remembered)
+    }
+
+    fn reported(&self, pusher: &Pusher, stream: &Stream) -> Option<RememberedPosition> {
+        let position = position_in(pusher.reports.get(stream.name.as_str())?, stream)?;
+        self.may_read(&pusher.caller, stream).then_some(position)
+    }
+
+    fn last_position(&self, stream: &Stream) -> Option<RememberedPosition> {
+        last_position(&self.snapshot.state, self.subscription, self.final_reports, stream)
+    }
+
+    /// In an Exclusive subscription, only the holder of the lease reports on a stream's progress.
+    /// While it is paused, the others are those without a position.
+    fn is_standby(&self, report: Option<&pb::StreamReport>) -> bool {
+        self.subscription.mode() == StoredDeliveryMode::Exclusive
+            && report.is_none_or(|it| {
+                it.state() == PushState::Standby
+                    || (it.state() == PushState::Paused && it.accepted.is_none())
+            })
+    }
+
+    /// Returns whether a new application would start at the first offset. `Latest` means the end of
+    /// the stream when a pusher first asks, which the Writer does not know without a report.
+    fn starts_at_first(&self, stream: &Stream) -> bool {
+        self.subscription.start_from() != StoredStartFrom::Latest || stream.first == stream.next
+    }
+}
+
+/// Returns the last position of a stream apart from attached pushers: the final report of one that
+/// has left, or else the one in the log.
+pub(crate) fn last_position(
+    state: &State,
+    subscription: &Subscription,
+    final_reports: Option<&FinalReports>,
+    stream: &Stream,
+) -> Option<RememberedPosition> {
+    final_reports
+        .filter(|it| it.uid == uid(subscription))
+        .and_then(|it| it.streams.get(stream.name.as_str()))
+        .filter(|(caller, _)| {
+            caller.access(Permission::Read, stream, state) == AccessDecision::Allowed
+        })
+        .and_then(|(_, report)| position_in(report, stream))
+        .or_else(|| state.position(&subscription.name, stream.id).copied())
+}
+
+/// Returns the uid of the object that declares the subscription.
+pub(crate) fn uid(subscription: &Subscription) -> &str {
+    subscription.object.as_ref().map_or("", |object| &object.uid)
+}
+
+fn position_in(report: &pb::StreamReport, stream: &Stream) -> Option<RememberedPosition> {
+    Some(RememberedPosition {
+        stream_id: stream.id.get(),
+        accepted: Some(report.accepted?),
+        unaccepted_time_ms: report.unaccepted_time_ms,
+        parked_in_a_row: report.parked_in_a_row,
+    })
+}
+
+/// Adds one stream to the totals. Each total takes the pusher that is worst in that respect.
+fn add_stream(stats: &mut pb::SubscriptionStats, all: &[Progress<'_>]) {
+    let counted = || all.iter().filter(|it| !it.is_standby);
+    let largest = |value: fn(Lag) -> Option<u64>| {
+        counted().try_fold(0, |largest: u64, it| Some(largest.max(value(it.lag?)?)))
+    };
+    let records = largest(|lag| Some(lag.records));
+    stats.lag_records = stats.lag_records.zip(records).map(|(sum, it)| sum.saturating_add(it));
+    stats.lag_ms = stats.lag_ms.zip(largest(|lag| lag.age_ms)).map(|(max, it)| max.max(it));
+    let expiring = counted().filter_map(|it| Some(it.lag?.expiring_records)).max();
+    stats.expiring_records = stats.expiring_records.saturating_add(expiring.unwrap_or(0));
+    let is_halted = counted().any(Progress::is_halted);
+    stats.halted_streams += u32::from(is_halted);
+    stats.retrying_streams += u32::from(!is_halted && counted().any(Progress::is_retrying));
+    stats.stale_streams += u32::from(counted().any(|it| it.source != PositionSource::Reported));
+}
+
+/// The sort is stable, so equal entries stay in the order of their streams' names.
+fn keep_worst(all: &mut Vec<Progress<'_>>, len: usize) {
+    all.sort_by_key(Progress::rank);
+    all.truncate(len);
+}
+
+impl Progress<'_> {
+    fn is_retrying(&self) -> bool {
+        self.report.is_some_and(|it| it.state() == PushState::Retrying)
+    }
+
+    fn is_halted(&self) -> bool {
+        self.report.is_some_and(is_failure) && !self.is_retrying()
+    }
+
+    /// Returns a key that sorts the worst first.
+    fn rank(&self) -> ([bool; 3], Option<Reverse<u64>>, bool) {
+        (
+            [self.is_standby, !self.is_halted(), !self.is_retrying()],
+            self.lag.map(|lag| Reverse(lag.records)),
+            self.source == PositionSource::Reported,
+        )
+    }
+
+    fn message(&self) -> pb::StreamProgress {
+        let report = self.report.cloned().unwrap_or_default();
+        let (stream, accepted) = (self.stream.to_owned(), self.accepted);
+        let hello = self.pusher.map(|pusher| &pusher.hello);
+        pb::StreamProgress {
+            report: Some(pb::StreamReport { stream, accepted, ..report }),
+            pod: hello.map(|it| it.pod.clone()).unwrap_or_default(),
+            version: hello.map(|it| it.version.clone()).unwrap_or_default(),
+            source: self.source.into(),
+            next_offset: self.next_offset,
+            lag_records: self.lag.map(|lag| lag.records),
+            lag_ms: self.lag.and_then(|lag| lag.age_ms),
+            expiring_records: self.lag.map_or(0, |lag| lag.expiring_records),
+        }
+    }
+}
+
+fn count(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}

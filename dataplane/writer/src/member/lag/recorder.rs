@@ -1,0 +1,94 @@
+//! The leader's task that writes reported positions to the log.
+//!
+//! It writes at most one entry per [`INTERVAL`], and only what has changed. If that exceeds one
+//! entry, the subscriptions take turns.
+
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message as _;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{RememberPositions, SubscriptionPositions};
+use tokio::time::sleep;
+
+use super::{FIELD_OVERHEAD_BYTES, LagSnapshot, uid};
+use crate::member::Member;
+
+/// The time between two entries.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// The maximum size of an entry's positions. Those of the largest subscription take about half.
+pub(super) const ENTRY_BYTES_MAX: usize = 128 << 10;
+
+/// The work of one interval.
+#[derive(Debug, Default)]
+pub(super) struct Round {
+    pub(super) changes: Vec<SubscriptionPositions>,
+    /// The subscriptions that have final reports, and whose positions are in the log once `changes`
+    /// are.
+    visited: Vec<String>,
+    /// The subscription after which the next round starts.
+    pub(super) cursor: String,
+}
+
+/// Records positions whenever this replica leads. Never returns.
+pub(crate) async fn run(member: Arc<Member>) {
+    let mut cursor = String::new();
+    loop {
+        member.appender.wait_for_leadership().await;
+        sleep(INTERVAL).await;
+        if member.check_serving().is_err() {
+            continue;
+        }
+        let Some(mut snapshot) = LagSnapshot::take(&member) else { continue };
+        let round = next_round(&snapshot, &cursor).await;
+        let (mut final_reports, deleted): (BTreeMap<_, _>, _) = take(&mut snapshot.final_reports)
+            .into_iter()
+            .partition(|(name, _)| snapshot.state.subscription(name).is_some());
+        member.attachments.forget_final_reports(&deleted);
+        // Apply must copy whatever it shares with a snapshot.
+        drop(snapshot);
+        if !round.changes.is_empty() {
+            let command = RememberPositions { subscriptions: round.changes };
+            if let Err(refusal) = member.command(Command::RememberPositions(command)).await {
+                tracing::debug!(reason = refusal.message, "recording positions failed; retrying");
+                continue;
+            }
+        }
+        final_reports.retain(|name, _| round.visited.binary_search(name).is_ok());
+        member.attachments.forget_final_reports(&final_reports);
+        cursor = round.cursor;
+    }
+}
+
+/// Collects changes until an entry is full, starting after the subscription `cursor`. It lets other
+/// tasks run in between.
+pub(super) async fn next_round(snapshot: &LagSnapshot, cursor: &str) -> Round {
+    let LagSnapshot { state, pushers, final_reports, .. } = snapshot;
+    let earlier = state.subscriptions("").take_while(|it| it.name.as_str() <= cursor);
+    let (mut round, mut bytes) = (Round::default(), 0);
+    for subscription in state.subscriptions(cursor).chain(earlier) {
+        let name = &subscription.name;
+        let has_final_reports = final_reports.contains_key(name);
+        if !(has_final_reports || pushers.contains_key(name) || state.has_positions(name)) {
+            continue;
+        }
+        let positions = snapshot.of(subscription).changed_positions();
+        if !positions.is_empty() {
+            let (name, uid) = (name.clone(), uid(subscription).to_owned());
+            let changes = SubscriptionPositions { name, uid, positions };
+            bytes += changes.encoded_len() + FIELD_OVERHEAD_BYTES;
+            if bytes > ENTRY_BYTES_MAX {
+                break;
+            }
+            round.changes.push(changes);
+        }
+        round.visited.extend(has_final_reports.then(|| name.clone()));
+        round.cursor.clone_from(name);
+        tokio::task::yield_now().await;
+    }
+    round.visited.sort_unstable();
+    round
+}

@@ -1,0 +1,400 @@
+use std::time::Duration;
+
+use pyramid_protocol::limits::{ID_MAX, NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::command::Command;
+
+use super::recorder::{ENTRY_BYTES_MAX, next_round};
+use super::*;
+use crate::member::attachments::SILENCE_MAX;
+use crate::state::ControlOutcome;
+use crate::state::tests::fixture::{
+    ORDERS, START_MS, TestLog, commit, create, key_stored, object, op, seal, trim,
+};
+
+fn declaration(name: &str, streams: &[&str]) -> Subscription {
+    Subscription {
+        object: object(1),
+        name: name.into(),
+        streams: streams.iter().map(|name| (*name).to_owned()).collect(),
+        start_from: StoredStartFrom::Earliest.into(),
+        mode: StoredDeliveryMode::Broadcast.into(),
+        ..Subscription::default()
+    }
+}
+
+fn declare(log: &mut TestLog, subscription: Subscription) {
+    let put = stored::PutSubscription { subscription: Some(subscription), expected: None };
+    assert_eq!(log.command(Command::PutSubscription(put)), ControlOutcome::SubscriptionPut);
+}
+
+fn wait(log: &mut TestLog, ms: u64) {
+    log.time_ms += ms;
+    log.running_ms += ms;
+}
+
+/// Returns a log with the subscription `s` and ten records, which are 10 s to 1 s old.
+fn ten_records() -> TestLog {
+    let mut log = TestLog::with_orders(0);
+    declare(&mut log, declaration("s", &["orders"]));
+    for _ in 0..10 {
+        log.appended(op(ORDERS, 1));
+        wait(&mut log, 1_000);
+    }
+    log
+}
+
+/// Ships the ten records in five chunks of 100 bytes, which are sealed a second apart.
+fn ship(log: &mut TestLog) {
+    log.command(key_stored(ORDERS, 3));
+    for number in 0..5 {
+        let (intent, base) = (log.next_id().index, u64::from(number) * 2);
+        log.command(seal(ORDERS, base, base + 2));
+        let mut committed = commit(intent, base, base + 2, (number, number + 1));
+        let chunk = committed.chunk.as_mut().unwrap();
+        chunk.first_time_ms = START_MS + base * 1_000;
+        chunk.last_time_ms = chunk.first_time_ms + 1_000;
+        assert_eq!(log.command(Command::ChunkCommitted(committed)), ControlOutcome::Committed);
+        wait(log, 1_000);
+    }
+}
+
+/// Moves the five chunks into a page.
+fn paged(log: &TestLog) -> TestLog {
+    log.recovered(|image| {
+        let stream = &mut image.streams[0];
+        let chunks = std::mem::take(&mut stream.chunks);
+        stream.pages = vec![stored::PageRef {
+            next_offset: 10,
+            chunk_count: 5,
+            total_len: 500,
+            oldest_next_offset: 2,
+            oldest_total_len: 100,
+            oldest_sealed_running_ms: chunks[0].sealed_running_ms,
+            last_time_ms: chunks[4].last_time_ms,
+            sealed_running_ms: chunks[4].sealed_running_ms,
+            ..Default::default()
+        }];
+    })
+}
+
+fn report(stream: &str, stream_id: u64, offset: u64) -> pb::StreamReport {
+    let accepted = Some(pb::Position { stream_id, epoch: 0, offset });
+    pb::StreamReport { stream: stream.into(), accepted, ..Default::default() }
+}
+
+fn at(offset: u64) -> pb::StreamReport {
+    report("orders", ORDERS, offset)
+}
+
+fn in_state(state: PushState, report: pb::StreamReport) -> pb::StreamReport {
+    pb::StreamReport { state: state.into(), ..report }
+}
+
+fn no_position(state: PushState) -> pb::StreamReport {
+    in_state(state, pb::StreamReport { accepted: None, ..at(0) })
+}
+
+fn pusher(name: &str, pod: &str, reports: impl IntoIterator<Item = pb::StreamReport>) -> Pusher {
+    Pusher {
+        caller: Caller::Local,
+        hello: pb::AttachHello { subscription: name.into(), pod: pod.into(), ..Default::default() },
+        uid: "uid".into(),
+        reports: Arc::new(reports.into_iter().map(|it| (it.stream.clone(), it)).collect()),
+        is_failing: false,
+        last_message_at: Instant::now(),
+    }
+}
+
+fn snapshot(log: &TestLog, attached: &[Pusher]) -> LagSnapshot {
+    let mut pushers: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for pusher in attached {
+        pushers.entry(pusher.hello.subscription.clone()).or_default().push(pusher.clone());
+    }
+    LagSnapshot {
+        state: log.state.clone(),
+        live: log.live.clone(),
+        pushers,
+        final_reports: BTreeMap::new(),
+        now: attached.first().map_or_else(Instant::now, |it| it.last_message_at),
+        time_ms: log.time_ms,
+        running_ms: log.running_ms,
+    }
+}
+
+fn stats(snapshot: &LagSnapshot, name: &str) -> pb::SubscriptionStats {
+    snapshot.of(snapshot.state.subscription(name).unwrap()).stats(LISTED_STREAMS, false)
+}
+
+/// Returns the lag of `s` in records and in seconds, and its source, with one Pod per report.
+fn lag(log: &TestLog, reports: &[pb::StreamReport]) -> (Option<u64>, Option<u64>, PositionSource) {
+    let pushers: Vec<_> = reports.iter().map(|it| pusher("s", "", [it.clone()])).collect();
+    let stats = stats(&snapshot(log, &pushers), "s");
+    let source = stats.streams[0].source();
+    assert_eq!(stats.stale_streams, u32::from(source != PositionSource::Reported));
+    (stats.lag_records, stats.lag_ms.map(|ms| ms / 1_000), source)
+}
+
+/// Runs one round, and returns the names of the subscriptions that it recorded.
+async fn record(log: &mut TestLog, pushers: &[Pusher], cursor: &mut String) -> Vec<String> {
+    let round = next_round(&snapshot(log, pushers), cursor).await;
+    let names = round.changes.iter().map(|it| it.name.clone()).collect();
+    let command = stored::RememberPositions { subscriptions: round.changes };
+    assert!(command.encoded_len() <= ENTRY_BYTES_MAX);
+    log.command(Command::RememberPositions(command));
+    *cursor = round.cursor;
+    names
+}
+
+/// Runs one round with one Pod per report, and returns whether it recorded anything.
+async fn remember(log: &mut TestLog, reports: &[pb::StreamReport]) -> bool {
+    let pushers: Vec<_> = reports.iter().map(|it| pusher("s", "", [it.clone()])).collect();
+    !record(log, &pushers, &mut String::new()).await.is_empty()
+}
+
+#[test]
+fn new_subscription_lags_from_its_start() {
+    let mut log = ten_records();
+    assert_eq!(lag(&log, &[]), (Some(10), Some(10), PositionSource::Start));
+    log.command(trim(ORDERS, 4));
+    assert_eq!(lag(&log, &[]), (Some(6), Some(6), PositionSource::Start));
+    let start_from = StoredStartFrom::Latest.into();
+    declare(&mut log, Subscription { start_from, ..declaration("s", &["orders"]) });
+    assert_eq!(lag(&log, &[]), (None, None, PositionSource::Unspecified));
+    log.command(trim(ORDERS, 10));
+    assert_eq!(lag(&log, &[]), (Some(0), Some(0), PositionSource::Start));
+    declare(&mut log, declaration("s", &["missing", "orders"]));
+    let stats = stats(&snapshot(&log, &[]), "s");
+    assert_eq!((stats.lag_records, stats.lag_ms, stats.stale_streams), (None, None, 2));
+}
+
+#[tokio::test]
+async fn pusher_that_is_furthest_behind_is_remembered() {
+    let mut log = ten_records();
+    assert_eq!(lag(&log, &[at(7), at(3), at(9)]), (Some(7), Some(7), PositionSource::Reported));
+    assert!(remember(&mut log, &[at(7), at(3), at(9)]).await);
+    assert!(!remember(&mut log, &[at(8), at(3)]).await, "nothing has changed");
+    assert!(!remember(&mut log, &[]).await);
+    wait(&mut log, 60_000);
+    let remembered = (Some(7), Some(67), PositionSource::Remembered);
+    assert_eq!(lag(&log, &[]), remembered);
+    assert_eq!(lag(&log, &[no_position(PushState::Retrying)]), remembered);
+    assert_eq!(lag(&log, &[at(10), no_position(PushState::Asking)]), remembered);
+}
+
+#[test]
+fn standby_and_replaced_attachments_do_not_count() {
+    let mut log = ten_records();
+    let reconnected = [pusher("s", "p", [at(1)]), pusher("s", "p", [at(10)])];
+    let found = stats(&snapshot(&log, &reconnected), "s");
+    assert_eq!((found.pusher_count, found.lag_records), (1, Some(0)));
+    let mode = StoredDeliveryMode::Exclusive.into();
+    declare(&mut log, Subscription { mode, ..declaration("s", &["orders"]) });
+    for other in [PushState::Standby, PushState::Paused].map(no_position) {
+        let reports = [other, at(10)];
+        assert_eq!(lag(&log, &reports), (Some(0), Some(0), PositionSource::Reported));
+        assert_eq!(lag(&log, &reports[..1]), (Some(10), Some(10), PositionSource::Start));
+    }
+}
+
+#[test]
+fn report_of_a_silent_pusher_is_stale() {
+    let mut snapshot = snapshot(&ten_records(), &[pusher("s", "p", [at(10)])]);
+    snapshot.now += SILENCE_MAX;
+    assert_eq!(stats(&snapshot, "s").stale_streams, 0);
+    snapshot.now += Duration::from_millis(1);
+    assert_eq!(stats(&snapshot, "s").stale_streams, 1);
+}
+
+#[tokio::test]
+async fn position_outside_the_stream_has_an_unknown_lag() {
+    let mut log = ten_records().recovered(|image| {
+        image.epoch = 1;
+        image.streams[0].safe_offsets = vec![stored::SafeOffset { epoch: 1, offset: 5 }];
+    });
+    for (stream_id, epoch, offset, expected) in [
+        (ORDERS, 0, 5, Some(5)),
+        (ORDERS, 0, 6, None),
+        (ORDERS, 1, 10, Some(0)),
+        (ORDERS, 1, 11, None),
+        (ORDERS, 2, 0, None),
+        (ORDERS + 1, 1, 10, None),
+    ] {
+        let accepted = Some(pb::Position { stream_id, epoch, offset });
+        let reports = [pb::StreamReport { accepted, ..at(0) }];
+        assert_eq!(lag(&log, &reports), (expected, expected, PositionSource::Reported));
+        remember(&mut log, &reports).await;
+        assert_eq!(lag(&log, &[]), (expected, expected, PositionSource::Remembered));
+    }
+}
+
+#[tokio::test]
+async fn age_is_exact_once_it_was_known() {
+    let mut log = ten_records();
+    let mut unknown = log.clone();
+    remember(&mut log, &[at(3)]).await;
+    ship(&mut log);
+    assert_eq!([lag(&log, &[]).1, lag(&paged(&log), &[]).1], [Some(12); 2]);
+    assert!(!remember(&mut paged(&log), &[]).await);
+
+    ship(&mut unknown);
+    let claimed = |ms| {
+        let report = pb::StreamReport { unaccepted_time_ms: START_MS + ms, ..at(3) };
+        lag(&unknown, &[report]).1.unwrap()
+    };
+    assert_eq!([1_000, 3_000, 3_001].map(claimed), [13, 12, 13], "the chunk bounds a claim");
+    assert_eq!(lag(&paged(&unknown), &[at(3)]).1, Some(10));
+}
+
+#[tokio::test]
+async fn time_of_a_record_after_the_last_report_is_remembered() {
+    let mut log = ten_records();
+    remember(&mut log, &[at(10)]).await;
+    wait(&mut log, 60_000);
+    assert_eq!(lag(&log, &[]), (Some(0), Some(0), PositionSource::Remembered));
+    log.appended(op(ORDERS, 2));
+    assert!(remember(&mut log, &[]).await);
+    assert!(!remember(&mut log, &[]).await);
+    wait(&mut log, 3_000);
+    assert_eq!(lag(&log, &[]), (Some(2), Some(3), PositionSource::Remembered));
+}
+
+#[test]
+fn records_expire_in_the_last_fifth_of_their_retention() {
+    let mut log = ten_records();
+    ship(&mut log);
+    let expiring =
+        |log: &TestLog| stats(&snapshot(log, &[pusher("s", "p", [at(1)])]), "s").expiring_records;
+    // The chunks were sealed 5 s to 1 s ago.
+    for (retention_ms, retention_bytes, expected) in [
+        (0, 0, 0),
+        (6_251, 0, 0),
+        (6_250, 0, 1),
+        (3_750, 0, 5),
+        (1_250, 0, 9),
+        (0, 501, 0),
+        (0, 500, 1),
+        (0, 250, 5),
+    ] {
+        let log = log.recovered(|image| {
+            let settings =
+                pb::StreamSettings { retention_ms, retention_bytes, ..Default::default() };
+            image.streams[0].settings = Some(settings);
+        });
+        let found = [expiring(&log), expiring(&paged(&log))];
+        assert_eq!(found, [expected; 2], "{retention_ms} ms, {retention_bytes} bytes");
+    }
+    log.command(trim(ORDERS, 4));
+    assert_eq!(expiring(&log), 3, "removed records count");
+}
+
+#[tokio::test]
+async fn unreadable_stream_reveals_nothing_and_is_not_remembered() {
+    const OWN: &str = "spiffe://td/ns/a/sa/x";
+    const ALL: &str = "spiffe://td/ns/a/sa/*";
+    for (account, reader, is_readable) in [
+        (OWN, OWN, true),
+        (OWN, ALL, true),
+        (ALL, OWN, true),
+        (OWN, "spiffe://td/ns/a/sa/y", false),
+        (ALL, "spiffe://td/ns/ab/sa/*", false),
+    ] {
+        let mut log = TestLog::with_orders(3).recovered(|image| {
+            let readers = vec![reader.to_owned()];
+            image.streams[0].name = "bank/orders".into();
+            image.streams[0].permissions =
+                Some(pb::StreamPermissions { readers, ..Default::default() });
+        });
+        let service_accounts = vec![account.to_owned()];
+        declare(
+            &mut log,
+            Subscription { service_accounts, ..declaration("a/s", &["bank/orders"]) },
+        );
+        let found = stats(&snapshot(&log, &[]), "a/s");
+        let expected = is_readable.then_some(3);
+        assert_eq!((found.lag_records, found.streams[0].next_offset), (expected, expected));
+
+        let caller = Caller::Authenticated { identity: OWN.parse().unwrap(), namespace_uid: None };
+        let pushers = [Pusher { caller, ..pusher("a/s", "p", [report("bank/orders", ORDERS, 0)]) }];
+        assert_eq!(stats(&snapshot(&log, &pushers), "a/s").lag_records, expected);
+        let recorded = record(&mut log, &pushers, &mut String::new()).await;
+        assert_eq!(recorded.len(), usize::from(is_readable), "{account} {reader}");
+    }
+}
+
+/// Returns three subscriptions of the same streams, and the reports of a pusher at their start.
+fn large_subscriptions(names: [&str; 3]) -> (TestLog, Vec<pb::StreamReport>) {
+    let mut log = TestLog::bootstrapped();
+    let reports: Vec<_> = (0..SUBSCRIPTION_STREAMS_MAX as u64)
+        .map(|number| report(&format!("{number:04}"), ID_MAX - number, 0))
+        .collect();
+    for report in &reports {
+        log.command(create(&report.stream, report.accepted.unwrap().stream_id));
+    }
+    let streams: Vec<_> = reports.iter().map(|it| it.stream.as_str()).collect();
+    for name in names {
+        declare(&mut log, declaration(name, &streams));
+    }
+    (log, reports)
+}
+
+#[tokio::test]
+async fn large_subscriptions_do_not_hide_a_halt() {
+    let (mut log, mut reports) = large_subscriptions(["a", "b", "c"]);
+    log.appended(op(ID_MAX - 500, 7));
+    log.appended(op(ID_MAX - 600, 9));
+    for report in &mut reports {
+        report.message = "x".repeat(1_000);
+    }
+    let mut pushers = ["a", "b"].map(|name| pusher(name, "p", reports.clone())).to_vec();
+    reports[1_023].set_state(PushState::HaltedRejected);
+    reports[1_022].set_state(PushState::Retrying);
+    reports[1_021].accepted.as_mut().unwrap().offset = 1;
+    pushers.push(pusher("c", "p", reports));
+    let snapshot = snapshot(&log, &pushers);
+
+    let mut request = pb::ListSubscriptionStatsRequest::default();
+    let page = snapshot.page(&request).await;
+    let totals = page
+        .subscriptions
+        .iter()
+        .map(|it| (it.halted_streams, it.retrying_streams, it.lag_records, it.streams_omitted));
+    let healthy = (0, 0, Some(16), 1_014);
+    assert_eq!(totals.collect::<Vec<_>>(), [healthy, healthy, (1, 1, None, 1_014)]);
+    let worst = page.subscriptions[2].streams.iter().map(|it| &it.report.as_ref().unwrap().stream);
+    assert_eq!(worst.take(6).collect::<Vec<_>>(), ["1023", "1022", "1021", "0600", "0500", "0000"]);
+
+    request.streams_max = u32::MAX;
+    for (name, halted, more) in [("a", 0, true), ("b", 0, true), ("c", 1, false)] {
+        let page = snapshot.page(&request).await;
+        assert!((STATS_BYTES_MAX * 9 / 10..=STATS_BYTES_MAX).contains(&page.encoded_len()));
+        let [only] = &page.subscriptions[..] else { panic!("not one subscription") };
+        assert_eq!((&*only.name, only.halted_streams, page.more), (name, halted, more));
+        assert_eq!(count(only.streams.len()) + only.streams_omitted, 1_024);
+        request.after = name.into();
+    }
+    let request =
+        pb::ListSubscriptionStatsRequest { name: "b".into(), after: "".into(), ..request };
+    let page = self::snapshot(&log, &[]).page(&request).await;
+    let listed: Vec<_> =
+        page.subscriptions.iter().map(|it| (&*it.name, it.streams.len())).collect();
+    assert_eq!(listed, [("b", LISTED_STREAMS_MAX)]);
+}
+
+#[tokio::test]
+async fn subscriptions_take_turns_when_an_entry_is_full() {
+    let names = ["a", "b", "c"].map(|name| name.repeat(NAME_BYTES_MAX));
+    let (mut log, mut reports) = large_subscriptions(names.each_ref().map(String::as_str));
+    let mut cursor = String::new();
+    for (round, expected) in (0..).zip(["ab", "ca", "bc"]) {
+        // These are the largest numbers that a pusher can get recorded.
+        for report in &mut reports {
+            let offset = u64::MAX - round;
+            report.accepted = Some(pb::Position { stream_id: u64::MAX, epoch: u32::MAX, offset });
+            report.parked_in_a_row = u32::MAX;
+        }
+        let pushers = names.each_ref().map(|name| pusher(name, "p", reports.clone()));
+        let recorded = record(&mut log, &pushers, &mut cursor).await;
+        assert_eq!(recorded.iter().map(|name| &name[..1]).collect::<String>(), expected);
+    }
+}

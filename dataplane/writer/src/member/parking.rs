@@ -1,0 +1,321 @@
+//! Decides whether a pusher may copy rejected records to its subscription's parking stream.
+//!
+//! A copy must not reach a reader whom the source's owner has not allowed. So the target must have
+//! the same owner, and each of its readers must be able to read the source.
+//!
+//! The refusals name no stream and no identity. A pusher may not learn who reads a stream, and an
+//! assignment may contain 1,024 of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pyramid_protocol::Grantee;
+use pyramid_protocol::pb::stored::v1::Subscription;
+
+use super::permissions::{AccessDecision, Caller, Permission};
+use crate::state::{State, Stream, namespace};
+
+/// A set of the target's readers, with one bit for each.
+type ReaderSet = u128;
+
+/// The maximum number of identities and wildcards that may read a parking stream. With this limit,
+/// one pass over the permissions of the namespace checks all sources.
+const PARKING_READERS_MAX: usize = ReaderSet::BITS as usize;
+
+/// The reason why the records of a stream must not be parked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ParkingRefusal {
+    #[error("the stream does not exist, or the pusher may not read it")]
+    SourceNotFound,
+    #[error(
+        "the parking stream is not in the namespace of the rejected record's stream; choose one \
+         that is"
+    )]
+    OtherNamespace,
+    #[error(
+        "the parking stream does not exist, or the pusher may not append to it; create it, with \
+         the pusher's identity among its appenders"
+    )]
+    TargetNotFound,
+    #[error("the parking stream is closed; reopen it, or choose another one")]
+    TargetClosed,
+    #[error(
+        "the parking stream has more than {PARKING_READERS_MAX} readers, including those of its \
+         subscriptions; remove some, or grant access to whole namespaces"
+    )]
+    TooManyReaders,
+    #[error(
+        "the parking stream has a reader that may not read the rejected record's stream; remove \
+         it from the parking stream and its subscriptions, or allow it to read both"
+    )]
+    ExtraReader,
+}
+
+/// Returns the refusal, if any, for each source. A source is `None` if it does not exist or the
+/// caller may not read it.
+pub(crate) fn refusals(
+    state: &State,
+    caller: &Caller,
+    target: &str,
+    sources: &[Option<&Stream>],
+) -> Vec<Option<ParkingRefusal>> {
+    let found = ParkingTarget::find(state, caller, target);
+    // For each source, the target's readers that are not yet known to be allowed to read it.
+    let extra_readers = sources.iter().map(|source| {
+        let source = source.ok_or(ParkingRefusal::SourceNotFound)?;
+        if namespace(source.name.as_str()) != namespace(target) {
+            return Err(ParkingRefusal::OtherNamespace);
+        }
+        let found = found.as_ref().map_err(|refusal| *refusal)?;
+        // A namespace that was created again has another owner.
+        let uid = &source.object.namespace_uid;
+        if !uid.is_empty() && *uid != found.stream.object.namespace_uid {
+            return Err(ParkingRefusal::OtherNamespace);
+        }
+        if source.closed && found.readers != 0 {
+            return Err(ParkingRefusal::ExtraReader);
+        }
+        Ok((source, found.readers & !found.covered_by(&source.permissions.readers)))
+    });
+    let mut extra_readers: Vec<_> = extra_readers.collect();
+    if let Ok(found) = &found {
+        for subscription in state.subscriptions_beside(target) {
+            let covered = found.covered_by(&subscription.service_accounts);
+            if covered == 0 {
+                continue;
+            }
+            for (source, extra) in extra_readers.iter_mut().flatten() {
+                if *extra & covered != 0 && has_stream(subscription, source) {
+                    *extra &= !covered;
+                }
+            }
+        }
+    }
+    let refusals = extra_readers.into_iter().map(|checked| match checked {
+        Ok((_, extra)) => (extra != 0).then_some(ParkingRefusal::ExtraReader),
+        Err(refusal) => Some(refusal),
+    });
+    refusals.collect()
+}
+
+/// An open stream to which the caller may append.
+struct ParkingTarget<'a> {
+    stream: &'a Stream,
+    /// All of its readers.
+    readers: ReaderSet,
+    /// The readers that each entry of a permission list would cover.
+    by_grantee: BTreeMap<String, ReaderSet>,
+}
+
+impl<'a> ParkingTarget<'a> {
+    fn find(state: &'a State, caller: &Caller, name: &str) -> Result<Self, ParkingRefusal> {
+        let stream = name.parse().ok().and_then(|name| state.stream_by_name(&name));
+        let stream = stream
+            .filter(|it| caller.access(Permission::Append, it, state) == AccessDecision::Allowed)
+            .ok_or(ParkingRefusal::TargetNotFound)?;
+        if stream.closed {
+            return Err(ParkingRefusal::TargetClosed);
+        }
+        let subscriptions = state.subscriptions_beside(name).filter(|it| has_stream(it, stream));
+        let subscribers = subscriptions.flat_map(|it| &it.service_accounts);
+        let mut readers = BTreeSet::new();
+        for reader in stream.permissions.readers.iter().chain(subscribers) {
+            readers.insert(reader);
+            if readers.len() > PARKING_READERS_MAX {
+                return Err(ParkingRefusal::TooManyReaders);
+            }
+        }
+        let mut target = Self { stream, readers: 0, by_grantee: BTreeMap::new() };
+        for (number, reader) in readers.into_iter().enumerate() {
+            let bit: ReaderSet = 1 << number;
+            target.readers |= bit;
+            // A wildcard is not an identity, so only the same wildcard covers it.
+            let wildcard = reader.parse().ok().and_then(|it| Grantee::service_accounts_of(&it));
+            for grantee in wildcard.into_iter().chain([reader.clone()]) {
+                *target.by_grantee.entry(grantee).or_default() |= bit;
+            }
+        }
+        Ok(target)
+    }
+
+    /// Returns the readers that a permission list covers.
+    fn covered_by(&self, grantees: &[String]) -> ReaderSet {
+        let covered = grantees.iter().filter_map(|grantee| self.by_grantee.get(grantee));
+        covered.fold(0, |all, readers| all | readers)
+    }
+}
+
+fn has_stream(subscription: &Subscription, stream: &Stream) -> bool {
+    subscription.streams.binary_search_by(|name| name.as_str().cmp(stream.name.as_str())).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::pb::stored::v1 as stored;
+    use pyramid_protocol::pb::stored::v1::command::Command;
+    use pyramid_protocol::pb::v1 as pb;
+
+    use super::ParkingRefusal::*;
+    use super::*;
+    use crate::state::ControlOutcome;
+    use crate::state::tests::fixture::{TestLog, create, object, set_closed};
+
+    const PUSHER: &str = "spiffe://td/ns/a/sa/pusher";
+    const X: &str = "spiffe://td/ns/a/sa/x";
+    const Y: &str = "spiffe://td/ns/a/sa/y";
+    const ALL_OF_A: &str = "spiffe://td/ns/a/sa/*";
+    const ALL_OF_B: &str = "spiffe://td/ns/b/sa/*";
+
+    fn texts(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(|text| (*text).to_owned()).collect()
+    }
+
+    fn add_stream(log: &mut TestLog, name: &str, id: u64, appenders: &[&str], readers: &[&str]) {
+        let Command::CreateStream(mut command) = create(name, id) else { panic!("not a creation") };
+        let (appenders, readers) = (texts(appenders), texts(readers));
+        command.permissions = Some(pb::StreamPermissions { appenders, readers, managers: vec![] });
+        assert_eq!(log.command(Command::CreateStream(command)), ControlOutcome::Created);
+    }
+
+    fn subscribe(log: &mut TestLog, name: &str, stream: &str, accounts: &[&str]) {
+        let put = pb::PutSubscription {
+            name: name.into(),
+            streams: texts(&[stream]),
+            service_accounts: texts(accounts),
+            ..Default::default()
+        };
+        let subscription = Some(Subscription { object: object(1), ..put.content() });
+        let put = stored::PutSubscription { subscription, expected: None };
+        assert_eq!(log.command(Command::PutSubscription(put)), ControlOutcome::SubscriptionPut);
+    }
+
+    /// Returns a log with the source `a/in` and the target `a/out`, which have these readers.
+    fn with_readers(of_source: &[&str], of_target: &[&str]) -> TestLog {
+        let mut log = TestLog::bootstrapped();
+        add_stream(&mut log, "a/in", 1, &[], of_source);
+        add_stream(&mut log, "a/out", 2, &[PUSHER], of_target);
+        log
+    }
+
+    fn pusher() -> Caller {
+        Caller::Authenticated { identity: PUSHER.parse().unwrap(), namespace_uid: None }
+    }
+
+    fn check(log: &TestLog, caller: &Caller, target: &str) -> Option<ParkingRefusal> {
+        let source = log.state.stream_by_name(&"a/in".parse().unwrap()).map(|it| &**it);
+        refusals(&log.state, caller, target, &[source])[0]
+    }
+
+    /// Every way to grant each of two entries on the target is combined with every way to grant two
+    /// on the source. The result must agree with the permission check of a read.
+    #[test]
+    fn parking_is_allowed_only_if_no_identity_gains_access() {
+        let grantees = [X, Y, ALL_OF_A, ALL_OF_B];
+        let identities = [X, Y, "spiffe://td/ns/a/sa/z", "spiffe://td/ns/b/sa/x"];
+        // A grantee is a reader, or has a subscription in this namespace.
+        let ways = [None, Some("a"), Some("a-b")];
+        let grants: Vec<_> = grantees.iter().flat_map(|it| ways.map(|way| (*it, way))).collect();
+        let pairs: Vec<_> = (0..grants.len())
+            .flat_map(|first| (first..grants.len()).map(move |second| (first, second)))
+            .map(|(first, second)| [grants[first], grants[second]])
+            .collect();
+        let direct = |pair: &[(&'static str, Option<&str>)]| -> Vec<&str> {
+            pair.iter().filter(|(_, way)| way.is_none()).map(|(grantee, _)| *grantee).collect()
+        };
+        let mut allowed = 0;
+        for (of_source, of_target) in pairs.iter().flat_map(|a| pairs.iter().map(move |b| (a, b))) {
+            let mut log = with_readers(&direct(of_source), &direct(of_target));
+            let all = of_source.iter().chain(of_target).zip(["a/in", "a/in", "a/out", "a/out"]);
+            for (number, ((grantee, way), stream)) in all.enumerate() {
+                if let Some(namespace) = way {
+                    subscribe(&mut log, &format!("{namespace}/{number}"), stream, &[grantee]);
+                }
+            }
+            let reads = |identity: &str, stream: &str| {
+                let identity = identity.parse().unwrap();
+                let caller = Caller::Authenticated { identity, namespace_uid: None };
+                let stream = log.state.stream_by_name(&stream.parse().unwrap()).unwrap();
+                caller.access(Permission::Read, stream, &log.state) == AccessDecision::Allowed
+            };
+            let leaks = identities.iter().any(|it| reads(it, "a/out") && !reads(it, "a/in"));
+            let refusal = check(&log, &pusher(), "a/out");
+            assert_eq!(refusal, leaks.then_some(ExtraReader), "{of_source:?} {of_target:?}");
+            allowed += usize::from(!leaks);
+        }
+        assert!(allowed > 0 && allowed < pairs.len().pow(2), "{allowed}");
+    }
+
+    #[test]
+    fn each_source_has_its_own_refusal() {
+        let mut log = with_readers(&[X], &[X]);
+        add_stream(&mut log, "a/private", 3, &[], &[]);
+        add_stream(&mut log, "a/subscribed", 4, &[], &[]);
+        add_stream(&mut log, "b/other", 5, &[], &[X]);
+        add_stream(&mut log, "a/closed", 6, &[], &[X]);
+        log.command(set_closed(6, true));
+        subscribe(&mut log, "a/", "a/subscribed", &[X]);
+        let sources = ["a/in", "a/private", "a/subscribed", "b/other", "a/closed", "a/none"]
+            .map(|name| log.state.stream_by_name(&name.parse().unwrap()).map(|it| &**it));
+        let extra = Some(ExtraReader);
+        assert_eq!(
+            refusals(&log.state, &Caller::Local, "a/out", &sources),
+            [None, extra, None, Some(OtherNamespace), extra, Some(SourceNotFound)]
+        );
+    }
+
+    #[test]
+    fn streams_without_a_namespace_share_one() {
+        let mut log = TestLog::bootstrapped();
+        add_stream(&mut log, "in", 1, &[], &[]);
+        add_stream(&mut log, "out", 2, &[PUSHER], &[]);
+        let check = |log: &TestLog| {
+            let source = log.state.stream_by_name(&"in".parse().unwrap()).map(|it| &**it);
+            refusals(&log.state, &pusher(), "out", &[source])[0]
+        };
+        subscribe(&mut log, "s", "out", &[X]);
+        subscribe(&mut log, "a/s", "in", &[X]);
+        assert_eq!(check(&log), Some(ExtraReader));
+        subscribe(&mut log, "t", "in", &[X]);
+        assert_eq!(check(&log), None);
+    }
+
+    #[test]
+    fn hidden_target_looks_nonexistent() {
+        let mut log = with_readers(&[], &[]);
+        add_stream(&mut log, "a/hidden", 3, &[X], &[X]);
+        add_stream(&mut log, "a/closed", 4, &[PUSHER], &[]);
+        add_stream(&mut log, "b/hidden", 5, &[X], &[]);
+        log.command(set_closed(4, true));
+        let targets = ["a/out", "a/none", "a/hidden", "a/closed", "b/none", "b/hidden"];
+        let (missing, other) = (Some(TargetNotFound), Some(OtherNamespace));
+        assert_eq!(
+            targets.map(|target| check(&log, &pusher(), target)),
+            [None, missing, missing, missing, other, other]
+        );
+        assert_eq!(check(&log, &Caller::Local, "a/closed"), Some(TargetClosed));
+    }
+
+    #[test]
+    fn target_from_a_deleted_namespace_is_refused() {
+        for (uid, expected) in [("new", None), ("old", Some(OtherNamespace))] {
+            let log = with_readers(&[], &[]).recovered(|image| {
+                for (stream, uid) in image.streams.iter_mut().zip(["new", uid]) {
+                    stream.object.as_mut().unwrap().namespace_uid = uid.into();
+                }
+            });
+            assert_eq!(check(&log, &pusher(), "a/out"), expected);
+        }
+    }
+
+    #[test]
+    fn readers_of_the_target_are_limited() {
+        let readers: Vec<_> = (0..PARKING_READERS_MAX).map(|it| format!("{X}{it:03}")).collect();
+        let readers: Vec<_> = readers.iter().map(String::as_str).collect();
+        let but_last = with_readers(&readers[..PARKING_READERS_MAX - 1], &readers);
+        assert_eq!(check(&but_last, &pusher(), "a/out"), Some(ExtraReader));
+        let mut log = with_readers(&[ALL_OF_A], &readers);
+        subscribe(&mut log, "a/s", "a/out", &readers[..1]);
+        assert_eq!(check(&log, &pusher(), "a/out"), None);
+        subscribe(&mut log, "a/t", "a/out", &[Y]);
+        assert_eq!(check(&log, &pusher(), "a/out"), Some(TooManyReaders));
+    }
+}

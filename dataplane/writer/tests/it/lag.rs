@@ -1,0 +1,190 @@
+//! Tests of the lag that a Writer knows without a pusher. The clock is paused.
+
+use std::time::Duration;
+
+use pyramid_protocol::pb::v1::{self as pb, PositionSource, attach_request, attach_response};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+use crate::harness::{Writer, eventually, object_ref, refusal, subscription, wait_until};
+use crate::machine::Machine;
+use crate::replicas::{Cluster, other_replicas};
+
+/// This is long enough for the leader to record a position.
+const RECORDED_AFTER: Duration = Duration::from_secs(11);
+
+/// Returns the statistics of the subscription `s`.
+pub(crate) async fn stats(writer: &Writer) -> pb::SubscriptionStats {
+    let request = pb::ListSubscriptionStatsRequest { name: "s".into(), ..Default::default() };
+    let page = writer.admin.clone().list_subscription_stats(request).await.unwrap();
+    page.into_inner().subscriptions.pop().unwrap()
+}
+
+async fn lag(writer: &Writer) -> (Option<u64>, PositionSource) {
+    let stats = stats(writer).await;
+    (stats.lag_records, stats.streams[0].source())
+}
+
+/// A pusher of the subscription `s`.
+struct Pusher {
+    requests: mpsc::Sender<pb::AttachRequest>,
+    responses: Streaming<pb::AttachResponse>,
+    /// The stream `a` in the first assignment.
+    assigned: pb::AssignedStream,
+}
+
+impl Pusher {
+    async fn attach(writer: &Writer) -> Self {
+        let (requests, receiver) = mpsc::channel(1);
+        let hello = pb::AttachHello { subscription: "s".into(), ..Default::default() };
+        let message = Some(attach_request::Message::Hello(hello));
+        requests.send(pb::AttachRequest { message }).await.unwrap();
+        let call = writer.calls.clone().attach(ReceiverStream::new(receiver)).await;
+        let mut responses = call.unwrap().into_inner();
+        let first = responses.message().await.unwrap().unwrap().message;
+        let Some(attach_response::Message::Assignment(mut assignment)) = first else {
+            panic!("no assignment: {first:?}");
+        };
+        Self { requests, responses, assigned: assignment.streams.remove(0) }
+    }
+
+    async fn report(&self, accepted: pb::Position, parked_in_a_row: u32) {
+        let (stream, accepted) = ("a".into(), Some(accepted));
+        let report = pb::StreamReport { stream, accepted, parked_in_a_row, ..Default::default() };
+        let report = attach_request::Message::Report(pb::AttachReport { streams: vec![report] });
+        self.requests.send(pb::AttachRequest { message: Some(report) }).await.unwrap();
+    }
+
+    /// Detaches, and checks that there was no second assignment.
+    async fn leave(mut self) {
+        drop(self.requests);
+        assert_eq!(self.responses.message().await.unwrap(), None);
+    }
+}
+
+/// Appends three records to `a`, declares `s`, and returns the position after the first record.
+async fn three_records(writer: &mut Writer) -> pb::Position {
+    writer.append("a", &["1", "2", "3"]).await;
+    writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
+    let info = writer.info("a").await;
+    pb::Position { stream_id: info.stream_id, epoch: info.epoch, offset: 1 }
+}
+
+async fn report_and_leave(writer: &Writer, position: pb::Position) {
+    let pusher = Pusher::attach(writer).await;
+    pusher.report(position, 0).await;
+    pusher.leave().await;
+    wait_until("the detach", async || stats(writer).await.pusher_count == 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lag_grows_without_a_pusher_and_survives_a_restart() {
+    let (mut machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let position = three_records(&mut writer).await;
+    assert_eq!(lag(&writer).await, (Some(3), PositionSource::Start));
+    report_and_leave(&writer, position).await;
+    assert_eq!(lag(&writer).await, (Some(2), PositionSource::Remembered));
+    writer.append("a", &["4"]).await;
+    sleep(RECORDED_AFTER).await;
+
+    // The first start replays the log, and the second reads a checkpoint.
+    machine.kill(writer).await;
+    let mut writer = machine.start(&[]).await;
+    assert_eq!(lag(&writer).await, (Some(3), PositionSource::Remembered));
+    writer.seal("a").await;
+    writer.stop().await;
+    let writer = machine.start(&[]).await;
+    assert_eq!(lag(&writer).await, (Some(3), PositionSource::Remembered));
+    let before = stats(&writer).await.lag_ms.unwrap();
+    sleep(Duration::from_secs(60)).await;
+    let after = stats(&writer).await.lag_ms.unwrap();
+    assert!(before >= 11_000 && after >= before + 60_000, "{before} ms, then {after} ms");
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lag_survives_a_change_of_leader() {
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let leader = cluster.leader().await;
+    let position = three_records(&mut cluster[leader]).await;
+    let end = cluster[leader].info("a").await.next_offset;
+    report_and_leave(&cluster[leader], position).await;
+    let follower = &mut cluster[other_replicas(leader)[0]].admin;
+    let refused = follower.list_subscription_stats(pb::ListSubscriptionStatsRequest::default());
+    assert_eq!(refusal(refused.await.unwrap_err()).reason(), pb::Reason::NotLeader);
+    sleep(RECORDED_AFTER).await;
+    cluster.kill(leader).await;
+    let leader = cluster.leader().await;
+    cluster[leader].append("a", &["4"]).await;
+    assert_eq!(lag(&cluster[leader]).await, (Some(end), PositionSource::Remembered));
+    assert!(stats(&cluster[leader]).await.lag_ms >= Some(11_000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn positions_are_written_at_a_bounded_rate_and_only_if_changed() {
+    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let position = three_records(&mut writer).await;
+    let pusher = Pusher::attach(&writer).await;
+    // The other background work of a new Writer ends in this time.
+    for _ in 0..3 {
+        pusher.report(position, 0).await;
+        sleep(RECORDED_AFTER).await;
+    }
+    for (is_changing, expected) in [(false, 0), (true, 4)] {
+        let before = writer.get_info().await.applied_index;
+        for count in 1..=200 {
+            pusher.report(position, if is_changing { count } else { 0 }).await;
+            sleep(Duration::from_millis(100)).await;
+        }
+        assert_eq!(writer.get_info().await.applied_index - before, expected);
+    }
+    pusher.leave().await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_pusher_continues_the_count_of_parked_records() {
+    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let position = three_records(&mut writer).await;
+    let mut expected = (None, 0);
+    for (generation, count) in [(1, 7), (2, 8), (3, 0), (4, 0)] {
+        // The next pusher gets the count from the log, or from the final report.
+        let delay = if generation % 2 == 0 { RECORDED_AFTER } else { Duration::ZERO };
+        let pusher = Pusher::attach(&writer).await;
+        assert_eq!((pusher.assigned.parked_up_to, pusher.assigned.parked_in_a_row), expected);
+        pusher.report(position, count).await;
+        sleep(delay).await;
+        // This makes the Writer compute the assignment again.
+        writer.put_subscription(subscription("other", generation, &["a"])).await.unwrap();
+        pusher.leave().await;
+        sleep(delay).await;
+        expected = ((count > 0).then_some(position), count);
+    }
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_object_does_not_inherit_a_final_report() {
+    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let position = three_records(&mut writer).await;
+    report_and_leave(&writer, position).await;
+    let object = Some(object_ref("another", 1));
+    let put = pb::PutSubscription { object, ..subscription("s", 1, &["a"]) };
+    writer.put_subscription(put).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(lag(&writer).await, (Some(3), PositionSource::Start));
+        sleep(RECORDED_AFTER).await;
+    }
+    writer.stop().await;
+}
+
+/// Waits until a pusher of `s` has reported `stream`, and returns the statistics.
+pub(crate) async fn wait_for_report(writer: &Writer, stream: &str) -> pb::SubscriptionStats {
+    let is_reported = |it: &pb::StreamProgress| {
+        !it.pod.is_empty() && it.report.as_ref().unwrap().stream == stream
+    };
+    let find = async || Some(stats(writer).await).filter(|it| it.streams.iter().any(is_reported));
+    eventually("the report", find).await
+}

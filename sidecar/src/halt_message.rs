@@ -1,0 +1,181 @@
+//! Explains a halt and names the commands that end it. This module performs no I/O.
+
+use pyramid_protocol::text::truncate;
+use pyramid_protocol::{Offset, Position, PositionToken};
+
+use crate::negotiation::{HaltReason, StreamView};
+use crate::status::StreamKey;
+
+/// The part of a report's message that the Writer keeps. The cause is shortened so that the
+/// commands at the end fit.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 1000;
+/// The room that the commands leave for the cause. Names that are too long for that are replaced
+/// by placeholders, because a truncated name could be that of another stream.
+const CAUSE_BYTES_MIN: usize = 200;
+
+/// What the pusher has found out since the stream was halted.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HaltContext {
+    /// The leader's latest view, from which the target of a move is suggested.
+    pub(crate) stream: Option<StreamView>,
+    /// The reason why the move that an administrator has recorded was not made.
+    pub(crate) failed_move: Option<String>,
+}
+
+/// Returns the message for a halt, of at most [`MESSAGE_BYTES_MAX`] bytes.
+pub(crate) fn halt_message(key: &StreamKey, halt: &HaltReason, context: &HaltContext) -> String {
+    let mut commands = advice(&key.subscription, key.stream.as_str(), halt, context.stream);
+    if commands.len() > MESSAGE_BYTES_MAX - CAUSE_BYTES_MIN {
+        commands = advice("NAME", "STREAM", halt, context.stream);
+    }
+    let room = MESSAGE_BYTES_MAX - commands.len();
+    let note = match (halt, &context.failed_move) {
+        (HaltReason::Rejected { not_parked: Some(why), .. }, _) => {
+            format!("; the record was not parked, because {why}")
+        }
+        (_, Some(why)) => format!("; the recorded move was not made: {why}"),
+        (_, None) => String::new(),
+    };
+    let cause = cause(halt);
+    let note = truncate(&note, room - cause.len().min(room / 2));
+    let cause = truncate(&cause, room - note.len());
+    // The application's reason may quote a record, which must not reach a terminal unchanged.
+    format!("{cause}{note}").replace(char::is_control, " ") + &commands
+}
+
+fn cause(halt: &HaltReason) -> String {
+    match halt {
+        HaltReason::StreamReplaced { stored, now } => {
+            format!("the application is at {stored}, but the stream was recreated with id {now}")
+        }
+        HaltReason::EpochChanged { stored, safe } => {
+            let lost = safe.map_or("before that position".to_owned(), |at| format!("above {at}"));
+            format!("the application is at {stored}, but the Writer has lost records {lost}")
+        }
+        HaltReason::Trimmed { stored } => {
+            format!("the application is at {stored}, but the next records were trimmed")
+        }
+        HaltReason::AheadOfStream { stored, next } => {
+            format!("the application is at {stored}, but the stream ends at {next}")
+        }
+        HaltReason::Rejected { offset, reason, .. } => {
+            format!("the application rejected the record at offset {offset}: {reason}")
+        }
+    }
+}
+
+fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<StreamView>) -> String {
+    // A name that starts with a dash must not be taken for a flag.
+    let name = shell_quote(subscription);
+    let command = |verb: &str, flags: &str| match subscription.starts_with('-') {
+        true => format!("`pyramid sub {verb}{flags} -- {name}`"),
+        false => format!("`pyramid sub {verb} {name}{flags}`"),
+    };
+    let separator = if stream.starts_with('-') { '=' } else { ' ' };
+    let stream = format!(" --stream{separator}{}", shell_quote(stream));
+    let (stored, first_step, offset) = match *halt {
+        HaltReason::Rejected { offset, .. } => {
+            let skip = command("skip", &format!("{stream} --offset {offset} --reason TEXT"));
+            return format!("; fix the cause and run {}, or run {skip}", command("retry", ""));
+        }
+        HaltReason::StreamReplaced { stored, .. } => {
+            (stored, "decide what to do with the old records", Some(Offset::START))
+        }
+        HaltReason::EpochChanged { stored, safe } => (stored, "undo their effects", safe),
+        HaltReason::Trimmed { stored } => (stored, "restore the missing data", Some(stored.offset)),
+        HaltReason::AheadOfStream { stored, next } => (stored, "find the cause", Some(next)),
+    };
+    let to = match (view, offset) {
+        (Some(StreamView { stream_id, epoch, first_offset, .. }), Some(offset)) => {
+            let offset = offset.max(first_offset);
+            PositionToken(Position { stream_id, epoch, offset }).to_string()
+        }
+        // A guess could leave records out or repeat them.
+        (Some(view), None) => format!("{}:{}:OFFSET", view.stream_id, view.epoch),
+        (None, _) => "ID:EPOCH:OFFSET".to_owned(),
+    };
+    let flags = format!("{stream} --from {} --to {to} --reason TEXT", PositionToken(stored));
+    format!("; {first_step}, then run {}", command("move", &flags))
+}
+
+fn shell_quote(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:@%+,".contains(c);
+    if word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', "'\\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::StreamId;
+
+    use super::*;
+    use crate::parking::NotParked;
+
+    fn message(subscription: &str, stream: &str, halt: &HaltReason) -> String {
+        let key = StreamKey { subscription: subscription.into(), stream: stream.parse().unwrap() };
+        let (first_offset, next_offset) = (Offset::new(5), Offset::new(20));
+        let stream_id = StreamId::new(8).unwrap();
+        let stream = Some(StreamView { stream_id, epoch: 2, first_offset, next_offset });
+        halt_message(&key, halt, &HaltContext { stream, failed_move: None })
+    }
+
+    fn rejected(reason: &str, not_parked: Option<NotParked>) -> HaltReason {
+        HaltReason::Rejected { offset: Offset::new(4), reason: reason.to_owned(), not_parked }
+    }
+
+    #[test]
+    fn rejection_names_retry_and_skip() {
+        assert_eq!(
+            message("shop/s", "shop/a", &rejected("bad\x1b[2J", None)),
+            "the application rejected the record at offset 4: bad [2J; fix the cause and run \
+             `pyramid sub retry shop/s`, or run `pyramid sub skip shop/s --stream shop/a \
+             --offset 4 --reason TEXT`"
+        );
+    }
+
+    #[test]
+    fn other_halts_name_a_move_into_the_stream() {
+        let stream_id = StreamId::new(8).unwrap();
+        let stored = Position { stream_id, epoch: 1, offset: Offset::new(3) };
+        for (halt, to) in [
+            (HaltReason::StreamReplaced { stored, now: stream_id }, "8:2:5"),
+            (HaltReason::Trimmed { stored }, "8:2:5"),
+            (HaltReason::EpochChanged { stored, safe: Some(Offset::new(9)) }, "8:2:9"),
+            (HaltReason::EpochChanged { stored, safe: None }, "8:2:OFFSET"),
+            (HaltReason::AheadOfStream { stored, next: Offset::new(12) }, "8:2:12"),
+        ] {
+            let command = format!("move s --stream a --from 8:1:3 --to {to} --reason TEXT`");
+            let message = message("s", "a", &halt);
+            assert!(message.ends_with(&command), "{message}");
+        }
+    }
+
+    #[test]
+    fn names_are_quoted_for_a_shell() {
+        for (subscription, stream, command) in [
+            ("a b", "it's $x", r"skip 'a b' --stream 'it'\''s $x' --offset 4 --reason TEXT`"),
+            ("-s", "-a", "skip --stream=-a --offset 4 --reason TEXT -- -s`"),
+        ] {
+            let message = message(subscription, stream, &rejected("bad", None));
+            assert!(message.ends_with(command), "{message}");
+        }
+    }
+
+    #[test]
+    fn commands_survive_long_reasons_and_names() {
+        let halt = rejected(&"r".repeat(700), Some(NotParked::Refused("w".repeat(2000))));
+        let subscription = "s".repeat(256);
+        let fixed = advice(&subscription, "a", &halt, None).len() - 1;
+        let longest = "a".repeat(MESSAGE_BYTES_MAX - CAUSE_BYTES_MIN - fixed);
+        for (stream, shown) in
+            [("a", "a"), (&longest, &longest), (&format!("{longest}a"), "STREAM")]
+        {
+            let message = message(&subscription, stream, &halt);
+            assert_eq!(message.len(), MESSAGE_BYTES_MAX);
+            assert!(message.ends_with(&format!("--stream {shown} --offset 4 --reason TEXT`")));
+            assert!(message.contains("offset 4: rrr") && message.contains("refused: www"));
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Decides whether a rejected record is parked, and builds its copy. This module performs no I/O.
+//!
+//! The worker appends the copy, waits until it is durable, and only then moves the application past
+//! the record. A crash in between parks the record again, with the same `parked-position`.
+
+use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
+use pyramid_protocol::{Position, PositionToken, Records};
+
+use crate::status::StreamKey;
+
+/// The header with a parked record's source position. It also marks the record as a copy.
+const POSITION_HEADER: &str = "parked-position";
+
+/// The stream to which the rejected records of one stream are copied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ParkingTarget {
+    pub(crate) stream: String,
+    /// The number of records that may be parked since the last accepted one.
+    pub(crate) in_a_row_max: u32,
+    /// The reason why the Writer does not allow parking for this stream.
+    pub(crate) refusal: Option<String>,
+}
+
+/// The reason why a rejected record halts its stream although parking is configured.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NotParked {
+    /// The assignment or the append was refused.
+    #[error("the Writer refused: {0}")]
+    Refused(String),
+    /// The application may be rejecting everything.
+    #[error("the limit of consecutive parked records is reached ({0})")]
+    TooMany(u32),
+    /// Two subscriptions could otherwise pass a record back and forth forever.
+    #[error("it is already a parked copy")]
+    AlreadyParked,
+    /// The record has no room for the additional headers.
+    #[error("its copy would exceed the size or header limits of a record")]
+    TooLarge,
+}
+
+/// A record that the application has rejected.
+#[derive(Clone, Debug)]
+pub(crate) struct RejectedRecord<'a> {
+    pub(crate) key: &'a StreamKey,
+    pub(crate) at: Position,
+    pub(crate) record: pb::Record,
+    pub(crate) reason: &'a str,
+}
+
+impl ParkingTarget {
+    /// Returns the append that parks a record, after `in_a_row` others were parked.
+    pub(crate) fn request(
+        &self,
+        rejected: RejectedRecord<'_>,
+        in_a_row: u32,
+    ) -> Result<pb::AppendRequest, NotParked> {
+        let RejectedRecord { key, at, mut record, reason } = rejected;
+        if let Some(refusal) = &self.refusal {
+            return Err(NotParked::Refused(refusal.clone()));
+        }
+        if in_a_row >= self.in_a_row_max {
+            return Err(NotParked::TooMany(self.in_a_row_max));
+        }
+        if record.headers.iter().any(|header| header.name == POSITION_HEADER) {
+            return Err(NotParked::AlreadyParked);
+        }
+        let headers = [
+            ("parked-stream", key.stream.to_string()),
+            (POSITION_HEADER, PositionToken(at).to_string()),
+            ("parked-subscription", key.subscription.to_string()),
+            ("parked-reason", reason.to_owned()),
+        ];
+        let header = |(name, value): (&str, String)| pb::Header {
+            name: name.to_owned(),
+            value: value.into(),
+        };
+        record.headers.extend(headers.map(header));
+        // The original was valid, so only a limit can fail.
+        let records = Records::encode(&[record]).map_err(|_limit| NotParked::TooLarge)?;
+        Ok(pb::AppendRequest {
+            records_crc32c: Some(records.crc32c()),
+            ..records.request(&self.stream)
+        })
+    }
+}
+
+/// Returns whether an append will be refused until an administrator changes something. All other
+/// failures are retried.
+pub(crate) fn is_permanent(refusal: &Refusal) -> bool {
+    let permanent = [Reason::Denied, Reason::NotFound, Reason::Closed, Reason::Invalid];
+    refusal.effect() == Effect::NoEffect && !refusal.retry && permanent.contains(&refusal.reason())
+}
+
+/// A number of records that were parked since the last accepted one, and the position after them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ParkedRun {
+    pub(crate) up_to: Position,
+    pub(crate) records: u32,
+}
+
+/// The reason why the application moves past a record without receiving it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Omission {
+    /// An administrator has skipped it.
+    Skipped,
+    /// Its copy is durable.
+    Parked,
+}
+
+/// Follows the application's position to count the records that were parked in a row.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OmissionTracker {
+    run: Option<ParkedRun>,
+    /// The record at the application's position, if it is being omitted.
+    pending: Option<(Position, Omission)>,
+}
+
+impl OmissionTracker {
+    /// Returns the number of records that were parked since the application last accepted one.
+    pub(crate) fn parked_in_a_row(&self) -> u32 {
+        self.run.map_or(0, |run| run.records)
+    }
+
+    /// Returns whether the record at `at` has a durable copy, so that it need not be pushed again.
+    pub(crate) fn is_parked(&self, at: Position) -> bool {
+        self.pending == Some((at, Omission::Parked))
+    }
+
+    /// Records that the application is about to be moved past the record at `at`.
+    pub(crate) fn start(&mut self, at: Position, omission: Omission) {
+        self.pending = Some((at, omission));
+    }
+
+    /// Records that the application has accepted records.
+    pub(crate) fn reset(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Records a position that the application reported without accepting records, and returns the
+    /// omission that this completes. The response to the move itself may have been lost.
+    /// `reported` is the run that the Writer remembers, which may be from an earlier process.
+    pub(crate) fn observe(
+        &mut self,
+        position: Position,
+        reported: Option<ParkedRun>,
+    ) -> Option<Omission> {
+        // A recovery changes the epoch of a position without moving it.
+        let distance = |from: Position| {
+            let distance = position.offset.get().checked_sub(from.offset.get());
+            distance.filter(|_| from.stream_id == position.stream_id)
+        };
+        let passed = self.pending.take_if(|(at, _)| distance(*at) != Some(0));
+        let completed = passed.filter(|(at, _)| distance(*at) == Some(1)).map(|(_, how)| how);
+        let count = |run: Option<ParkedRun>| {
+            run.filter(|run| distance(run.up_to) == Some(0)).map_or(0, |run| run.records)
+        };
+        let own = match completed {
+            Some(Omission::Parked) => self.parked_in_a_row().saturating_add(1),
+            Some(Omission::Skipped) => self.parked_in_a_row(),
+            None => count(self.run),
+        };
+        self.run = Some(ParkedRun { up_to: position, records: own.max(count(reported)) });
+        completed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::limits::{HEADERS_MAX, RECORD_BYTES_MAX};
+    use pyramid_protocol::{Offset, StreamId};
+
+    use super::*;
+
+    fn at(offset: u64) -> Position {
+        Position { stream_id: StreamId::new(7).unwrap(), epoch: 2, offset: Offset::new(offset) }
+    }
+
+    fn record(value_bytes: usize, headers: &[&str]) -> pb::Record {
+        let header = |name: &&str| pb::Header { name: (*name).to_owned(), value: "v".into() };
+        let headers = headers.iter().map(header).collect();
+        pb::Record { value: vec![b'x'; value_bytes].into(), headers }
+    }
+
+    /// Returns the size of the encoded copy.
+    fn park(record: pb::Record, in_a_row: u32) -> Result<usize, NotParked> {
+        let target = ParkingTarget { stream: "p".to_owned(), in_a_row_max: 3, refusal: None };
+        let key = StreamKey { subscription: "s".into(), stream: "a".parse().unwrap() };
+        let rejected = RejectedRecord { key: &key, at: at(4), record, reason: "poison" };
+        // The record is preceded by a tag and a length, which takes three bytes if it is large.
+        target.request(rejected, in_a_row).map(|request| request.records.len() - 4)
+    }
+
+    #[test]
+    fn parking_stops_at_the_limit_in_a_row() {
+        assert!(park(record(1, &[]), 2).is_ok());
+        assert_eq!(park(record(1, &[]), 3), Err(NotParked::TooMany(3)));
+    }
+
+    #[test]
+    fn copy_is_not_parked_again() {
+        assert_eq!(park(record(1, &["parked-position"]), 0), Err(NotParked::AlreadyParked));
+    }
+
+    #[test]
+    fn copy_must_fit_the_limits_of_a_record() {
+        assert!(park(record(1, &["h"; HEADERS_MAX - 4]), 0).is_ok());
+        assert_eq!(park(record(1, &["h"; HEADERS_MAX - 3]), 0), Err(NotParked::TooLarge));
+        let largest = RECORD_BYTES_MAX - (park(record(100_000, &[]), 0).unwrap() - 100_000);
+        assert_eq!(park(record(largest, &[]), 0), Ok(RECORD_BYTES_MAX));
+        assert_eq!(park(record(largest + 1, &[]), 0), Err(NotParked::TooLarge));
+    }
+
+    #[test]
+    fn only_a_definite_refusal_is_permanent() {
+        assert!(is_permanent(&Refusal::new(Reason::Denied, "")));
+        for refusal in [
+            Refusal::unknown(Reason::Denied, ""),
+            Refusal::new(Reason::NotFound, "").with_retry_after_ms(1),
+            Refusal::new(Reason::WalFull, ""),
+            Refusal::new(Reason::Internal, ""),
+        ] {
+            assert!(!is_permanent(&refusal), "{refusal:?}");
+        }
+    }
+
+    #[test]
+    fn count_survives_skips_and_checks_but_not_progress() {
+        let mut tracker = OmissionTracker::default();
+        tracker.start(at(4), Omission::Parked);
+        assert_eq!(tracker.observe(at(4), None), None);
+        assert!(tracker.is_parked(at(4)) && !tracker.is_parked(Position { epoch: 3, ..at(4) }));
+        assert_eq!(tracker.observe(at(5), None), Some(Omission::Parked));
+        tracker.start(at(5), Omission::Skipped);
+        assert_eq!(tracker.observe(at(6), None), Some(Omission::Skipped));
+        assert_eq!(tracker.observe(Position { epoch: 3, ..at(6) }, None), None);
+        assert_eq!(tracker.parked_in_a_row(), 1);
+        tracker.start(at(6), Omission::Parked);
+        assert_eq!(tracker.observe(at(8), None), None);
+        assert_eq!((tracker.parked_in_a_row(), tracker.is_parked(at(6))), (0, false));
+    }
+
+    #[test]
+    fn count_continues_only_at_the_reported_position() {
+        let reported = Some(ParkedRun { up_to: at(9), records: 3 });
+        let other_stream = Position { stream_id: StreamId::new(8).unwrap(), ..at(9) };
+        for (position, count) in [(at(8), 0), (at(9), 3), (at(10), 0), (other_stream, 0)] {
+            let mut tracker = OmissionTracker::default();
+            tracker.observe(position, reported);
+            assert_eq!(tracker.parked_in_a_row(), count, "{position}");
+        }
+    }
+}

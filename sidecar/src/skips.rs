@@ -1,0 +1,99 @@
+//! [`Skips`]: the records that an administrator has skipped, and the moves that end halts. This
+//! module performs no I/O.
+
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{Offset, Position};
+
+/// The skips of one stream. A skip applies only if stream id, epoch and offset all match, because
+/// the same offset can be another record after a recovery or in a recreated stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Skips {
+    records: Vec<Position>,
+    /// Pairs of a halted position and the position at which the application continues.
+    moves: Vec<(Position, Position)>,
+}
+
+impl Skips {
+    /// Parses the skips of an assignment. A skip with an invalid position has no effect.
+    pub(crate) fn from_assignment(skips: &[pb::Skip]) -> Self {
+        let mut parsed = Self::default();
+        for skip in skips {
+            let Some(Ok(at)) = skip.at.map(Position::try_from) else { continue };
+            match skip.resume_at.map(Position::try_from) {
+                None => parsed.records.push(at),
+                Some(Ok(to)) => parsed.moves.push((at, to)),
+                Some(Err(_invalid)) => {}
+            }
+        }
+        parsed
+    }
+
+    /// Returns how many records a push that starts at `first` may have without containing a skipped
+    /// one. It is 0 if the record at `first` is skipped.
+    pub(crate) fn records_max(&self, first: Position) -> u64 {
+        self.records
+            .iter()
+            .filter(|at| (at.stream_id, at.epoch) == (first.stream_id, first.epoch))
+            .filter_map(|at| at.offset.get().checked_sub(first.offset.get()))
+            .min()
+            .unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether a skip for this offset, in any epoch, was added since `before`.
+    pub(crate) fn has_new_skip(&self, before: &Self, offset: Offset) -> bool {
+        self.records.iter().any(|at| at.offset == offset && !before.records.contains(at))
+    }
+
+    /// Returns the position at which an application that is halted at `stored` continues.
+    pub(crate) fn move_from(&self, stored: Position) -> Option<Position> {
+        self.moves.iter().find(|(at, _)| *at == stored).map(|(_, to)| *to)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wire(stream_id: u64, epoch: u32, offset: u64) -> pb::Position {
+        pb::Position { stream_id, epoch, offset }
+    }
+
+    fn position(stream_id: u64, epoch: u32, offset: u64) -> Position {
+        wire(stream_id, epoch, offset).try_into().unwrap()
+    }
+
+    fn skip(at: pb::Position, resume_at: Option<pb::Position>) -> pb::Skip {
+        pb::Skip { at: Some(at), resume_at, ..pb::Skip::default() }
+    }
+
+    #[test]
+    fn push_ends_before_the_next_skip_of_its_epoch() {
+        let skips = [skip(wire(7, 2, 15), None), skip(wire(7, 2, 10), None)];
+        let skips = Skips::from_assignment(&skips);
+        for (first, records_max) in [
+            (position(7, 2, 0), 10),
+            (position(7, 2, 9), 1),
+            (position(7, 2, 10), 0),
+            (position(7, 2, 11), 4),
+            (position(7, 2, 16), u64::MAX),
+            (position(7, 1, 10), u64::MAX),
+            (position(7, 3, 10), u64::MAX),
+            (position(8, 2, 10), u64::MAX),
+        ] {
+            assert_eq!(skips.records_max(first), records_max, "{first}");
+        }
+    }
+
+    #[test]
+    fn move_skips_no_record_and_needs_the_exact_position() {
+        let skips = Skips::from_assignment(&[
+            skip(wire(7, 2, 10), Some(wire(8, 1, 0))),
+            skip(wire(7, 2, 11), Some(wire(0, 1, 0))),
+        ]);
+        assert_eq!(skips.records_max(position(7, 2, 10)), u64::MAX);
+        assert_eq!(skips.move_from(position(7, 2, 10)), Some(position(8, 1, 0)));
+        for other in [position(7, 2, 11), position(7, 1, 10), position(8, 2, 10)] {
+            assert_eq!(skips.move_from(other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! The steps with which a worker halts its stream, or skips, parks and moves to get past a halt.
+
+use std::sync::Arc;
+
+use pyramid_client::{AppendSession, append};
+use pyramid_protocol::pb::v1::{self as pb, Refusal};
+use pyramid_protocol::{Offset, Position, PositionToken};
+
+use super::{PushResult, StreamWorker, WorkerContext, WorkerStopped};
+use crate::halt_message::{HaltContext, halt_message};
+use crate::negotiation::{HaltReason, StreamView, check_against_leader};
+use crate::parking::{NotParked, Omission, RejectedRecord, is_permanent};
+use crate::source::{PushContent, StreamSource};
+use crate::status::FailedPush;
+
+/// The metric label of a record whose copy could not be appended.
+const PARKING_FAILED: &str = "parking";
+
+impl StreamWorker {
+    /// Moves the application past the record at `at`. The record must be in the read-ahead buffer,
+    /// which proves that it exists in this epoch.
+    pub(super) async fn omit(
+        &mut self,
+        stored: Position,
+        at: Position,
+    ) -> Result<(), WorkerStopped> {
+        if !self.omissions.is_parked(at) {
+            self.omissions.start(at, Omission::Skipped);
+        }
+        let next = Position { offset: Offset::new(at.offset.get().saturating_add(1)), ..at };
+        self.push(Some(stored), PushContent::move_to(next)).await.map(drop)
+    }
+
+    /// Parks the first record of a push, which the application has rejected, or halts the stream.
+    pub(super) async fn handle_rejection(
+        &mut self,
+        offset: Offset,
+        reason: String,
+    ) -> Result<(), WorkerStopped> {
+        let park_slots = Arc::clone(&self.shared.park_slots);
+        let slot = tokio::select! {
+            biased;
+            () = self.stop.cancelled() => return Err(WorkerStopped),
+            slot = park_slots.acquire() => slot,
+        };
+        // The record may have been skipped, or parking forbidden, since the push was sent.
+        if self.apply_settings() || !self.has_lease() {
+            return Ok(());
+        }
+        let Some(target) = &self.applied.parking else {
+            self.halt(HaltReason::Rejected { offset, reason, not_parked: None }, None);
+            return Ok(());
+        };
+        let Some((at, record)) = self.source.as_ref().and_then(StreamSource::first_record) else {
+            self.source = None;
+            return self
+                .back_off("failed to decode the rejected record".to_owned())
+                .await
+                .map(drop);
+        };
+        let rejected = RejectedRecord { key: &self.key, at, record, reason: &reason };
+        let not_parked = match target.request(rejected, self.omissions.parked_in_a_row()) {
+            Err(not_parked) => not_parked,
+            Ok(request) => match self
+                .stop
+                .run_until_cancelled(append(&self.shared, request))
+                .await
+                .ok_or(WorkerStopped)?
+            {
+                Ok(()) => {
+                    tracing::warn!(
+                        stream = %self.key.stream, subscription = &*self.key.subscription,
+                        "parked the record at {at} in {}: {reason:?}", target.stream
+                    );
+                    self.shared.read_context.metrics.parked_records.inc();
+                    self.omissions.start(at, Omission::Parked);
+                    return Ok(());
+                }
+                Err(refusal) if is_permanent(&refusal) => NotParked::Refused(refusal.message),
+                Err(refusal) => {
+                    drop(slot);
+                    let error = format!(
+                        "record at offset {offset}: failed to park it in {}, retrying: {}",
+                        target.stream, refusal.message
+                    );
+                    return self.retry_parking(offset, error).await;
+                }
+            },
+        };
+        self.halt(HaltReason::Rejected { offset, reason, not_parked: Some(not_parked) }, None);
+        Ok(())
+    }
+
+    /// Backs off after a failed append. The record is then pushed again, and parked if it is
+    /// rejected again.
+    async fn retry_parking(&mut self, offset: Offset, error: String) -> Result<(), WorkerStopped> {
+        self.failed_push =
+            Some(FailedPush { first_offset: offset, reason: PARKING_FAILED, error: error.clone() });
+        self.back_off(error).await.map(drop)
+    }
+
+    /// Halts the stream. `stream` is the leader's view, unless a record was rejected.
+    pub(super) fn halt(&mut self, halt: HaltReason, stream: Option<StreamView>) {
+        if stream.is_some() {
+            // The stream has no record at the application's position.
+            self.shared.board.update(&self.key, |status| status.unaccepted_time_ms = 0);
+        }
+        self.failed_push = None;
+        self.source = None;
+        self.halt = Some(halt);
+        self.needs_review = true;
+        if let Some(message) = self.report_halt(&HaltContext { stream, failed_move: None }) {
+            tracing::error!(
+                stream = %self.key.stream, subscription = &*self.key.subscription,
+                "stream halted: {message}"
+            );
+        }
+    }
+
+    /// Publishes the halt. Returns its message if the status has changed.
+    fn report_halt(&self, context: &HaltContext) -> Option<String> {
+        let halt = self.halt.as_ref()?;
+        let message = halt_message(&self.key, halt, context);
+        self.set_state(halt.state(), message.clone()).then_some(message)
+    }
+
+    /// Makes the move that an administrator has recorded for this halt. Without one, it updates the
+    /// suggested move, because retention keeps advancing the start of the stream.
+    pub(super) async fn review_halt(&mut self, stored: Position) -> Result<(), WorkerStopped> {
+        if matches!(self.halt, Some(HaltReason::Rejected { .. })) {
+            // A pause may have replaced the status.
+            self.needs_review = false;
+            self.report_halt(&HaltContext::default());
+            return Ok(());
+        }
+        let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
+        self.set_stream_next(stream.next_offset);
+        if let Some(replaced @ HaltReason::StreamReplaced { .. }) =
+            check_against_leader(stored, stream)
+        {
+            self.halt = Some(replaced);
+        }
+        let requested = self.applied.skips.move_from(stored);
+        let Some(to) = requested.filter(|to| stream.contains(*to)) else {
+            let failed_move =
+                requested.map(|to| format!("the stream does not contain {}", PositionToken(to)));
+            (self.needs_review, self.failed_push) = (false, None);
+            self.report_halt(&HaltContext { stream: Some(stream), failed_move });
+            return Ok(());
+        };
+        let failed_move = self.failed_push.as_ref().map(|failed| failed.error.clone());
+        self.report_halt(&HaltContext { stream: Some(stream), failed_move });
+        if let PushResult::At(position) = self.push(Some(stored), PushContent::move_to(to)).await? {
+            self.halt = None;
+            tracing::warn!(
+                stream = %self.key.stream, subscription = &*self.key.subscription,
+                "the application has moved from {stored} to {position}"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Appends with the pusher's identity to the subscription's Writer, and waits until the append is
+/// durable.
+async fn append(shared: &WorkerContext, request: pb::AppendRequest) -> Result<(), Refusal> {
+    let timeout = shared.timing.call_timeout;
+    let options = append::Options { timeout, in_flight_max: 1, ..append::Options::default() };
+    let session = AppendSession::new(shared.read_context.client.clone(), options);
+    session.append(request).await.await.map(drop)
+}

@@ -1,0 +1,109 @@
+//! Tests what the streams of a subscription share: position checks, the log and reports.
+
+use std::fmt::Debug;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use pyramid_client::fake_writer::{FakeWriter, FakeWriterState};
+use pyramid_protocol::pb::v1::PushState;
+use tracing::field::Field;
+use tracing::{Event, Level, Metadata, span};
+
+use crate::fake_application::{ApplicationState, FakeApplication};
+use crate::{LONG_TIMEOUT, TestPusher, config};
+
+const STREAMS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
+
+/// Starts a Writer whose subscription has [`STREAMS`], with one record each.
+async fn writer_with_streams(subscription: &str) -> FakeWriter {
+    let writer = FakeWriter::with_streams(&STREAMS).await;
+    for stream in STREAMS {
+        writer.append(stream, &["1"]);
+    }
+    writer.assign(subscription, &STREAMS);
+    writer
+}
+
+async fn wait_for_all(writer: &FakeWriter, state: PushState) {
+    let is_reached = |writer: &FakeWriterState| {
+        writer.reports.values().filter(|report| report.state() == state).count() == STREAMS.len()
+    };
+    writer.wait_for(state.as_str_name(), is_reached).await;
+}
+
+#[tokio::test]
+async fn idle_streams_take_turns_and_one_mismatch_checks_all() {
+    let (writer, application) = (writer_with_streams("s").await, FakeApplication::start().await);
+    let mut config = config(&writer, &[("s", &application)]);
+    config.timing.idle_check = Duration::from_millis(1);
+    config.timing.check_gap = LONG_TIMEOUT;
+    let _pusher = TestPusher::start_with(&writer, config).await;
+    wait_for_all(&writer, PushState::Waiting).await;
+    // Each stream has had its first push, and only one of them a turn.
+    let checks = |state: &ApplicationState| state.position_checks.values().sum::<usize>();
+    application.wait_for("a turn", |state| checks(state) > STREAMS.len()).await;
+    assert_eq!(application.inspect(checks), STREAMS.len() + 1);
+
+    application.change(|state| state.database = Default::default());
+    writer.append("a", &["finds the database empty"]);
+    for stream in STREAMS {
+        application.wait_for_values(stream, &writer.values(stream)).await;
+    }
+    application.check();
+}
+
+/// The number of warnings about an unreachable application of the subscription `logged`.
+static WARNINGS: AtomicUsize = AtomicUsize::new(0);
+
+struct WarningCounter;
+
+impl tracing::Subscriber for WarningCounter {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        metadata.is_event() && *metadata.level() <= Level::WARN
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut line = String::new();
+        event.record(&mut |_: &Field, value: &dyn Debug| line += &format!("{value:?}"));
+        if line.contains("\"logged\"") && line.contains("cannot be reached") {
+            WARNINGS.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+
+    fn enter(&self, _: &span::Id) {}
+
+    fn exit(&self, _: &span::Id) {}
+}
+
+#[tokio::test]
+async fn unreachable_application_is_logged_once() {
+    tracing::subscriber::set_global_default(WarningCounter).unwrap();
+    let writer = writer_with_streams("logged").await;
+    let mut application = FakeApplication::start().await;
+    application.stop().await;
+    let _pusher =
+        TestPusher::start_with(&writer, config(&writer, &[("logged", &application)])).await;
+    wait_for_all(&writer, PushState::Retrying).await;
+    assert_eq!(WARNINGS.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn pusher_without_changes_reports_every_ten_seconds() {
+    let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
+    writer.assign("s", &[]);
+    let _pusher = TestPusher::start(&writer, &application).await;
+    for reports in 1..=4 {
+        writer.wait_for("a report", |state| state.report_messages >= reports).await;
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(10)).await;
+        tokio::time::resume();
+    }
+}
