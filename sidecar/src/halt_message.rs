@@ -2,6 +2,7 @@
 
 use pyramid_protocol::text::truncate;
 use pyramid_protocol::{Offset, Position, PositionToken};
+use pyramid_telemetry::terminal::shell_quote;
 
 use crate::negotiation::{HaltReason, StreamView};
 use crate::status::StreamKey;
@@ -96,14 +97,6 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<Stre
     };
     let flags = format!("{stream} --from {} --to {to} --reason TEXT", PositionToken(stored));
     format!("; {first_step}, then run {}", command("move", &flags))
-}
-
-fn shell_quote(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:@%+,".contains(c);
-    if word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', "'\\''"))
 }
 
 #[cfg(test)]

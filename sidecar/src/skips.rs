@@ -28,12 +28,21 @@ impl Skips {
         parsed
     }
 
-    /// Returns how many records a push that starts at `first` may have without containing a skipped
-    /// one. It is 0 if the record at `first` is skipped.
+    /// Returns whether the record at `at` is skipped.
+    pub(crate) fn contains(&self, at: Position) -> bool {
+        self.records.contains(&at)
+    }
+
+    /// Returns how many records a push that starts at `first` may have without containing one that
+    /// may be skipped.
+    ///
+    /// A read can reach a new epoch before the assignment does. The Writer repeats in that epoch
+    /// each skip whose record has survived and drops the others, so a skip of an earlier epoch
+    /// holds its offset back until then.
     pub(crate) fn records_max(&self, first: Position) -> u64 {
         self.records
             .iter()
-            .filter(|at| (at.stream_id, at.epoch) == (first.stream_id, first.epoch))
+            .filter(|at| at.stream_id == first.stream_id && at.epoch <= first.epoch)
             .filter_map(|at| at.offset.get().checked_sub(first.offset.get()))
             .min()
             .unwrap_or(u64::MAX)
@@ -67,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn push_ends_before_the_next_skip_of_its_epoch() {
+    fn push_ends_before_a_skip_of_its_epoch_or_an_earlier_one() {
         let skips = [skip(wire(7, 2, 15), None), skip(wire(7, 2, 10), None)];
         let skips = Skips::from_assignment(&skips);
         for (first, records_max) in [
@@ -77,7 +86,7 @@ mod tests {
             (position(7, 2, 11), 4),
             (position(7, 2, 16), u64::MAX),
             (position(7, 1, 10), u64::MAX),
-            (position(7, 3, 10), u64::MAX),
+            (position(7, 3, 10), 0),
             (position(8, 2, 10), u64::MAX),
         ] {
             assert_eq!(skips.records_max(first), records_max, "{first}");

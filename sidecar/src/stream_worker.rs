@@ -248,9 +248,13 @@ impl StreamWorker {
         source.fill_available();
         let (first, time_ms) = (source.position(), source.first_time_ms().unwrap_or(0));
         self.shared.board.update(&self.key, |status| status.unaccepted_time_ms = time_ms);
-        let before_skip = self.applied.skips.records_max(first);
-        if before_skip == 0 || self.omissions.is_parked(first) {
+        if self.applied.skips.contains(first) || self.omissions.is_parked(first) {
             return self.omit(stored, first).await;
+        }
+        let before_skip = self.applied.skips.records_max(first);
+        if before_skip == 0 {
+            let message = format!("waiting for the Writer to confirm or drop the skip at {first}");
+            return self.back_off(message).await.map(drop);
         }
         let bytes_max = self.shared.in_flight.push_bytes_max();
         match source.next_push(bytes_max, self.size.records_max(stored.offset).min(before_skip)) {

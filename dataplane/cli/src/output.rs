@@ -20,6 +20,7 @@ use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use pyramid_protocol::{Clock, SystemClock};
 use pyramid_telemetry::terminal;
+pub(crate) use pyramid_telemetry::terminal::shell_quote;
 use serde::Serialize;
 use serde_json::{Map, Value};
 use tokio::io::Interest;
@@ -137,15 +138,6 @@ pub(crate) fn print_notice(text: &str) {
 /// Escapes remote text wherever it is printed, for text that is measured or laid out first.
 pub(crate) fn escape_for_terminal(text: &str) -> Cow<'_, str> {
     terminal::escape(text.as_bytes())
-}
-
-/// Quotes an argument so that a suggested command can be pasted into a shell.
-pub(crate) fn shell_quote(word: &str) -> Cow<'_, str> {
-    let is_plain = |c: char| c.is_alphanumeric() || "_-./:@%+=,".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return Cow::Borrowed(word);
-    }
-    Cow::Owned(format!("'{}'", word.replace('\'', "'\\''")))
 }
 
 /// Inserts the bytes as `name` if they are valid UTF-8, and as `name_base64` otherwise.
@@ -367,18 +359,6 @@ fn parse_rfc3339(text: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn arguments_are_quoted_for_the_shell() {
-        for (word, expected) in [
-            (".pyramid/a-b_1", ".pyramid/a-b_1"),
-            ("my data", "'my data'"),
-            ("it's", "'it'\\''s'"),
-            ("", "''"),
-        ] {
-            assert_eq!(shell_quote(word), expected);
-        }
-    }
 
     #[test]
     fn sizes_use_the_largest_unit_that_fits() {

@@ -1,4 +1,4 @@
-//! Escapes untrusted text, so that it cannot control a terminal or forge a line.
+//! Escapes untrusted text, so that it cannot control a terminal, forge a line or change a command.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -30,6 +30,16 @@ pub fn escape(bytes: &[u8]) -> Cow<'_, str> {
         line.extend(chunk.invalid().escape_ascii().map(char::from));
     }
     Cow::Owned(line)
+}
+
+/// Quotes an argument so that a suggested command can be pasted into a shell.
+#[must_use]
+pub fn shell_quote(word: &str) -> Cow<'_, str> {
+    let is_plain = |c: char| c.is_alphanumeric() || "_-./:@%+=,".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return Cow::Borrowed(word);
+    }
+    Cow::Owned(format!("'{}'", word.replace('\'', "'\\''")))
 }
 
 /// Matches C0, DEL and C1, the Unicode line and paragraph separators, and the bidirectional
@@ -69,6 +79,18 @@ mod tests {
         // The second byte of `Û` is 0x9b, and the emoji contains a zero-width joiner.
         let text = "{\"a\":\"b\\n\"} Û שלום \u{1f469}\u{200d}\u{1f4bb}";
         assert!(matches!(escape(text.as_bytes()), Cow::Borrowed(same) if same == text));
+    }
+
+    #[test]
+    fn arguments_are_quoted_for_the_shell() {
+        for (word, expected) in [
+            (".pyramid/a-b_1", ".pyramid/a-b_1"),
+            ("my data", "'my data'"),
+            ("it's", "'it'\\''s'"),
+            ("", "''"),
+        ] {
+            assert_eq!(shell_quote(word), expected);
+        }
     }
 
     #[test]

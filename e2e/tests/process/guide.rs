@@ -54,12 +54,13 @@ fails '^error' pyramid stream read orders >history
 grep tea history
 "#;
 
-fn blocks() -> impl Iterator<Item = &'static str> {
-    GUIDE.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next())
+/// Returns the shell blocks of a page.
+pub(crate) fn blocks(page: &str) -> impl Iterator<Item = &str> {
+    page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next())
 }
 
 /// Runs a script, which must succeed, and returns its standard output.
-async fn run_script(script: &str) -> String {
+pub(crate) async fn run_script(script: &str) -> String {
     let programs = program("pyramid").unwrap().with_file_name("");
     let script = format!("PATH={}:$PATH\n{PRELUDE}{script}", programs.display());
     let dir = TestDir::new().unwrap();
@@ -79,7 +80,7 @@ async fn run_script(script: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_commands_explain_mistakes_and_interruptions() {
     if network::isolate().await.unwrap() {
-        run_script(&blocks().take(3).chain([MISTAKES]).collect::<String>()).await;
+        run_script(&blocks(GUIDE).take(3).chain([MISTAKES]).collect::<String>()).await;
     }
 }
 
@@ -88,7 +89,7 @@ async fn replication_guide_works_as_documented() {
     if !network::isolate().await.unwrap() {
         return;
     }
-    let stdout = run_script(&blocks().collect::<String>()).await;
+    let stdout = run_script(&blocks(GUIDE).collect::<String>()).await;
     assert_eq!(stdout.matches("has 3 replicas").count(), 4, "{stdout}");
     for expected in ["has 5 replicas", "replica 1 is the only voter of epoch 1", "\ntea\n"] {
         assert!(stdout.contains(expected), "{expected:?} is missing from {stdout}");

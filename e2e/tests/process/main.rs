@@ -13,6 +13,7 @@ mod disk;
 mod guide;
 mod kill;
 mod languages;
+mod on_call;
 mod overload;
 mod replicas;
 mod run;

@@ -69,9 +69,12 @@ async fn skip_needs_the_exact_position_of_an_existing_record() {
     application.wait_for("a check", |state| state.position_checks["a"] > checks).await;
     assert_eq!(application.inspect(|state| state.offset("a")), Some(40));
 
-    // After a recovery, offset 40 is another record than the skipped one.
+    // After a recovery, only the next assignment shows that offset 40 is another record.
     writer.simulate_data_loss("a", 40);
     writer.append("a", &["another 40"]);
+    wait_for_report(&writer, "a", "the wait", |report| report.message.contains("confirm")).await;
+    assert_eq!(application.inspect(|state| state.offset("a")), Some(40));
+    writer.change_assignment("s", |assignment| assignment.streams[0].skips.clear());
     application.wait_for_values("a", &values_without(&writer, &[0, 1, 39])).await;
     application.check_moves(&[(0, 1), (1, 2), (39, 40)]);
 }

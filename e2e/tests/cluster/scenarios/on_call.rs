@@ -1,10 +1,10 @@
-//! Tests the commands of `docs/on-call.md`, and the lag of a Subscription without consumers.
+//! Tests the commands of `docs/on-call.md` and the runbooks, and the lag without consumers.
 
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
 use pyramid_e2e::cluster::Cluster;
-use pyramid_e2e::process::DEADLINE;
+use pyramid_e2e::process::{DEADLINE, program};
 use serde_json::{Value, json};
 
 use super::SYSTEM_NAMESPACE;
@@ -13,6 +13,7 @@ use super::faults::kill_writer;
 use super::metrics::PodMetrics;
 use super::shop::{CONSUMER_DEPLOYMENT, Shop, example};
 
+const RUNBOOKS: &str = include_str!("../../../../docs/runbooks.md");
 const NAMESPACE: &str = "on-call";
 const NAME: &str = "orders-projector";
 const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
@@ -37,6 +38,7 @@ pub(crate) async fn poison_is_retried_skipped_and_parked(cluster: &Cluster) -> a
     alice.pyramid(&["stream", "append", "orders", "tea", POISON, "milk", POISON, "sugar"]).await?;
 
     retry(&shop, &alice).await?;
+    diagnose(cluster).await?;
     let skip = ["sub", "skip", NAME, "--stream=orders", "--offset=1", "--reason=test", "--yes"];
     alice.pyramid(&skip).await?;
     kill_pusher(&shop).await?;
@@ -62,6 +64,9 @@ pub(crate) async fn poison_is_retried_skipped_and_parked(cluster: &Cluster) -> a
     let header = format!("parked-position={}:0:3", shop.stream_id().await?);
     let second = alice.pyramid(&["stream", "read", "parked", "--header", &header]).await?;
     ensure!(second == parked, "{second:?} instead of {parked:?}");
+    for verb in ["pause", "rm"] {
+        alice.pyramid(&["sub", verb, &format!("{NAMESPACE}/{NAME}")]).await?;
+    }
     cluster.kubectl(&["delete", "rolebinding", NAMESPACE, "--namespace", SYSTEM_NAMESPACE]).await?;
     shop.delete().await
 }
@@ -77,6 +82,19 @@ async fn retry(shop: &Shop<'_>, alice: &CliUser) -> anyhow::Result<()> {
         Ok(now.contains("(rejection ") && now != before)
     };
     shop.cluster.wait_for("the record is rejected again", DEADLINE, is_rejected_again).await
+}
+
+/// Runs the `pyramid sub` commands of the runbooks, each of which must show the halt.
+async fn diagnose(cluster: &Cluster) -> anyhow::Result<()> {
+    let commands = RUNBOOKS.lines().filter_map(|line| line.strip_prefix("$ pyramid sub "));
+    let pyramid = program("pyramid")?;
+    let labels = format!("namespace={NAMESPACE} subscription={NAMESPACE}/{NAME}");
+    for arguments in commands {
+        let shown =
+            cluster.shell(&format!("{labels}\n{} sub {arguments}", pyramid.display())).await?;
+        ensure!(shown.contains(NAME) && shown.contains("HALTED"), "{arguments}: {shown}");
+    }
+    Ok(())
 }
 
 /// Kills the pusher together with the application, whose database survives.
