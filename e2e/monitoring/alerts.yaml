@@ -349,17 +349,19 @@ tests:
       - {series: 'pyramid_writer_subscription_lag_unknown{namespace="a",pod="w",subscription="good"}', values: 0x20}
       - {series: 'pyramid_writer_subscription_lag_seconds{namespace="a",pod="w",subscription="paused"}', values: 601x20}
       - {series: 'pyramid_writer_subscription_paused{namespace="a",pod="w",subscription="paused"}', values: 1x20}
-      - {series: 'pyramid_writer_subscription_lag_seconds{namespace="a",pod="w",subscription="bad"}', values: 601x2 stale}
-      - {series: 'pyramid_writer_subscription_lag_seconds{namespace="a",pod="next-leader",subscription="bad"}', values: _x3 601x17}
+      - {series: 'pyramid_writer_subscription_lag_seconds{namespace="a",pod="w",subscription="bad"}', values: 601x6 stale}
+      - {series: 'pyramid_writer_subscription_lag_seconds{namespace="a",pod="next-leader",subscription="bad"}', values: _x8 601x12}
       - {series: 'pyramid_writer_subscription_paused{namespace="a",pod="w",subscription="bad"}', values: 0x20}
       - {series: 'pyramid_writer_subscription_lag_unknown{namespace="a",pod="w",subscription="unknown"}', values: 1x20}
     alert_rule_test:
       - {alertname: PyramidSubscriptionLagging, eval_time: 4m}
       - alertname: PyramidSubscriptionLagging
         eval_time: 5m
-        exp_alerts:
+        exp_alerts: &lagging
           - exp_labels: {severity: warning, namespace: a, subscription: bad}
           - exp_labels: {severity: warning, namespace: a, subscription: unknown}
+      # No leader was scraped in minute 7.
+      - {alertname: PyramidSubscriptionLagging, eval_time: 9m, exp_alerts: *lagging}
   - interval: 1m
     input_series:
       - {series: 'pyramid_writer_subscription_pushers{namespace="a",pod="w",subscription="good"}', values: 1x20}

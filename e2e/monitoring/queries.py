@@ -163,7 +163,7 @@ class Prometheus:
         rules = output(TOOLS / "helm", "template", "pyramid", CHART, "--set", "monitoring.rules.enabled=true",
                        "--set", "monitoring.rules.lagSeconds=2", "--show-only", "templates/prometheusrule.yaml")
         # alerts.sh tests the delays.
-        rules = re.sub("(?m)^ +for: .*\n", "", rules)
+        rules = re.sub("(?m)^ +(keep_firing_)?for: .*\n", "", rules)
         # This mirrors the configuration that the Prometheus operator generates.
         (run.directory / "alerts.yaml").write_text(textwrap.dedent(rules[rules.index("  groups:"):]))
         (run.directory / "prometheus.yaml").write_text(json.dumps({
@@ -247,6 +247,9 @@ def scale_from_zero(run, programs, dev, prometheus):
     pusher.wait()
     pyramid("stream", "append", stream, "coffee")
     expect(1, alerts)
+    pyramid("stream", "seal", stream, "--wait")
+    pyramid("stream", "trim", stream, "2")
+    expect(1, alerts | {"PyramidUnreadRecordsExpiring"})
 
 
 def problems(page):

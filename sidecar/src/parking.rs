@@ -28,7 +28,9 @@ pub(crate) enum NotParked {
     #[error("the Writer refused: {0}")]
     Refused(String),
     /// The application may be rejecting everything.
-    #[error("the limit of consecutive parked records is reached ({0})")]
+    #[error(
+        "the limit of consecutive parked records is reached ({0}; see maxInARow or --park-max)"
+    )]
     TooMany(u32),
     /// Two subscriptions could otherwise pass a record back and forth forever.
     #[error("it is already a parked copy")]

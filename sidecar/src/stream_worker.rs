@@ -146,7 +146,7 @@ impl StreamWorker {
             self.source = None;
             self.needs_check = Some(CheckCause::Event);
             self.forget_failures();
-            self.set_state(PushState::Paused, String::new());
+            self.set_state(PushState::Paused, self.halt_summary());
             return self.pause(None).await;
         }
         if !self.has_lease() {
@@ -286,12 +286,15 @@ impl StreamWorker {
         let Some(source) = &self.source else { return Ok(()) };
         let interrupted = source.interruption().map(str::to_owned);
         // Until the Writer has responded, the source only knows its own position.
-        if let Some(end) = source.end_of_stream() {
-            self.set_stream_next(end.end);
+        let end = source.end_of_stream().map(|end| end.end);
+        if let Some(end) = end {
+            self.set_stream_next(end);
         }
+        let is_at_end = end.is_some_and(|end| end <= source.position().offset);
         self.update_caught_up();
         match interrupted {
-            None => self.report_progress(PushState::Waiting),
+            None if is_at_end => self.report_progress(PushState::Waiting),
+            None => self.report_progress(PushState::Pushing),
             Some(message) => self.report_retrying(&format!("retrying read: {message}"), None),
         }
         self.wait_for_event().await

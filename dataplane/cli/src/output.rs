@@ -333,6 +333,8 @@ fn parse_absolute_time(text: &str) -> Result<u64, String> {
             Err(format!(
                 "the timestamp looks like seconds, but milliseconds are expected; use {text}000"
             ))
+        } else if (1..100_000).contains(&time_ms) {
+            Err(format!("an age needs a unit, such as {text}m or {text}s"))
         } else if time_ms >= UNIX_MICROS_MIN {
             Err("the timestamp looks like microseconds or nanoseconds; use milliseconds".to_owned())
         } else {

@@ -58,6 +58,10 @@ rejection=$(shows 'rejection [0-9]+')
 retry
 is_rejected_again() { now=$(shows 'rejection [0-9]+') && [ "$now" != "$rejection" ]; }
 wait_for is_rejected_again
+rejection=$now
+retry
+crash
+wait_for is_rejected_again
 
 skip
 crash

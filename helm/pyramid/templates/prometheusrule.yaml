@@ -166,12 +166,14 @@ spec:
             summary: An application is not accepting records; its pusher keeps retrying.
             runbook_url: {{ $runbooks }}#pyramidapplicationnotaccepting
         - alert: PyramidSubscriptionLagging
-          # Only the leader reports subscriptions. Without `pod`, a failover does not resolve an alert.
+          # Only the leader reports subscriptions. A failover changes `pod` and can miss a scrape,
+          # which must not resolve an alert.
           expr: >-
             (max by (namespace, subscription) (pyramid_writer_subscription_lag_seconds) > {{ int64 .Values.monitoring.rules.lagSeconds }}
             or max by (namespace, subscription) (pyramid_writer_subscription_lag_unknown) == 1)
             unless max by (namespace, subscription) (pyramid_writer_subscription_paused) == 1
           for: 5m
+          keep_firing_for: 2m
           labels:
             severity: warning
           annotations:
@@ -184,6 +186,7 @@ spec:
             unless max by (namespace, subscription) (pyramid_writer_subscription_lag_records) == 0
             unless max by (namespace, subscription) (pyramid_writer_subscription_paused) == 1
           for: 15m
+          keep_firing_for: 2m
           labels:
             severity: warning
           annotations:
@@ -192,6 +195,7 @@ spec:
         - alert: PyramidUnreadRecordsExpiring
           expr: max by (namespace, subscription) (pyramid_writer_subscription_expiring_records) > 0
           for: 1m
+          keep_firing_for: 2m
           labels:
             severity: critical
           annotations:

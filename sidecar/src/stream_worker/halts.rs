@@ -117,6 +117,12 @@ impl StreamWorker {
         }
     }
 
+    /// Returns the message of the halt, if there is one, so that a pause does not hide it.
+    pub(super) fn halt_summary(&self) -> String {
+        let message = |halt| halt_message(&self.key, halt, &HaltContext::default());
+        self.halt.as_ref().map(message).unwrap_or_default()
+    }
+
     /// Publishes the halt. Returns its message if the status has changed.
     fn report_halt(&self, context: &HaltContext) -> Option<String> {
         let halt = self.halt.as_ref()?;

@@ -127,7 +127,7 @@ async fn too_many_in_a_row_halt_across_restarts() {
     let writer = writer_with_parking(3).await;
     let fault = ApplicationFault::RejectEach((17..22).collect());
     let (mut application, pusher) = start_with_fault(&writer, fault).await;
-    let limit = "limit of consecutive parked records is reached (3)";
+    let limit = "limit of consecutive parked records is reached (3; see maxInARow";
     assert_eq!(wait_for_message(&writer, limit).await.parked_in_a_row, 3);
 
     let pushes = application.inspect(|state| state.pushes["a"]);

@@ -82,6 +82,10 @@ are not affected. On a cluster, this deletes the Subscription object.")]
 pub(super) struct RemoveArgs {
     /// Name of the subscription.
     name: String,
+
+    /// Do not ask for confirmation if the subscription has skips.
+    #[arg(long)]
+    yes: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -157,6 +161,12 @@ pub(super) async fn remove(
 ) -> anyhow::Result<()> {
     let mut client = SubscriptionClient::open(backend).await?;
     let name = client.resolve(&args.name);
+    let skips = if args.yes { 0 } else { client.get(&name, 1).await?.skips.len() as u64 };
+    if skips > 0 {
+        let skips = pluralize(skips, "skip");
+        print_notice(&format!("This deletes {skips}, so a later replay delivers those records."));
+        super::skip::confirm(&format!("Remove subscription {name}?")).await?;
+    }
     let skips = client.remove(&name).await?;
     let more = match skips {
         0 => String::new(),

@@ -269,10 +269,13 @@ fn to_progress(stream: &StreamLag) -> StreamProgress {
 /// Returns the problem of the subscription as a whole, unless a stream's row already shows it.
 fn message(status: &SubscriptionStatus) -> String {
     let with = |kind, wanted: &str| find(&status.conditions, kind).filter(|it| it.status == wanted);
-    if find(&status.conditions, types::READY).is_none() {
+    let is_decided = |kind| with(kind, "True").or(with(kind, "False")).is_some();
+    // The API server fills in an `Unknown` condition for a new object.
+    if status.stream_count.is_none() && !is_decided(types::READY) {
         return "the operator has not reconciled the Subscription yet".to_owned();
     }
     let problem = with(types::READY, "False")
+        .or_else(|| with(types::READY, "Unknown"))
         .or_else(|| with(types::DELIVERING, "False"))
         .or_else(|| with(types::CAUGHT_UP, "Unknown"))
         .or_else(|| with(types::PARKING_READY, "False"));

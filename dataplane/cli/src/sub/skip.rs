@@ -279,8 +279,8 @@ pub(super) async fn move_position(
     let changed = target.add(&skip, &notices, (!yes).then_some(&question)).await?;
     let done = if changed {
         format!(
-            "moved subscription {name} {positions}\nAn application that is halted at {from} gets a \
-             push without records, and then the records from offset {}.",
+            "subscription {name} has a new move {positions}\nAn application that is halted at \
+             {from} gets a push without records, and then the records from offset {}.",
             resume_at.offset
         )
     } else {
@@ -352,7 +352,7 @@ fn skip_warning(reports: &[StreamProgress], offset: u64) -> Option<String> {
     let fails_there = |it: &StreamProgress| {
         let pushed = it.push_records.unwrap_or(0).max(1);
         let distance = it.accepted_offset.and_then(|accepted| offset.checked_sub(accepted));
-        (it.is(PushState::HaltedRejected) && distance == Some(0))
+        ((it.is(PushState::HaltedRejected) || it.is(PushState::Paused)) && distance == Some(0))
             || (it.is(PushState::Retrying) && distance.is_some_and(|distance| distance < pushed))
     };
     if reports.iter().any(fails_there) {
@@ -387,7 +387,8 @@ fn move_consequence(from: pb::Position, to: pb::Position) -> String {
     if from.stream_id != to.stream_id {
         return format!(
             "The application keeps what it stored from the earlier stream of this name, and \
-             receives the new stream from offset {start}. It never receives records before that."
+             receives the new stream from offset {start}. It never receives records before that. \
+             Offsets are used again, so first remove or change rows that are keyed by offset."
         );
     }
     let gap = |count| format!("never receives the {} before that", pluralize(count, "record"));
@@ -401,7 +402,7 @@ fn move_consequence(from: pb::Position, to: pb::Position) -> String {
 }
 
 /// Fails unless the user answers yes on a terminal.
-async fn confirm(question: &str) -> anyhow::Result<()> {
+pub(super) async fn confirm(question: &str) -> anyhow::Result<()> {
     ensure!(
         io::stdin().is_terminal(),
         "nothing was changed; pass --yes to confirm, because standard input is not a terminal"

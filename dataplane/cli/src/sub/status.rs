@@ -169,7 +169,7 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
     if *streams_omitted > 0 {
         details.push(format!("{} omitted", pluralize(*streams_omitted, "more row")));
     }
-    details.extend(park_to.iter().map(|to| format!("Rejected records are parked in {to}")));
+    details.extend(park_to.iter().map(|to| format!("Parking target: {to}")));
     if !skips.is_empty() {
         details.push(format!("Skips ({} of {SKIPS_MAX}):", skips.len()));
         details.extend(skips.iter().map(|skip| format!("  {}", describe_skip(skip))));
@@ -308,7 +308,7 @@ mod tests {
             "    for 61 s, pushing 1 record; last error: text",
             "    retention has removed or will soon remove 2 unread records",
             "  5 more rows omitted",
-            "  Rejected records are parked in parked",
+            "  Parking target: parked",
             "  Skips (2 of 100):",
             "    orders offset 2 (7:1:2): text",
             "    orders from 7:1:4 to 7:1:6: bad",

@@ -169,6 +169,12 @@ fn to_progress(progress: pb::StreamProgress) -> StreamProgress {
     let state = report.state();
     let is_retrying = state == PushState::Retrying;
     let non_empty = |text: String| (!text.is_empty()).then_some(text);
+    let message = match progress.next_offset {
+        None if report.message.is_empty() => {
+            "the stream does not exist, or the subscription may not read it".to_owned()
+        }
+        None | Some(_) => report.message,
+    };
     StreamProgress {
         stream: report.stream,
         pod: non_empty(progress.pod),
@@ -180,7 +186,7 @@ fn to_progress(progress: pb::StreamProgress) -> StreamProgress {
         lag_records: progress.lag_records,
         lag_seconds: progress.lag_ms.map(to_seconds),
         position_source,
-        message: report.message,
+        message,
         expiring_records: progress.lag_records.and(Some(progress.expiring_records)),
         retrying_seconds: is_retrying.then_some(report.retrying_ms / 1_000),
         push_records: is_retrying.then_some(report.push_records),

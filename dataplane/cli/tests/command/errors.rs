@@ -244,6 +244,7 @@ fn invalid_arguments_are_usage_errors() {
         &["stream", "append", "orders", "tea", "--header", "=no-name"],
         &["stream", "read", "orders", "--from", "1", "--last", "1"],
         &["stream", "read", "orders", "--from-time", "yesterday"],
+        &["stream", "read", "orders", "--from-time", "15"],
         &["stream", "read", "orders", "--max-records", "0"],
         &["stream", "read", "orders", "--from", "2", "--to-offset", "1"],
         &["stream", "read", "orders", "--from-time", "5m", "--to-time", "15m"],

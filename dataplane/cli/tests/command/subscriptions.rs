@@ -136,6 +136,12 @@ fn rejected_record_is_retried_after_a_fix() {
     let listed = sub(&dev, "ls").ok();
     assert!(listed.contains("\ndev-orders    HALTED        1        1    2  "), "{listed}");
 
+    sub(&dev, "pause dev-orders").ok();
+    let paused = wait_for(&dev, "PAUSED", Some(1));
+    assert_eq!(paused["streams"][0]["message"], halted["streams"][0]["message"]);
+    sub(&dev, "resume dev-orders").ok();
+    wait_for(&dev, "HALTED_REJECTED", Some(1));
+
     application.database.lock().unwrap().rejected_prefix = "none";
     let printed = sub(&dev, "retry dev-orders").ok();
     assert!(printed.ends_with("with `pyramid sub status dev-orders`.\n"), "{printed}");
@@ -272,10 +278,15 @@ fn concurrent_changes_and_create_keep_every_skip() {
     let status = sub(&dev, "status billing --max-rows 1 --output json").json().remove(0);
     let fields = ["paused", "park_to", "pushers", "lag_records", "streams_omitted"];
     assert_eq!(json!(fields.map(|name| &status[name])), json!([true, "parked", 0, null, 1]));
+    assert!(status["streams"][0]["message"].as_str().unwrap().contains("does not exist"));
     let listed = sub(&dev, "ls").ok();
     assert!(listed.ends_with("PAUSED        2        0  unknown   unknown\n"), "{listed}");
 
-    assert_eq!(sub(&dev, "rm billing").ok(), "removed subscription billing and its 4 skips\n");
+    assert!(sub(&dev, "rm billing").expect_failure(1).starts_with("This deletes 4 skips, "));
+    assert_eq!(
+        sub(&dev, "rm billing --yes").ok(),
+        "removed subscription billing and its 4 skips\n"
+    );
     for command in ["rm", "status", "pause", "retry"] {
         assert_eq!(
             sub(&dev, &format!("{command} billing")).expect_failure(1),

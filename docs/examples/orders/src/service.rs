@@ -1,5 +1,6 @@
 //! The gRPC service around [`consumer::push`].
 
+use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use pyramid_protocol::net::{self, Accept};
@@ -35,6 +36,7 @@ impl Consumer for ConsumerService {
         let result = tokio::task::spawn_blocking(push)
             .await
             .map_err(|error| Status::internal(error.to_string()))?
+            .inspect_err(|error| drop(writeln!(io::stderr(), "push failed: {error:#}")))
             // Nothing was stored, and the pusher will retry.
             .map_err(|error| Status::internal(format!("{error:#}")))?;
         Ok(Response::new(PushResponse { result: Some(result) }))

@@ -38,7 +38,7 @@ pub(crate) async fn poison_is_retried_skipped_and_parked(cluster: &Cluster) -> a
     alice.pyramid(&["stream", "append", "orders", "tea", POISON, "milk", POISON, "sugar"]).await?;
 
     retry(&shop, &alice).await?;
-    diagnose(cluster).await?;
+    diagnose(&shop).await?;
     let skip = ["sub", "skip", NAME, "--stream=orders", "--offset=1", "--reason=test", "--yes"];
     alice.pyramid(&skip).await?;
     kill_pusher(&shop).await?;
@@ -64,9 +64,9 @@ pub(crate) async fn poison_is_retried_skipped_and_parked(cluster: &Cluster) -> a
     let header = format!("parked-position={}:0:3", shop.stream_id().await?);
     let second = alice.pyramid(&["stream", "read", "parked", "--header", &header]).await?;
     ensure!(second == parked, "{second:?} instead of {parked:?}");
-    for verb in ["pause", "rm"] {
-        alice.pyramid(&["sub", verb, &format!("{NAMESPACE}/{NAME}")]).await?;
-    }
+    let label = format!("{NAMESPACE}/{NAME}");
+    alice.pyramid(&["sub", "pause", &label]).await?;
+    alice.pyramid(&["sub", "rm", &label, "--yes"]).await?;
     cluster.kubectl(&["delete", "rolebinding", NAMESPACE, "--namespace", SYSTEM_NAMESPACE]).await?;
     shop.delete().await
 }
@@ -84,15 +84,25 @@ async fn retry(shop: &Shop<'_>, alice: &CliUser) -> anyhow::Result<()> {
     shop.cluster.wait_for("the record is rejected again", DEADLINE, is_rejected_again).await
 }
 
-/// Runs the `pyramid sub` commands of the runbooks, each of which must show the halt.
-async fn diagnose(cluster: &Cluster) -> anyhow::Result<()> {
-    let commands = RUNBOOKS.lines().filter_map(|line| line.strip_prefix("$ pyramid sub "));
-    let pyramid = program("pyramid")?;
-    let labels = format!("namespace={NAMESPACE} subscription={NAMESPACE}/{NAME}");
-    for arguments in commands {
-        let shown =
-            cluster.shell(&format!("{labels}\n{} sub {arguments}", pyramid.display())).await?;
-        ensure!(shown.contains(NAME) && shown.contains("HALTED"), "{arguments}: {shown}");
+/// Runs the commands of the runbooks that change nothing, up to their filters. Those of `pyramid
+/// sub` must show the halt.
+async fn diagnose(shop: &Shop<'_>) -> anyhow::Result<()> {
+    let programs = program("pyramid")?.with_file_name("");
+    let pod = shop.pod_name(NAME).await?;
+    let of_pusher = format!("namespace={NAMESPACE} pod={pod} subscription={NAMESPACE}/{NAME}");
+    let of_writer = format!("namespace={SYSTEM_NAMESPACE} pod=default-writer-0 name=default");
+    let readers = ["kubectl get", "kubectl describe", "kubectl logs", "pyramid sub", "pyramid rep"];
+    let commands = RUNBOOKS.lines().filter_map(|line| line.strip_prefix("$ ")?.split('|').next());
+    let commands = commands.filter(|it| readers.iter().any(|reader| it.starts_with(reader)));
+    for command in commands.collect::<BTreeSet<_>>() {
+        let is_sub = command.starts_with("pyramid sub");
+        let labels = if is_sub || command.contains("pusher") { &of_pusher } else { &of_writer };
+        let script = format!("{labels} PATH={}:$PATH\n{command}", programs.display());
+        let shown = shop.cluster.shell(&script).await?;
+        ensure!(
+            !is_sub || (shown.contains(NAME) && shown.contains("HALTED")),
+            "{command}: {shown}"
+        );
     }
     Ok(())
 }

@@ -88,6 +88,7 @@ impl DeliverySummary {
         if self.caught_up.0 == True {
             self.caught_up = pending();
         }
+        (self.lag_records, self.lag_seconds) = (None, None);
         self
     }
 

@@ -280,7 +280,10 @@ mod tests {
             let stats = pb::SubscriptionStats { stream_count, ..named("s", idle()) };
             let reports = reports(&cache, Some(&[stats]));
             let summary = summarize(&cache, &serde_json::from_value(object).unwrap(), &reports);
-            summary.conditions().map(|it| it.reason)
+            let reasons = summary.conditions().map(|it| it.reason);
+            let is_lag_known = summary.fields().contains(&("lagRecords", json!(0)));
+            assert_eq!(is_lag_known, reasons != ["Pending"; 2]);
+            reasons
         };
         assert_eq!(reasons(json!({}), 1), ["Idle", "CaughtUp"]);
         assert_eq!(reasons(json!({}), 2), ["Pending"; 2]);

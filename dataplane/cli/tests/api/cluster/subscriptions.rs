@@ -36,7 +36,7 @@ pub(super) async fn check(cluster: &TestCluster) {
     check_permissions(cluster, id, epoch).await;
     check_skips(cluster, id, epoch).await;
 
-    let printed = sub(cluster, "rm projector").ok();
+    let printed = sub(cluster, "rm projector --yes").ok();
     assert_eq!(printed, "removed subscription shop/projector and its 100 skips\n");
     assert_eq!(
         sub(cluster, "pause projector").expect_failure(1),
