@@ -313,11 +313,25 @@ pub struct Delivery {
     #[serde(default = "default_ack_timeout")]
     #[schemars(range(min = 1, max = 3600))]
     pub ack_timeout_seconds: i32,
+    /// The maximum number of records in one push. A push over HTTP never has more than 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 1_000_000))]
+    pub max_push_records: Option<i32>,
+    /// The maximum size of the records in one push, in bytes, without the overhead of JSON. A
+    /// larger record is pushed alone. Defaults to 3 MiB for GRPC and 1 MiB for HTTP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 3_145_728))]
+    pub max_push_bytes: Option<i32>,
 }
 
 impl Default for Delivery {
     fn default() -> Self {
-        Self { mode: DeliveryMode::default(), ack_timeout_seconds: default_ack_timeout() }
+        Self {
+            mode: DeliveryMode::default(),
+            ack_timeout_seconds: default_ack_timeout(),
+            max_push_records: None,
+            max_push_bytes: None,
+        }
     }
 }
 
@@ -336,7 +350,11 @@ pub enum DeliveryMode {
 }
 
 /// The application endpoint.
-#[derive(KubeSchema, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[x_kube(
+    validation = Rule::new("!has(self.path) || self.protocol == 'HTTP'")
+        .message("target.path needs target.protocol HTTP")
+)]
 pub struct Target {
     /// The port on which the application listens on the Pod's loopback address. The Pod annotation
     /// pyramid.dev/app-port overrides it.
@@ -347,11 +365,38 @@ pub struct Target {
             .message("ports 7410 and 7411 are reserved for the pusher")
     )]
     pub port: i32,
+    /// GRPC calls the service pyramid.v1.Consumer, and HTTP posts JSON. Use a port that listens only
+    /// on loopback, because anyone who reaches the handler can forge records.
+    #[serde(default)]
+    pub protocol: Protocol,
+    /// The path of the HTTP handler. Defaults to /.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 128), regex(pattern = "^/[A-Za-z0-9/._~-]*$"))]
+    pub path: Option<String>,
+}
+
+impl Target {
+    /// Returns the path of the HTTP handler, or `None` for gRPC.
+    #[must_use]
+    pub fn http_path(&self) -> Option<&str> {
+        (self.protocol == Protocol::Http).then(|| self.path.as_deref().unwrap_or("/"))
+    }
+}
+
+/// The protocol of pushes.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum Protocol {
+    /// The gRPC service pyramid.v1.Consumer.
+    #[default]
+    Grpc,
+    /// JSON over HTTP/1.1.
+    Http,
 }
 
 impl Default for Target {
     fn default() -> Self {
-        Self { port: default_port() }
+        Self { port: default_port(), protocol: Protocol::default(), path: None }
     }
 }
 

@@ -88,6 +88,23 @@ spec:
                     maximum: 3600
                     minimum: 1
                     type: integer
+                  maxPushBytes:
+                    description: >-
+                      The maximum size of the records in one push, in bytes, without the overhead of
+                      JSON. A larger record is pushed alone. Defaults to 3 MiB for GRPC and 1 MiB for
+                      HTTP.
+                    format: int32
+                    maximum: 3145728
+                    minimum: 1
+                    type: integer
+                  maxPushRecords:
+                    description: >-
+                      The maximum number of records in one push. A push over HTTP never has more than
+                      4096.
+                    format: int32
+                    maximum: 1000000
+                    minimum: 1
+                    type: integer
                   mode:
                     default: Broadcast
                     description: >-
@@ -373,8 +390,15 @@ spec:
               target:
                 default:
                   port: 50051
+                  protocol: GRPC
                 description: The application endpoint to which records are pushed.
                 properties:
+                  path:
+                    description: The path of the HTTP handler. Defaults to /.
+                    maxLength: 128
+                    minLength: 1
+                    pattern: ^/[A-Za-z0-9/._~-]*$
+                    type: string
                   port:
                     default: 50051
                     description: >-
@@ -387,7 +411,20 @@ spec:
                     x-kubernetes-validations:
                     - message: ports 7410 and 7411 are reserved for the pusher
                       rule: self != 7410 && self != 7411
+                  protocol:
+                    default: GRPC
+                    description: >-
+                      GRPC calls the service pyramid.v1.Consumer, and HTTP posts JSON. Use a port
+                      that listens only on loopback, because anyone who reaches the handler can forge
+                      records.
+                    enum:
+                    - GRPC
+                    - HTTP
+                    type: string
                 type: object
+                x-kubernetes-validations:
+                - message: target.path needs target.protocol HTTP
+                  rule: "!has(self.path) || self.protocol == 'HTTP'"
             type: object
             x-kubernetes-validations:
             - message: at least one of streams and selector must be set

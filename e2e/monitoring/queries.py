@@ -101,7 +101,7 @@ def start_dev(run, programs):
     """Starts a Writer, a pusher and an application under load, and returns their addresses."""
     run.start("application", programs / "orders", "--listen", f"{LOOPBACK}:0", "--database", "orders.db")
     port = run.line("application").strip().rsplit(":")[-1]
-    run.start("dev", programs / "pyramid", "dev", "--data-dir", "data", "--output", "json",
+    run.start("dev", programs / "pyramid", "dev", "--replicas", "3", "--data-dir", "data", "--output", "json",
               "--listen", f"{LOOPBACK}:0", "--admin-listen", f"{LOOPBACK}:0", "--local-listen", f"{LOOPBACK}:0",
               "--subscribe", f"orders={port}", "--chunk-age-ms", 1000)
     dev = json.loads(run.line("dev"))

@@ -25,7 +25,8 @@ ZIG_VERSION := 0.17.1
 ZIGBUILD_VERSION := 0.24.0
 
 checksum = $(firstword $(shell cat $(1) | cksum))
-REQUIREMENTS := docs/examples/orders-python/requirements.txt docs/examples/chunk-reader/requirements.txt
+REQUIREMENTS := docs/examples/orders-python/requirements.txt docs/examples/chunk-reader/requirements.txt \
+	docs/examples/recipes/requirements.txt e2e/http/requirements.txt
 
 CONDA := $(PYRAMID_TOOLS)/conda-$(call checksum,e2e/tools/environment.yml)
 ETCD := $(PYRAMID_TOOLS)/etcd-$(call checksum,e2e/tools/etcd/go.mod)/etcd

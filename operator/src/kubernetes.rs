@@ -14,8 +14,6 @@
 //! larger than the rest of a Stream. Caches use [`strip_metadata`] and its variants to keep only a
 //! bounded amount of the metadata that the operator reads.
 
-pub(crate) mod quantity;
-
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,34 +1,100 @@
-//! The client for the application's `Consumer` service on localhost.
+//! The client for an application's push handler, over [`grpc`] or [`http`].
 
-use std::io;
+mod grpc;
+pub(crate) mod http;
+
+use std::fmt;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
-use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
-use pyramid_protocol::net::{Connect, Connection};
-use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
-use pyramid_protocol::pb::v1::{self as pb};
+use axum::http::Uri;
+use bytes::Bytes;
+pub use pyramid_protocol::bootstrap::PushLimits;
+use pyramid_protocol::limits::{APPEND_RECORDS_MAX, PUSH_BYTES_MAX};
+use pyramid_protocol::net::Connect;
+use pyramid_protocol::pb::v1 as pb;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tonic::Code;
-use tonic::codegen::http::Uri;
-use tonic::transport::{Channel, Endpoint};
 
-use crate::negotiation::truncate_reason;
+use self::grpc::GrpcClient;
+use self::http::HttpClient;
+use crate::push_size::InFlightBytes;
 
-/// Connecting to localhost either succeeds immediately or not at all.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The default size limit of a push over HTTP, before it is converted to JSON.
+const HTTP_PUSH_BYTES: usize = 1 << 20;
 
-/// The reason why a push got no valid gRPC response. All of these errors are retried.
+/// Where and how an application receives pushes.
+///
+/// It is parsed from `PORT` or `HOST:PORT` for gRPC, and from `http://HOST:PORT/PATH` for HTTP.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    /// The application's `host:port`.
+    pub address: String,
+    /// The path of its HTTP handler, or `None` for gRPC.
+    pub http_path: Option<String>,
+    /// The limits of one push.
+    pub limits: PushLimits,
+}
+
+/// A text is not a [`Target`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected PORT or HOST:PORT for gRPC, or http://HOST:PORT/PATH for HTTP")]
+pub struct InvalidTarget;
+
+impl Target {
+    /// Returns the target for gRPC at `host:port`, with the default limits.
+    #[must_use]
+    pub fn grpc(address: String) -> Self {
+        Self { address, http_path: None, limits: PushLimits::default() }
+    }
+}
+
+impl FromStr for Target {
+    type Err = InvalidTarget;
+
+    fn from_str(text: &str) -> Result<Self, InvalidTarget> {
+        let is_port = text.bytes().all(|byte| byte.is_ascii_digit());
+        let text = if is_port { format!("127.0.0.1:{text}") } else { text.to_owned() };
+        let uri: Uri = text.parse().map_err(|_| InvalidTarget)?;
+        let (host, port) = uri.host().zip(uri.port_u16()).ok_or(InvalidTarget)?;
+        if host.is_empty() || port == 0 || uri.query().is_some() || text.contains('@') {
+            return Err(InvalidTarget);
+        }
+        let http_path = match uri.scheme_str() {
+            None => None,
+            Some("http") => Some(uri.path().to_owned()),
+            Some(_) => return Err(InvalidTarget),
+        };
+        Ok(Self { http_path, ..Self::grpc(format!("{host}:{port}")) })
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.http_path {
+            Some(path) => write!(f, "http://{}{path}", self.address),
+            None => f.write_str(&self.address),
+        }
+    }
+}
+
+/// The reason why a push got no valid response. All of these errors are retried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     /// The application is not listening, or the connection broke.
     #[error(
         "the application at {address} cannot be reached: {message}; start it, or configure \
          the port on which it receives pushes"
     )]
     Unreachable { address: String, message: String },
+    /// Something listens on the port, but it speaks another protocol.
+    #[error(
+        "the application at {address} does not speak {expected}; check the port, and \
+         target.protocol of the Subscription (outside Kubernetes, http://HOST:PORT means HTTP, and \
+         a plain port means gRPC)"
+    )]
+    OtherProtocol { address: String, expected: &'static str },
     /// The push timed out. The application may still apply it; its position check prevents
     /// duplicates.
     #[error(
@@ -36,45 +102,62 @@ pub(crate) enum Error {
          blocking it, or increase the push timeout"
     )]
     Timeout { address: String, deadline: Duration },
-    /// The application returned a gRPC error status.
-    #[error("the application at {address} returned {code:?}: {message}; see the application's log")]
-    Failed { address: String, code: Code, message: String },
+    /// The application returned an error, or an HTTP response that the protocol does not define.
+    #[error("the application at {address} returned {status}: {message}; {advice}")]
+    Failed { address: String, status: String, message: String, advice: &'static str },
+    /// A batch was corrupted in memory, and must be read again.
+    #[error("the push is corrupt and was not sent")]
+    Corrupt,
 }
 
-/// A client for one application. Clones share the connection.
+/// The advice for an error of the application itself.
+const SEE_LOG: &str = "see the application's log";
+
+/// A client for one application. Clones share the connections.
 #[derive(Clone, Debug)]
-pub(crate) struct ApplicationClient {
-    client: ConsumerClient<Channel>,
-    address: Arc<str>,
+pub struct ApplicationClient {
+    transport: Transport,
+    target: Arc<Target>,
     disconnects: watch::Receiver<u64>,
+    in_flight: InFlightBytes,
+}
+
+#[derive(Clone, Debug)]
+enum Transport {
+    Grpc(GrpcClient),
+    Http(Box<HttpClient>),
+}
+
+/// Counts the events after which the application may be a new process.
+#[derive(Clone, Debug)]
+struct DisconnectCounter(Arc<watch::Sender<u64>>);
+
+impl DisconnectCounter {
+    fn increment(&self) {
+        self.0.send_modify(|disconnects| *disconnects += 1);
+    }
 }
 
 impl ApplicationClient {
-    /// Creates a client for `address` that connects on the first push.
-    /// Fails if the address is not a valid `host:port`.
-    pub(crate) fn new(
-        connect: Arc<dyn Connect>,
-        address: &str,
-    ) -> Result<Self, tonic::transport::Error> {
+    /// Creates a client that connects on the first push.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address or the path is invalid.
+    pub fn new(connect: Arc<dyn Connect>, target: &Target) -> Result<Self, InvalidTarget> {
         let (counter, disconnects) = watch::channel(0);
-        let counter = Arc::new(counter);
-        // Keep-alive pings are disabled: some gRPC servers close idle connections that ping them,
-        // and the exit of a local process is detected immediately anyway.
-        let endpoint =
-            Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(CONNECT_TIMEOUT);
-        let address: Arc<str> = address.into();
-        let to = Arc::clone(&address);
-        let connector = tower::service_fn(move |_: Uri| {
-            let (connect, to, disconnects) =
-                (Arc::clone(&connect), Arc::clone(&to), Arc::clone(&counter));
-            async move {
-                let io = connect.connect(&to).await?;
-                Ok::<_, io::Error>(TokioIo::new(Connection::new(io, DisconnectGuard(disconnects))))
-            }
-        });
-        let calls = ConsumerClient::new(endpoint.connect_with_connector_lazy(connector))
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(Self { client: calls, address, disconnects })
+        let counter = DisconnectCounter(Arc::new(counter));
+        let transport = match target.http_path {
+            Some(_) => Transport::Http(Box::new(HttpClient::new(connect, target, counter)?)),
+            None => Transport::Grpc(GrpcClient::new(connect, &target.address, counter)?),
+        };
+        let (target, in_flight) = (Arc::new(target.clone()), InFlightBytes::default());
+        Ok(Self { transport, target, disconnects, in_flight })
+    }
+
+    /// Makes the pushes count against a limit that is shared with other applications.
+    pub(crate) fn sharing(self, in_flight: InFlightBytes) -> Self {
+        Self { in_flight, ..self }
     }
 
     /// Returns a counter of lost connections. After each loss, the application may be a new process
@@ -83,49 +166,73 @@ impl ApplicationClient {
         self.disconnects.clone()
     }
 
+    /// Returns the record limit of a push. JSON adds about 100 bytes to each record, so HTTP always
+    /// has one.
+    pub(crate) fn push_records_max(&self) -> u64 {
+        let of_protocol = self.target.http_path.as_ref().map(|_| APPEND_RECORDS_MAX);
+        let limits = self.target.limits.push_records_max.into_iter().chain(of_protocol);
+        limits.min().map_or(u64::MAX, |records| records.max(1).into())
+    }
+
+    /// Returns the size limit for the batches of the next push.
+    pub(crate) fn push_bytes_max(&self) -> usize {
+        let default = self.target.http_path.as_ref().map_or(PUSH_BYTES_MAX, |_| HTTP_PUSH_BYTES);
+        let configured = self.target.limits.push_bytes_max.and_then(|it| it.try_into().ok());
+        configured.unwrap_or(default).min(self.in_flight.push_bytes_max())
+    }
+
     /// Sends one push.
+    ///
+    /// # Errors
+    ///
     /// Fails if no response arrives. The application may have accepted the push nevertheless.
-    pub(crate) async fn push(
+    pub async fn push(
         &self,
         request: pb::PushRequest,
         deadline: Duration,
     ) -> Result<pb::PushResponse, Error> {
-        let mut calls = self.client.clone();
-        match timeout(deadline, calls.push(request)).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) if is_transport_error(&status) => Err(Error::Unreachable {
-                address: self.address.to_string(),
-                message: root_cause(&status),
-            }),
-            Ok(Err(status)) => Err(Error::Failed {
-                address: self.address.to_string(),
-                code: status.code(),
-                message: truncate_reason(status.message().to_owned()),
-            }),
-            Err(_elapsed) => Err(Error::Timeout { address: self.address.to_string(), deadline }),
-        }
+        let result = match &self.transport {
+            Transport::Grpc(client) => {
+                let _sent = self.in_flight.send(request.batches.iter().map(Bytes::len).sum());
+                timeout(deadline, client.push(request)).await
+            }
+            Transport::Http(client) => {
+                let body = http::encode(&request)?;
+                let _sent = self.in_flight.send(body.len());
+                timeout(deadline, client.push(body)).await
+            }
+        };
+        result.map_err(|_| Error::Timeout { address: self.target.to_string(), deadline })?
     }
-}
-
-/// Returns whether the status was generated locally for a transport failure.
-fn is_transport_error(status: &tonic::Status) -> bool {
-    std::error::Error::source(status).is_some()
 }
 
 /// Returns the innermost cause, which is the most specific one.
-fn root_cause(status: &tonic::Status) -> String {
-    let mut cause: &dyn std::error::Error = status;
-    while let Some(source) = cause.source() {
-        cause = source;
+fn root_cause(mut error: &dyn std::error::Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
     }
-    cause.to_string()
+    error.to_string()
 }
 
-/// Increments the disconnect counter when the connection it is attached to is dropped.
-struct DisconnectGuard(Arc<watch::Sender<u64>>);
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl Drop for DisconnectGuard {
-    fn drop(&mut self) {
-        self.0.send_modify(|disconnects| *disconnects += 1);
+    #[test]
+    fn target_is_a_port_an_address_or_a_url() {
+        for (text, expected) in [
+            ("50051", "127.0.0.1:50051"),
+            ("billing:1", "billing:1"),
+            ("[::1]:1", "[::1]:1"),
+            ("http://localhost:8081", "http://localhost:8081/"),
+            ("http://localhost:8081/a/b", "http://localhost:8081/a/b"),
+        ] {
+            assert_eq!(text.parse::<Target>().unwrap().to_string(), expected);
+        }
+        for text in
+            "|0|65536|a|a:0|:1|a:1/b|http://a|https://a:1|http://a:1?b|http://u@a:1".split('|')
+        {
+            assert_eq!(text.parse::<Target>(), Err(InvalidTarget), "{text}");
+        }
     }
 }

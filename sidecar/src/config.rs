@@ -6,7 +6,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pyramid_protocol::limits::NAME_BYTES_MAX;
+use pyramid_protocol::net::is_loopback;
+use pyramid_protocol::{Entropy, SystemEntropy};
 
+use crate::application::{PushLimits, Target};
 use crate::health::Readiness;
 
 /// The default number of concurrent pushes to one application.
@@ -42,7 +45,8 @@ pub struct Args {
     )]
     writer: Vec<String>,
 
-    /// Comma-separated subscriptions of this pod. Use NAME=PORT to override the application port.
+    /// Comma-separated subscriptions of this pod. Use NAME=PORT to override the application port,
+    /// and `NAME=http://127.0.0.1:PORT/PATH` to push over HTTP.
     #[arg(
         long,
         env = "PYRAMID_SUBSCRIPTIONS",
@@ -57,9 +61,10 @@ pub struct Args {
           value_parser = parse_port_or_default::<APP_PORT>)]
     app_port: u16,
 
-    /// Name that identifies this pusher within its subscriptions.
-    #[arg(long, env = "PYRAMID_POD", default_value = "pusher", value_name = "NAME")]
-    pod: String,
+    /// Name that identifies this pusher within its subscriptions. Of several pushers with one name,
+    /// the status shows only the newest. Defaults to a random name.
+    #[arg(long, env = "PYRAMID_POD", value_name = "NAME")]
+    pod: Option<String>,
 
     /// Loopback address on which the pusher serves appends and reads for the application. Port 0
     /// selects a free port.
@@ -107,6 +112,17 @@ pub struct Args {
     /// Maximum number of concurrent pushes to one application, across streams (1 to 65536).
     #[arg(long, env = "PYRAMID_PUSHES_MAX", default_value_t = DEFAULT_PUSHES_MAX, value_name = "N")]
     pushes_max: usize,
+
+    /// Maximum number of records in one push. A push over HTTP never has more than 4096.
+    #[arg(long, env = "PYRAMID_PUSH_RECORDS_MAX", value_name = "N",
+          value_parser = clap::value_parser!(u32).range(1..))]
+    push_records_max: Option<u32>,
+
+    /// Maximum size of the records in one push. A larger record is pushed alone. Defaults to 3 MiB
+    /// for gRPC and 1 MiB for HTTP.
+    #[arg(long, env = "PYRAMID_PUSH_BYTES_MAX", value_name = "BYTES",
+          value_parser = clap::value_parser!(u32).range(1..=3 << 20))]
+    push_bytes_max: Option<u32>,
 }
 
 /// The validated settings of a pusher.
@@ -143,8 +159,8 @@ pub struct Config {
 pub struct Subscription {
     /// The name of the subscription.
     pub name: String,
-    /// The application's `host:port`.
-    pub application: String,
+    /// Where and how the application receives pushes.
+    pub application: Target,
 }
 
 /// Timeouts and intervals, which tests can shorten.
@@ -181,7 +197,8 @@ impl Timing {
 pub enum Error {
     /// A subscription has an invalid name or port.
     #[error(
-        "invalid subscription {text:?}; expected NAME or NAME=PORT, with a name of 1 to 256 bytes"
+        "invalid subscription {text:?}; expected NAME, NAME=PORT or \
+         NAME=http://127.0.0.1:PORT/PATH, with a name of 1 to 256 bytes"
     )]
     Subscription { text: String },
     /// A subscription is listed twice, so two tasks would push the same streams.
@@ -206,9 +223,11 @@ impl TryFrom<Args> for Config {
         if !(1..=PUSHES_MAX_LIMIT).contains(&pushes_max) {
             return Err(Error::Pushes { given: pushes_max });
         }
+        let Args { push_records_max, push_bytes_max, .. } = args;
+        let limits = PushLimits { push_records_max, push_bytes_max };
         let mut subscriptions: Vec<Subscription> = Vec::new();
         for text in texts {
-            let subscription = parse_subscription(&text, app_port)
+            let subscription = parse_subscription(&text, app_port, limits)
                 .ok_or_else(|| Error::Subscription { text: text.clone() })?;
             if subscriptions.iter().any(|other| other.name == subscription.name) {
                 return Err(Error::Duplicate { name: subscription.name });
@@ -219,7 +238,7 @@ impl TryFrom<Args> for Config {
         Ok(Self {
             writers: args.writer,
             subscriptions,
-            pod: args.pod,
+            pod: args.pod.unwrap_or_else(random_pod_name),
             local: Some(args.local),
             ops: Some(args.ops_listen),
             readiness: args.readiness,
@@ -233,14 +252,19 @@ impl TryFrom<Args> for Config {
     }
 }
 
-fn parse_subscription(text: &str, app_port: u16) -> Option<Subscription> {
-    let (name, port) = match text.rsplit_once('=') {
-        Some((name, port)) => (name, port.parse().ok()?),
-        None => (text, app_port),
-    };
-    let is_name = (1..=NAME_BYTES_MAX).contains(&name.len());
-    (is_name && port != 0)
-        .then(|| Subscription { name: name.to_owned(), application: format!("127.0.0.1:{port}") })
+fn random_pod_name() -> String {
+    let mut random = [0; 4];
+    SystemEntropy.fill(&mut random);
+    format!("pusher-{:08x}", u32::from_le_bytes(random))
+}
+
+fn parse_subscription(text: &str, app_port: u16, limits: PushLimits) -> Option<Subscription> {
+    let app_port = app_port.to_string();
+    let (name, target) = text.rsplit_once('=').unwrap_or((text, &app_port));
+    let application = Target { limits, ..target.parse().ok()? };
+    // Pushes have no TLS, so records must not leave this machine.
+    ((1..=NAME_BYTES_MAX).contains(&name.len()) && is_loopback(&application.address))
+        .then(|| Subscription { name: name.to_owned(), application })
 }
 
 #[cfg(test)]
@@ -256,7 +280,8 @@ mod tests {
     }
 
     fn config(subscriptions: &str) -> Result<Config, Error> {
-        let flags = ["pusher", "--writer", "a:1,b:2", "--subscriptions", subscriptions];
+        let flags =
+            ["pusher", "--writer", "a:1,b:2", "--pod=pusher", "--subscriptions", subscriptions];
         Config::try_from(Command::try_parse_from(flags).unwrap().args)
     }
 
@@ -265,8 +290,8 @@ mod tests {
         let expected = Config {
             writers: vec!["a:1".to_owned(), "b:2".to_owned()],
             subscriptions: vec![
-                Subscription { name: "x".to_owned(), application: "127.0.0.1:50051".to_owned() },
-                Subscription { name: "y=z".to_owned(), application: "127.0.0.1:7".to_owned() },
+                Subscription { name: "x".to_owned(), application: "50051".parse().unwrap() },
+                Subscription { name: "y=z".to_owned(), application: "7".parse().unwrap() },
             ],
             pod: "pusher".to_owned(),
             local: Some("127.0.0.1:7410".parse().unwrap()),
@@ -301,7 +326,9 @@ mod tests {
 
     #[test]
     fn subscriptions_have_a_name_and_a_port() {
-        for text in ["=1", "x=0", "x=65536", "x=", &"n".repeat(NAME_BYTES_MAX + 1)] {
+        for text in
+            ["=1", "x=0", "x=65536", "x=", "x=http://10.0.0.1:1", &"n".repeat(NAME_BYTES_MAX + 1)]
+        {
             assert_eq!(config(text), Err(Error::Subscription { text: text.to_owned() }));
         }
         assert!(config(&"n".repeat(NAME_BYTES_MAX)).is_ok());

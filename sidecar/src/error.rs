@@ -26,7 +26,7 @@ pub enum Error {
     #[error("load the --object-store-ca file")]
     ObjectStoreCa(#[source] TrustError),
     /// An application's address is invalid.
-    #[error("invalid application address {address:?}; expected host:port")]
+    #[error("invalid application address {address:?}")]
     Application { address: String },
     /// The `Local` service has no authentication, so it must not be reachable from other hosts.
     #[error("the local service must listen on a loopback address, not on {address}")]

@@ -3,11 +3,16 @@
 //! `make fuzz` searches for inputs that make a target panic. A regression test replays the inputs
 //! saved in `tests/corpus`.
 
-use bytes::Buf;
+use axum::http::{HeaderMap, StatusCode};
+use bytes::{Buf, Bytes};
+use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{Accepted, NotReady, Position, Rejected, WrongOffset};
+use pyramid_protocol::{Offset, records};
 
+use crate::application::http::interpret;
 use crate::halt_message::{HaltContext, MESSAGE_BYTES_MAX, halt_message};
+use crate::local::http::{append_options, body};
 use crate::negotiation::{HaltReason, PushAction, PushSummary, next_step};
 use crate::status::StreamKey;
 
@@ -15,7 +20,42 @@ use crate::status::StreamKey;
 pub type FuzzTarget = fn(&[u8]);
 
 /// The targets of this crate, named after their corpus directories.
-pub const TARGETS: [(&str, FuzzTarget); 1] = [("push_result", push_result)];
+pub const TARGETS: [(&str, FuzzTarget); 3] =
+    [("http_append", http_append), ("http_response", http_response), ("push_result", push_result)];
+
+/// Checks that any headers and body either are refused, or become records that survive their JSON
+/// form. The input is lines of `name:value`, an empty line, and the body.
+fn http_append(bytes: &[u8]) {
+    let split = bytes.windows(2).position(|pair| pair == b"\n\n").unwrap_or(bytes.len());
+    let (head, rest) = bytes.split_at(split);
+    let head = String::from_utf8_lossy(head);
+    let header = |line: &str| {
+        let (name, value) = line.split_once(':')?;
+        Some((name.parse().ok()?, value.parse().ok()?))
+    };
+    let headers: HeaderMap = head.lines().take(100).filter_map(header).collect();
+    drop(append_options(&headers));
+    let content = Bytes::copy_from_slice(rest.get(2..).unwrap_or_default());
+    let Ok(records) = body::parse(&headers, content) else { return };
+    for record in records::Iter::new(records.bytes().clone()) {
+        let record = record.expect("valid records can be decoded");
+        let json = serde_json::to_vec(&JsonRecord::new(None, Offset::START, 0, &record));
+        assert_eq!(JsonRecord::parse(&json.expect("records serialize")).ok(), Some(record));
+    }
+}
+
+/// Checks that only 200 with a valid position acknowledges a push. The input is three digits of
+/// status, and the body.
+fn http_response(bytes: &[u8]) {
+    let Some((status, body)) = bytes.split_at_checked(3) else { return };
+    let Ok(status) = StatusCode::from_bytes(status) else { return };
+    if let Ok(PushResult::Accepted(Accepted { next })) =
+        interpret(status, str::from_utf8(body).ok(), body)
+    {
+        assert_eq!(status, StatusCode::OK);
+        assert!(next.is_some_and(|next| pyramid_protocol::Position::try_from(next).is_ok()));
+    }
+}
 
 /// Checks that for any response to any push, the pusher either continues at the position that the
 /// application reported or returns an error.

@@ -5,7 +5,8 @@
 //! store while it lags, live batches from the Writer after that), and sends one push at a time. The
 //! `application` compares and stores its position in its own transaction, and `negotiation`
 //! interprets its response. After a failed push, the next one is smaller (`push_size`). The `local`
-//! service lets the application append and read through the same pusher.
+//! service lets the application append and read through the same pusher. Both directions use gRPC
+//! or HTTP.
 //!
 //! A rejected record halts its stream, unless the `settings` of the assignment list it in `skips`
 //! or enable `parking`. `halt_message` names the commands that end a halt. Idle streams take turns
@@ -18,7 +19,7 @@
 //!
 //! The pusher deliberately stores no state. After a restart, it queries the application.
 
-mod application;
+pub mod application;
 mod attachment;
 pub mod config;
 pub mod drain;

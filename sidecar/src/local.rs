@@ -1,6 +1,9 @@
 //! The `Local` service, through which the application accesses its streams.
 //!
-//! It listens on loopback only and needs no token, because the pod is the security boundary.
+//! It listens on loopback only and needs no token, because the pod is the security boundary. The
+//! same port serves gRPC and [`http`].
+
+pub(crate) mod http;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -8,6 +11,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::Version;
+use axum::http::header::CONTENT_TYPE;
 use futures::{Stream, StreamExt, stream};
 use pyramid_client::read::{self, ReadEvent};
 use pyramid_client::{AppendSession, ByteBudget, Reader, append};
@@ -24,8 +29,10 @@ use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes as GrpcRoutes;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_health::server::health_reporter;
+use tower::ServiceExt as _;
 
 use crate::drain::DrainCoordinator;
 use crate::error::Error;
@@ -61,13 +68,16 @@ impl LocalService {
     }
 }
 
-/// Serves the application until `stop` is cancelled.
+/// Serves the application until `stop` is cancelled. HTTP requests may name `hosts` as well as
+/// loopback.
 pub(crate) async fn serve(
     service: LocalService,
     address: SocketAddr,
     accept: impl Accept,
+    hosts: Vec<String>,
     stop: CancellationToken,
 ) -> Result<(), Error> {
+    let http = http::router(service.clone(), hosts);
     let as_writer = WriterServer::new(service.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -84,14 +94,26 @@ pub(crate) async fn serve(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let valid = "the build generates valid descriptors";
-    let serving = net::server()
-        .add_service(service)
+    let grpc = GrpcRoutes::new(service)
         .add_service(as_writer)
         .add_service(health_service)
         .add_service(reflection().build_v1().expect(valid))
         // Python's client knows only this older version.
         .add_service(reflection().build_v1alpha().expect(valid))
-        .serve_with_incoming_shutdown(net::incoming(accept), stop.clone().cancelled_owned());
+        .prepare()
+        .into_axum_router();
+    let dispatch = tower::service_fn(move |request: axum::http::Request<tonic::body::Body>| {
+        // Browsers cannot send this, so a web page never reaches gRPC, which checks no header.
+        let content_type = request.headers().get(CONTENT_TYPE);
+        let is_grpc = request.version() == Version::HTTP_2
+            && content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
+        if is_grpc { &grpc } else { &http }.clone().oneshot(request)
+    });
+    let serving = net::server().accept_http1(true).serve_with_incoming_shutdown(
+        dispatch,
+        net::incoming(accept),
+        stop.clone().cancelled_owned(),
+    );
     let last_calls = async {
         stop.cancelled().await;
         tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
@@ -416,14 +438,16 @@ impl AppendSessions {
 }
 
 impl PendingAppend {
+    async fn into_result(self) -> Result<pb::Appended, Refusal> {
+        match self {
+            Self::Sent { pending, _session } => pending.await.map_err(strip_redirect),
+            Self::Refused(refusal) => Err(refusal),
+        }
+    }
+
     async fn into_response(self) -> pb::AppendResponse {
-        let result = match self {
-            Self::Sent { pending, _session } => match pending.await {
-                Ok(appended) => AppendResult::Appended(appended),
-                Err(refusal) => AppendResult::Refused(strip_redirect(refusal)),
-            },
-            Self::Refused(refusal) => AppendResult::Refused(refusal),
-        };
+        let result = self.into_result().await;
+        let result = result.map_or_else(AppendResult::Refused, AppendResult::Appended);
         pb::AppendResponse { result: Some(result) }
     }
 }

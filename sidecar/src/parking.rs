@@ -76,6 +76,8 @@ impl ParkingTarget {
             name: name.to_owned(),
             value: value.into(),
         };
+        // The producer must not be able to forge them.
+        record.headers.retain(|own| headers.iter().all(|(name, _)| own.name != *name));
         record.headers.extend(headers.map(header));
         // The original was valid, so only a limit can fail.
         let records = Records::encode(&[record]).map_err(|_limit| NotParked::TooLarge)?;

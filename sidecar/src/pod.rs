@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use self::bootstrap::ConfigState;
 pub use self::config::{Config, Timing};
 use self::identity::CertificateManager;
+use crate::application::Target;
 use crate::error::Error;
 use crate::pusher::{ListenAddresses, Ports, PusherParts, certificate_metrics, listen, serve};
 use crate::routes::{DeliveryRoute, Routes, Upstream};
@@ -75,7 +76,8 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let local = listen(Some(config.local), std::convert::identity).await?;
-    let ports = Ports { local, ops: listen(Some(config.ops), TcpAccept::for_probes).await? };
+    let ops = listen(Some(config.ops), TcpAccept::for_probes).await?;
+    let ports = Ports { local, ops, local_hosts: Vec::new() };
     tracing::info!(
         pod = config.pod_name,
         namespace = config.namespace,
@@ -245,8 +247,11 @@ impl UpstreamPool {
                 missing.insert(format!("Subscription {qualified_name}"));
                 continue;
             };
-            let port = self.app_port.unwrap_or(key.port);
-            let application = format!("127.0.0.1:{port}");
+            let application = Target {
+                address: format!("127.0.0.1:{}", self.app_port.unwrap_or(key.port)),
+                http_path: key.http_path.clone(),
+                limits: key.limits,
+            };
             deliveries.insert(Arc::clone(qualified_name), DeliveryRoute { upstream, application });
         }
         let upstream = |(stream, writer): (&String, &String)| {

@@ -138,7 +138,7 @@ impl PushSize {
     }
 }
 
-/// The limit on the total size of in-flight pushes. Each push may exceed it by one batch.
+/// The limit on the total size of in-flight pushes. Each push may exceed it by one record.
 pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 /// The smallest size limit. Smaller pushes are hardly worth a round trip.
 const PUSH_BYTES_MIN: usize = 64 << 10;

@@ -64,6 +64,8 @@ pub struct Ports {
     pub local: Option<BoundListener>,
     /// The listener for health checks and metrics, or `None` to disable them.
     pub ops: Option<BoundListener>,
+    /// The host names, in lower case, that HTTP requests to `local` may use besides loopback.
+    pub local_hosts: Vec<String>,
 }
 
 /// A listener and its address.
@@ -94,25 +96,37 @@ pub async fn run(
     ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    let http = HttpSettings {
-        ca_file: config.object_store_ca.clone(),
-        allows_plain_http: config.object_store_http,
-    };
-    let mut fetcher = Fetcher::new().with_http(http).map_err(Error::ObjectStoreCa)?;
-    if let Some(directory) = &config.chunk_directory {
-        fetcher = fetcher.with_directory(directory.clone());
-    }
-    let tls = config.tls.as_deref().map(|directory| Tls::open(directory, Arc::new(SystemClock)));
-    let tls = tls.transpose().map_err(Error::Tls)?;
-    let environment = Environment {
-        connect: writer_transport(&config.writers, tls.as_ref())?,
-        connect_application: Arc::new(TcpConnect),
-        entropy: Arc::new(SystemEntropy),
-        fetcher,
-        tls,
-    };
+    let environment = Environment::open(&config)?;
     let ports = Ports::open(&config).await?;
     run_with(config, environment, ports, ready, shutdown).await
+}
+
+impl Environment {
+    /// Returns the dependencies for running over TCP.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::ObjectStoreCa`], [`Error::Tls`] or [`Error::NoTls`].
+    pub fn open(config: &Config) -> Result<Self, Error> {
+        let http = HttpSettings {
+            ca_file: config.object_store_ca.clone(),
+            allows_plain_http: config.object_store_http,
+        };
+        let mut fetcher = Fetcher::new().with_http(http).map_err(Error::ObjectStoreCa)?;
+        if let Some(directory) = &config.chunk_directory {
+            fetcher = fetcher.with_directory(directory.clone());
+        }
+        let tls =
+            config.tls.as_deref().map(|directory| Tls::open(directory, Arc::new(SystemClock)));
+        let tls = tls.transpose().map_err(Error::Tls)?;
+        Ok(Self {
+            connect: writer_transport(&config.writers, tls.as_ref())?,
+            connect_application: Arc::new(TcpConnect),
+            entropy: Arc::new(SystemEntropy),
+            fetcher,
+            tls,
+        })
+    }
 }
 
 /// Selects the transport to the Writer. Without TLS, records must not leave this machine.
@@ -137,7 +151,8 @@ impl Ports {
             return Err(Error::NotLoopback { address });
         }
         let local = listen(config.local, identity).await?;
-        Ok(Self { local, ops: listen(config.ops, TcpAccept::for_probes).await? })
+        let ops = listen(config.ops, TcpAccept::for_probes).await?;
+        Ok(Self { local, ops, local_hosts: Vec::new() })
     }
 }
 
@@ -235,7 +250,7 @@ pub(crate) async fn serve(
     let PusherParts {
         routes, subscriptions, readiness, pushes_max, timing, mut tasks, stop, ..
     } = parts;
-    let Ports { local, ops } = ports;
+    let Ports { local, ops, local_hosts } = ports;
     let metrics = Metrics::default();
     let board = StatusBoard::new(subscriptions.iter().cloned());
     let drain = DrainCoordinator::new(&stop, subscriptions.len(), timing.drain);
@@ -277,7 +292,7 @@ pub(crate) async fn serve(
     }
     let local = local.map(|(address, accept)| {
         let service = local::LocalService { routes, memory: memory(), board, drain };
-        tasks.spawn(local::serve(service, address, accept, stop.clone()));
+        tasks.spawn(local::serve(service, address, accept, local_hosts, stop.clone()));
         address
     });
     // The caller may have dropped the receiver.

@@ -9,6 +9,8 @@ use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_storage::Fetcher;
 use pyramid_tls::Tls;
 
+use crate::application::Target;
+
 /// A Writer and the clients that connect to it.
 #[derive(Debug)]
 pub(crate) struct Upstream {
@@ -25,8 +27,7 @@ pub(crate) struct Upstream {
 #[derive(Clone, Debug)]
 pub(crate) struct DeliveryRoute {
     pub(crate) upstream: Arc<Upstream>,
-    /// The application's `host:port`.
-    pub(crate) application: String,
+    pub(crate) application: Target,
 }
 
 impl PartialEq for DeliveryRoute {

@@ -245,14 +245,19 @@ impl StreamSource {
         self.stream_next
     }
 
-    /// Returns the batches for the next push: at least one, then whole batches up to `bytes_max`.
-    /// The last batch is shortened to stay within `records_max`.
+    /// Returns the batches for the next push, with at least one record. The first batch is
+    /// shortened to stay within `bytes_max`, and the last one to stay within `records_max`.
     /// Fails if a batch that must be shortened was corrupted in memory.
     pub(crate) fn next_push(
         &self,
         bytes_max: usize,
         records_max: u64,
     ) -> Result<PushContent, batch::Error> {
+        let too_large =
+            self.buffered.front().filter(|it| it.encoded.len() + FIELD_LEN_MAX > bytes_max);
+        let records_max = too_large.map_or(records_max, |first| {
+            records_within(&first.batch, bytes_max).clamp(1, records_max)
+        });
         let mut load = PushContent::empty(self.position);
         let mut bytes = 0;
         for BufferedBatch { encoded, batch, .. } in &self.buffered {
@@ -304,6 +309,15 @@ impl StreamSource {
         self.position.offset = stored.offset;
         Ok(true)
     }
+}
+
+/// Returns the number of leading records with which a batch stays within `bytes_max` in a push.
+fn records_within(batch: &Batch, bytes_max: usize) -> u64 {
+    let sizes = batch.iter().map_while(Result::ok).scan(batch::FIXED_LEN, |bytes, (_, record)| {
+        *bytes += FIELD_LEN_MAX + prost::Message::encoded_len(&record);
+        Some(*bytes + FIELD_LEN_MAX)
+    });
+    sizes.take_while(|bytes| *bytes <= bytes_max).count() as u64
 }
 
 #[cfg(test)]

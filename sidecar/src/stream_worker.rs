@@ -29,7 +29,7 @@ use crate::negotiation::{
 };
 use crate::parking::{Omission, OmissionTracker};
 use crate::position_checks::{CheckCause, CheckSchedule, must_check_all};
-use crate::push_size::{InFlightBytes, PushSize};
+use crate::push_size::PushSize;
 use crate::retry_delays::RetryDelays;
 use crate::settings::StreamSettings;
 use crate::source::{PushContent, ReadContext, StreamSource};
@@ -52,7 +52,6 @@ pub(crate) struct WorkerContext {
     pub(crate) park_slots: Arc<Semaphore>,
     pub(crate) checks: CheckSchedule,
     pub(crate) faults: FaultLog,
-    pub(crate) in_flight: InFlightBytes,
     pub(crate) timing: Timing,
     pub(crate) drain: DrainCoordinator,
 }
@@ -256,8 +255,9 @@ impl StreamWorker {
             let message = format!("waiting for the Writer to confirm or drop the skip at {first}");
             return self.back_off(message).await.map(drop);
         }
-        let bytes_max = self.shared.in_flight.push_bytes_max();
-        match source.next_push(bytes_max, self.size.records_max(stored.offset).min(before_skip)) {
+        let records_max = self.size.records_max(stored.offset).min(before_skip);
+        let records_max = records_max.min(self.application.push_records_max());
+        match source.next_push(self.application.push_bytes_max(), records_max) {
             Ok(load) => self.push(Some(stored), load).await.map(drop),
             Err(error) => {
                 self.source = None;
@@ -320,7 +320,6 @@ impl StreamWorker {
         let PushContent { next, records, is_move, .. } = load;
         let pushed = PushSummary { base, next, records, is_move };
         let bytes = load.batches.iter().map(Bytes::len).sum();
-        let _sent = self.shared.in_flight.send(bytes);
         let request = self.request(base, load);
         let push_timeout = self.applied.push_timeout;
         let deadline = self.size.timeout(pushed.records, push_timeout);
@@ -362,7 +361,7 @@ impl StreamWorker {
                 let reason = PushFailure::from(&error);
                 self.shared.read_context.metrics.push_failures.inc(reason);
                 let is_timeout = matches!(error, application::Error::Timeout { .. });
-                if is_timeout {
+                if is_timeout || error == application::Error::Corrupt {
                     // Retries may take a long time, so release the memory for other streams.
                     self.source = None;
                 }

@@ -105,7 +105,8 @@ impl SubscriptionTask {
     ) -> Result<impl Future<Output = Result<(), Error>> + Send + use<>, Error> {
         let DeliveryRoute { upstream, application } = delivery;
         let application = ApplicationClient::new(Arc::clone(&self.connect), application)
-            .map_err(|_invalid| Error::Application { address: application.clone() })?;
+            .map_err(|_invalid| Error::Application { address: application.to_string() })?
+            .sharing(self.in_flight.clone());
         let (assignment, assigned) = watch::channel(None);
         let attachment = AttachmentTask {
             client: upstream.client.clone(),
@@ -128,7 +129,6 @@ impl SubscriptionTask {
             park_slots: Arc::new(Semaphore::new(PARKS_MAX)),
             checks: CheckSchedule::new(self.timing.check_gap),
             faults: FaultLog::default(),
-            in_flight: self.in_flight.clone(),
             timing: self.timing,
             drain: self.drain.clone(),
         };

@@ -17,7 +17,11 @@ spec:
   delivery:
     mode: Exclusive
     ackTimeoutSeconds: 3600
+    maxPushRecords: 1000000
+    maxPushBytes: 3145728
   target:
     port: 65535
+    protocol: HTTP
+    path: /pyramid/push
   serviceAccounts:
     - projector

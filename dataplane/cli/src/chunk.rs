@@ -83,7 +83,7 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
         for batch in &verified.batches {
             for record in batch.iter() {
                 let (offset, record) = record?;
-                print_record(offset, batch.append_time_ms, &record, output)?;
+                print_record(None, offset, batch.append_time_ms, &record, output)?;
             }
         }
         return output.flush();

@@ -21,6 +21,7 @@ use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::replicas::DISK_ID_KEY;
 use pyramid_protocol::{SpiffeId, StreamName, SystemClock};
+use pyramid_pusher::application::Target;
 use pyramid_pusher::config::Timing;
 use pyramid_pusher::health::Readiness;
 use pyramid_storage::{Fetcher, HttpSettings};
@@ -400,7 +401,7 @@ impl WriterTarget {
             writers: self.writers.clone(),
             subscriptions: vec![pyramid_pusher::config::Subscription {
                 name: subscription,
-                application: application.to_string(),
+                application: Target::grpc(application.to_string()),
             }],
             pod: "pyramid".to_owned(),
             local: None,

@@ -4,12 +4,19 @@
 //! of the [`supervisor`].
 //!
 //! Startup locks the data directory, creates the key and certificates, starts the Writer,
-//! bootstraps a new cluster, creates the subscriptions, starts the pusher and prints the addresses.
+//! bootstraps a new cluster, applies the [`plan`], starts the [`pusher`] and prints the addresses.
 //! Every step is idempotent, so the next start recovers from a crash at any point.
 //!
 //! Shutdown stops the pusher and then the Writer. A second signal exits immediately, which loses no
 //! acknowledged records.
 
+#[cfg(feature = "kubernetes")]
+mod manifests;
+#[cfg(not(feature = "kubernetes"))]
+#[path = "dev/no_manifests.rs"]
+mod manifests;
+mod plan;
+mod pusher;
 mod subscriptions;
 mod supervisor;
 
@@ -25,8 +32,8 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use pyramid_protocol::limits::PUSHER_BYTES_MAX;
-use pyramid_protocol::net::{Connect, TcpConnect};
-use pyramid_protocol::pb::v1::{self as pb, Reason};
+use pyramid_protocol::net::{Connect, TcpAccept, TcpConnect};
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Entropy, StreamName, SystemClock, SystemEntropy};
 use pyramid_pusher::config::Timing;
 use pyramid_pusher::health::Readiness;
@@ -43,12 +50,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::subscriptions::{SubscribeArg, parse_subscribe};
+use self::manifests::Manifests;
+use self::plan::{Delivery, Plan, PlanArgs};
+use self::pusher::{DevPusher, Reloader, SharedListener};
 use self::supervisor::{ChildSpec, Supervisor};
 use crate::admin::replicas::ReplicaClients;
 use crate::admin::{
-    AdminConnection, CallerIdentity, PutOutcome, create_request, grant_to_creator, status_error,
-    update_request,
+    AdminConnection, CallerIdentity, PutOutcome, grant_to_creator, status_error, update_request,
 };
 use crate::dev_dir::certificates::{self, CertificateDirs, DevCertificates};
 use crate::dev_dir::layout::{self, ListenAddresses, ReplicaInfo};
@@ -56,7 +64,6 @@ use crate::dev_dir::store::{self, SelectedStore};
 use crate::dev_dir::{self, DATA_DIR, DevDir, DevInfo};
 use crate::output::{Output, OutputClosed, print_notice, shell_quote};
 use crate::signals::{EXIT_INTERRUPTED, SignalListener};
-use crate::sub::ParkingArgs;
 
 /// The maximum number of concurrent pushes across all streams.
 const PUSHES_MAX: usize = 64;
@@ -75,6 +82,9 @@ Examples:
   pyramid dev
   pyramid dev --subscribe orders=50051         # Push `orders` to an application that serves
                                                # pyramid.v1.Consumer on 127.0.0.1:50051
+  pyramid dev --subscribe orders=http://127.0.0.1:8081/
+                                               # Push it as JSON over HTTP
+  pyramid dev -f manifests.yaml                # Run the Streams and Subscriptions of production
   pyramid dev --subscribe orders=50051 --park-to parked
                                                # Copy rejected records to `parked` and continue
   pyramid dev --replicas 3                     # Run three replicas; kill the leader to see a
@@ -89,14 +99,8 @@ pub(crate) struct Args {
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Push the records of STREAM to the application that listens on 127.0.0.1:PORT. The stream is
-    /// created if it does not exist, and so is that of --park-to. Can be repeated. The subscription
-    /// is named dev-STREAM. A start without it deletes it, unless it has skips or is paused.
-    #[arg(long, value_name = "STREAM=PORT", value_parser = parse_subscribe)]
-    subscribe: Vec<SubscribeArg>,
-
     #[command(flatten)]
-    parking: ParkingArgs,
+    plan: PlanArgs,
 
     /// Number of replicas. Several replicas run as child processes on 127.0.0.1, 127.0.0.2 and so
     /// on, share --memory-bytes-max, and are restarted when they die. Default: the number that the
@@ -122,8 +126,8 @@ pub(crate) struct Args {
     )]
     admin_listen: SocketAddr,
 
-    /// Listen address for applications that append and read through the pusher. Port 0 picks a free
-    /// port.
+    /// Listen address for applications that append and read through the pusher, with gRPC or HTTP.
+    /// Port 0 picks a free port.
     #[arg(
         long,
         env = "PYRAMID_LOCAL_LISTEN",
@@ -245,7 +249,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         let config = args.config(root, object_store, Some((replica, *count)))?;
         return Box::pin(supervisor::run_child(replica, config, output)).await;
     }
-    subscriptions::check_flags(&args.subscribe, args.parking.park_to.as_ref())?;
+    check_exposure(&args)?;
+    let manifests = Manifests::new(&args.plan);
+    let plan = Plan::new(&args.plan, &manifests)?;
     check_free_space(&args.data_dir, &args.limits, args.replicas.unwrap_or(1))?;
     let mut signals = SignalListener::listen()?;
     let dir = DevDir::open(&args.data_dir).await?;
@@ -281,7 +287,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
                 std::future::pending::<()>().await;
             }
             let (pusher, stop) = (&mut components.pusher, &components.stop_pusher);
-            start.finish_startup(addresses, pusher, stop, output).await
+            Box::pin(start.finish_startup(addresses, (manifests, plan), pusher, stop, output)).await
         } => outcome,
     };
     let outcome = match outcome {
@@ -291,6 +297,24 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     };
     DevInfo::remove(&dir.path);
     finish(&mut components, &mut signals, outcome).await
+}
+
+/// Checks the listen addresses against `--expose`, and warns about it.
+fn check_exposure(args: &Args) -> anyhow::Result<()> {
+    let Args { local_listen, admin_listen, .. } = args;
+    if !args.plan.expose {
+        ensure!(
+            local_listen.ip().is_loopback(),
+            "--local-listen {local_listen} is not a loopback address; pass --expose to allow it"
+        );
+        return Ok(());
+    }
+    ensure!(admin_listen.ip().is_loopback(), "with --expose, --admin-listen must stay on loopback");
+    print_notice(&format!(
+        "warning: with --expose, anyone who reaches {local_listen} can append and read all records, \
+         and pushes have no TLS; use it only for development, on a private network"
+    ));
+    Ok(())
 }
 
 /// Stops all components. A second signal exits the process without waiting for them.
@@ -387,7 +411,8 @@ impl StartupContext<'_> {
     async fn finish_startup(
         &self,
         addresses: Addresses,
-        pusher: &mut JoinSet<anyhow::Result<()>>,
+        (manifests, plan): (Manifests, Plan),
+        tasks: &mut JoinSet<anyhow::Result<()>>,
         stop: &CancellationToken,
         output: &mut Output,
     ) -> anyhow::Result<()> {
@@ -397,20 +422,21 @@ impl StartupContext<'_> {
             (connectable_address(addresses.writer), connectable_address(addresses.admin));
         let (writers, admins) = dev_dir::addresses(writer, admin, replicas);
         let caller = CallerIdentity::Dev { user: certificates::user(trust_domain)? };
-        let client = AdminConnection::open(ReplicaClients::new(operator, &admins)?, caller).await?;
-        let provisioned = provision(client, dir, trust_domain, args).await?;
-        let config = self.pusher_config(writers.clone());
-        let (ready, serves) = oneshot::channel();
-        let stop = stop.clone();
-        pusher.spawn(async move {
-            let exited = pyramid_pusher::run(config, ready, stop).await.context("--local-listen");
-            exited.map_err(hint_port_in_use)
-        });
-        let (local, pusher_ops) = match serves.await {
-            Ok(ready) => (ready.local.context("the pusher has no local listener")?, ready.ops),
-            // The pusher has exited, so return its error.
-            Err(_closed) => return ComponentTasks::wait_for_exit(pusher, "the pusher").await,
+        let clients = ReplicaClients::new(operator, &admins)?;
+        let mut client = AdminConnection::open(clients, caller).await?;
+        let pusher_identity = certificates::pusher(trust_domain)?.as_str().to_owned();
+        let provisioned = provision(&mut client, dir, &plan, &pusher_identity).await?;
+        let pusher = self.open_pusher(writers.clone()).await.map_err(hint_port_in_use)?;
+        let (local, pusher_ops) =
+            (connectable_address(pusher.local.address), Some(pusher.ops.address));
+        let reloader = Reloader {
+            args: args.plan.clone(),
+            manifests,
+            plan: plan.clone(),
+            admin: client,
+            pusher_identity,
         };
+        tasks.spawn(pusher.run(reloader, stop.clone()));
         let running = DevInfo {
             pid: std::process::id(),
             cluster_id: provisioned.cluster_id.to_string(),
@@ -437,7 +463,7 @@ impl StartupContext<'_> {
                 running.tls.display()
             ));
         }
-        let banner = banner(&running, dir, args, &provisioned);
+        let banner = banner(&running, dir, &plan, &provisioned);
         match output.print_all(banner.lines(), [&running]) {
             // Keep running even if the parent process has closed standard output.
             Err(error) if error.is::<OutputClosed>() => Ok(()),
@@ -445,18 +471,14 @@ impl StartupContext<'_> {
         }
     }
 
-    fn pusher_config(&self, writers: Vec<String>) -> pyramid_pusher::Config {
+    async fn open_pusher(&self, writers: Vec<String>) -> anyhow::Result<DevPusher> {
         let Self { args, store, identities, .. } = self;
-        let subscription = |subscribed: &SubscribeArg| pyramid_pusher::config::Subscription {
-            name: subscribed.name(),
-            application: subscribed.application().to_string(),
-        };
-        pyramid_pusher::Config {
+        let config = pyramid_pusher::Config {
             writers,
-            subscriptions: args.subscribe.iter().map(subscription).collect(),
+            subscriptions: Vec::new(),
             pod: "dev".to_owned(),
-            local: Some(args.local_listen),
-            ops: Some(args.pusher_ops_listen),
+            local: None,
+            ops: None,
             readiness: Readiness::Local,
             chunk_directory: store.directory.clone(),
             tls: Some(identities.pusher_directory.clone()),
@@ -464,7 +486,15 @@ impl StartupContext<'_> {
             object_store_http: store.is_plain_http,
             pushes_max: PUSHES_MAX,
             timing: Timing::DEFAULT,
-        }
+        };
+        let local = SharedListener::bind(args.local_listen, std::convert::identity);
+        let ops = SharedListener::bind(args.pusher_ops_listen, TcpAccept::for_probes);
+        Ok(DevPusher {
+            environment: pyramid_pusher::Environment::open(&config)?,
+            config,
+            local: local.await.context("--local-listen")?,
+            ops: ops.await.context("--pusher-ops-listen")?,
+        })
     }
 }
 
@@ -590,15 +620,13 @@ struct ProvisionResult {
     created: Vec<StreamName>,
 }
 
-/// Bootstraps a new cluster, applies pending grants, and creates the streams and subscriptions that
-/// the flags name.
+/// Bootstraps a new cluster, and applies pending grants and the plan.
 async fn provision(
-    mut admin: AdminConnection,
+    admin: &mut AdminConnection,
     dir: &DevDir,
-    trust_domain: &str,
-    args: &Args,
+    plan: &Plan,
+    pusher_identity: &str,
 ) -> anyhow::Result<ProvisionResult> {
-    let Args { subscribe, parking, .. } = args;
     if admin.cluster_id.is_empty() {
         // The identity file is written last and atomically. After a crash the directory is either
         // bootstrapped or still empty, in which case any new id works.
@@ -612,40 +640,15 @@ async fn provision(
     let cluster_id = ClusterId::from_slice(&admin.cluster_id)
         .context("the Writer returned a cluster id that is not 16 bytes long")?;
     if dir.grants_pending.exists() {
-        grant_on_all_streams(&mut admin)
+        grant_on_all_streams(admin)
             .await
             .context("grant the dev user access to existing streams")?;
         fs::remove_file(&dir.grants_pending)
             .with_context(|| format!("remove {}", dir.grants_pending.display()))?;
     }
     let leader = admin.leader_info().await?.node_id;
-    let mut created = Vec::new();
-    for stream in subscribe.iter().map(|arg| &arg.stream).chain(&parking.park_to) {
-        if create_if_missing(&mut admin, stream).await? {
-            created.push(stream.clone());
-        }
-    }
-    let pusher = certificates::pusher(trust_domain)?;
-    subscriptions::declare(&mut admin, subscribe, parking, pusher.as_str()).await?;
+    let created = subscriptions::apply(admin, plan, &Plan::default(), pusher_identity).await?;
     Ok(ProvisionResult { cluster_id, leader, created })
-}
-
-/// Returns whether the stream was created. An existing stream keeps its settings and permissions.
-async fn create_if_missing(
-    admin: &mut AdminConnection,
-    stream: &StreamName,
-) -> anyhow::Result<bool> {
-    let mut permissions = pb::StreamPermissions::default();
-    grant_to_creator(&mut permissions, admin.caller())?;
-    let put =
-        create_request(format!("dev-{stream}"), stream, pb::StreamSettings::default(), permissions);
-    match admin.put_stream(put).await.context("create a subscribed stream")? {
-        PutOutcome::Applied { created, .. } => Ok(created),
-        PutOutcome::Refused(refusal) if refusal.reason() == Reason::AlreadyExists => Ok(false),
-        PutOutcome::Refused(refusal) => {
-            bail!("create the subscribed stream {stream}: {}", refusal.message)
-        }
-    }
 }
 
 /// Grants the dev user the creator's permissions on every stream. Existing grants are kept.
@@ -665,8 +668,7 @@ async fn grant_on_all_streams(admin: &mut AdminConnection) -> anyhow::Result<()>
 }
 
 /// Returns the startup message, with the addresses and suggested next commands.
-fn banner(running: &DevInfo, dir: &DevDir, args: &Args, provisioned: &ProvisionResult) -> String {
-    let Args { subscribe, parking, .. } = args;
+fn banner(running: &DevInfo, dir: &DevDir, plan: &Plan, provisioned: &ProvisionResult) -> String {
     let mut text = String::from("Pyramid is ready.\n\n");
     let mut row = |name: &str, value: &str| {
         writeln!(text, "  {name:<8}{value}").expect("writing to a String cannot fail");
@@ -680,7 +682,7 @@ fn banner(running: &DevInfo, dir: &DevDir, args: &Args, provisioned: &ProvisionR
         row("Writer", &running.writer.to_string());
     }
     row("Admin", &running.addresses().1.join(","));
-    row("Local", &format!("{}  (for applications, through the pusher)", running.local));
+    row("Local", &format!("{}  (for applications, with gRPC or HTTP)", running.local));
     let writer = if running.replicas.is_empty() { "Writer" } else { "same port on each replica" };
     for (component, address) in [(writer, running.ops), ("pusher", running.pusher_ops)] {
         if let Some(address) = address {
@@ -690,18 +692,20 @@ fn banner(running: &DevInfo, dir: &DevDir, args: &Args, provisioned: &ProvisionR
     let data = dir.path.display();
     row("Data", &format!("{data}  (log, encryption key in kek, certificates in tls/)"));
     row("Chunks", &running.object_store);
-    let describe = |stream: &StreamName| {
-        let created = if provisioned.created.contains(stream) { ", created" } else { "" };
-        format!("stream {stream}{created}")
-    };
-    for subscribed in subscribe {
-        row("Push", &format!("{} → {}", describe(&subscribed.stream), subscribed.application()));
+    for Delivery { subscription, target } in &plan.deliveries {
+        let pb::PutSubscription { name, streams, parking, .. } = subscription;
+        let parked = parking.as_ref().map(|it| format!(", parks in {}", it.stream));
+        let (streams, parked) = (streams.join(", "), parked.unwrap_or_default());
+        row("Push", &format!("{streams} → {target}  (subscription {name}{parked})"));
     }
-    if let Some(target) = &parking.park_to {
-        row("Park", &format!("rejected records → {}", describe(target)));
+    if !provisioned.created.is_empty() {
+        let created: Vec<_> = provisioned.created.iter().map(StreamName::as_str).collect();
+        row("Created", &created.join(", "));
     }
-    let stream = subscribe.first().map_or("orders", |subscribed| subscribed.stream.as_str());
-    let stream = shell_quote(stream);
+    let subscribed = plan.deliveries.first().and_then(|it| it.subscription.streams.first());
+    let declared =
+        subscribed.map(String::as_str).or(plan.streams.keys().next().map(StreamName::as_str));
+    let stream = shell_quote(declared.unwrap_or("orders"));
     // Other commands default to the same data directory.
     if Path::new(DATA_DIR).canonicalize().ok().as_ref() == Some(&dir.path) {
         text.push_str("\nIn another terminal, in the same directory:\n\n");
@@ -710,14 +714,14 @@ fn banner(running: &DevInfo, dir: &DevDir, args: &Args, provisioned: &ProvisionR
         let path = dir.path.display().to_string();
         text.push_str(&format!("  export PYRAMID_DATA_DIR={}\n", shell_quote(&path)));
     }
-    if subscribe.is_empty() {
+    if declared.is_none() {
         text.push_str(&format!("  pyramid stream create {stream}\n"));
     }
     text.push_str(&format!(
         "  echo '{{\"item\":\"tea\"}}' | pyramid stream append {stream}\n  \
          pyramid stream read {stream}\n"
     ));
-    if !subscribe.is_empty() {
+    if subscribed.is_some() {
         text.push_str("  pyramid sub status\n");
     }
     if !running.replicas.is_empty() {

@@ -32,6 +32,7 @@ mod replica;
 mod signals;
 mod stream;
 mod sub;
+mod test_app;
 mod verify;
 
 use std::process::ExitCode;
@@ -96,6 +97,8 @@ enum Command {
     Tail(Box<stream::TailCommand>),
     /// Show the lag of subscriptions, pause them, and retry or skip records.
     Sub(sub::Args),
+    /// Check that the handler of an application applies each record exactly once.
+    TestApp(Box<test_app::Args>),
     /// List, add, remove and replace the replicas of a Writer.
     Replica(replica::Args),
     /// Issue certificates for `pyramid dev`, or for Writers outside Kubernetes.
@@ -138,6 +141,7 @@ fn main() -> ExitCode {
             Command::Drain(args) => Box::pin(drain::run(args, &mut output)).await,
             Command::Keys(args) => Box::pin(keys::run(args, &mut output)).await,
             Command::Sub(args) => Box::pin(sub::run(args, &mut output)).await,
+            Command::TestApp(args) => Box::pin(test_app::run(*args, &mut output)).await,
             Command::Replica(args) => Box::pin(replica::run(args, &mut output)).await,
             Command::Bench(args) => Box::pin(bench::run(*args, &mut output)).await,
             #[cfg(feature = "kubernetes")]

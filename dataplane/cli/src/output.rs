@@ -13,8 +13,6 @@ use std::ops::RangeInclusive;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::ValueEnum;
 use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
 use jiff::{Span, SpanRelativeTo, Timestamp};
@@ -22,7 +20,6 @@ use pyramid_protocol::{Clock, SystemClock};
 use pyramid_telemetry::terminal;
 pub(crate) use pyramid_telemetry::terminal::shell_quote;
 use serde::Serialize;
-use serde_json::{Map, Value};
 use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;
 
@@ -138,14 +135,6 @@ pub(crate) fn print_notice(text: &str) {
 /// Escapes remote text wherever it is printed, for text that is measured or laid out first.
 pub(crate) fn escape_for_terminal(text: &str) -> Cow<'_, str> {
     terminal::escape(text.as_bytes())
-}
-
-/// Inserts the bytes as `name` if they are valid UTF-8, and as `name_base64` otherwise.
-pub(crate) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => object.insert(name.to_owned(), text.into()),
-        Err(_) => object.insert(format!("{name}_base64"), BASE64.encode(bytes).into()),
-    };
 }
 
 /// Formats a table. The first `text_columns` columns are left-aligned, and the rest right-aligned.
@@ -401,15 +390,6 @@ mod tests {
             format_table(1, &["NAME", "N"], &rows),
             ["NAME     N", "a     1000", "long     2"]
         );
-    }
-
-    #[test]
-    fn binary_values_are_base64_encoded() {
-        let mut object = Map::new();
-        put_bytes(&mut object, "value", "tea ☕".as_bytes());
-        put_bytes(&mut object, "other", b"\xff\x00");
-        let expected = serde_json::json!({"value": "tea ☕", "other_base64": "/wA="});
-        assert_eq!(Value::Object(object), expected);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 mod append;
 pub(crate) mod control;
-mod input;
+pub(crate) mod input;
 mod permissions;
 pub(crate) mod read;
 mod scan;

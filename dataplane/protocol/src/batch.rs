@@ -211,7 +211,9 @@ impl Batch {
 
     /// Decodes the records with their offsets. This is for applications and the CLI; the data path
     /// never decodes records.
-    pub fn iter(&self) -> impl Iterator<Item = Result<(Offset, pb::Record), prost::DecodeError>> {
+    pub fn iter(
+        &self,
+    ) -> impl Iterator<Item = Result<(Offset, pb::Record), prost::DecodeError>> + use<> {
         let offsets = (self.base_offset.get()..).map(Offset::new);
         records::Iter::new(self.records.clone())
             .zip(offsets)

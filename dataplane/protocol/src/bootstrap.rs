@@ -72,13 +72,31 @@ pub struct WriterAddress {
 }
 
 /// The routing information that a pusher needs to attach to a subscription.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SubscriptionRoute {
     /// The subscription's Writer, as a key of [`Bootstrap::writers`].
     pub writer: String,
     /// The port on which the application receives pushes.
     pub port: u16,
+    /// The path of the application's HTTP handler, or `None` for gRPC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http_path: Option<String>,
+    /// The limits of one push.
+    #[serde(flatten)]
+    pub limits: PushLimits,
+}
+
+/// The limits that an application sets for one push. A push has at least one record regardless.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PushLimits {
+    /// The maximum number of records, or `None` for the protocol's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub push_records_max: Option<u32>,
+    /// The maximum size of the encoded batches in bytes, or `None` for the protocol's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub push_bytes_max: Option<u32>,
 }
 
 impl Bootstrap {
@@ -120,7 +138,12 @@ mod tests {
             object_store_ca: None,
             object_store_http: false,
         };
-        let place = SubscriptionRoute { writer: "pyramid-system/default".into(), port: 50051 };
+        let place = SubscriptionRoute {
+            writer: "pyramid-system/default".into(),
+            port: 50051,
+            http_path: Some("/push".into()),
+            limits: PushLimits { push_records_max: Some(1), push_bytes_max: None },
+        };
         let bootstrap = Bootstrap {
             trust_domain: "cluster.local".into(),
             issuer: "pyramid-operator.pyramid-system.svc:8443".into(),

@@ -4,7 +4,7 @@
 //! offset to a stream id and epoch. A producer appends [`Records`]. The Writer turns them into a
 //! [`Batch`], which reaches the application without being decoded. External input is validated
 //! once, when it is parsed into these types. [`limits`] lists the limits that clients and servers
-//! share.
+//! share, and [`json`] is the form of a record outside of gRPC.
 //!
 //! ```
 //! use pyramid_protocol::{Batch, Offset, Records, pb::v1::Record};
@@ -43,6 +43,7 @@ mod exit_code;
 pub mod fair_limit;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+pub mod json;
 pub mod limits;
 pub mod net;
 pub mod offset;

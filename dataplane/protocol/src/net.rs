@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use hyper_util::client::legacy::connect;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -232,6 +233,12 @@ impl Connected for AcceptedConnection {
 
     fn connect_info(&self) -> Peer {
         self.attachment.clone()
+    }
+}
+
+impl<T> connect::Connection for Connection<T> {
+    fn connected(&self) -> connect::Connected {
+        connect::Connected::new()
     }
 }
 

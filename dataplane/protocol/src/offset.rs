@@ -113,7 +113,7 @@ impl fmt::Display for Position {
     }
 }
 
-/// A position as one word, `STREAM_ID:EPOCH:OFFSET`, for command lines and record headers. Each
+/// A position as one word, `STREAM_ID:EPOCH:OFFSET`, for command lines, headers and JSON. Each
 /// position has exactly one such form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PositionToken(pub Position);
@@ -142,6 +142,18 @@ impl std::str::FromStr for PositionToken {
             Some(Self(Position { stream_id, epoch, offset }))
         };
         parse().filter(|token| token.to_string() == text).ok_or(InvalidPositionToken)
+    }
+}
+
+impl serde::Serialize for PositionToken {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for PositionToken {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
     }
 }
 

@@ -220,9 +220,11 @@ def to_json(offset, time_ms, record):
 
 def text(value):
     try:
-        return {"value": value.decode()}
+        if all(byte >= 0x20 or byte in b"\t\n\r" for byte in value):
+            return {"value": value.decode()}
     except UnicodeDecodeError:
-        return {"value_base64": base64.b64encode(value).decode()}
+        pass
+    return {"value_base64": base64.b64encode(value).decode()}
 
 
 def main():

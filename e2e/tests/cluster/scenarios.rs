@@ -15,6 +15,7 @@ mod delivery;
 mod display;
 mod fake_webhooks;
 mod faults;
+mod http;
 mod mesh;
 mod metrics;
 mod on_call;
@@ -158,6 +159,7 @@ fn concurrent_scenarios() -> Vec<Scenario> {
         mesh::earlier_proxy_starts_first,
         mesh::prepended_proxy_starts_first,
         mesh::appended_proxy_starts_last,
+        http::curl_appends_and_a_handler_receives,
         cli::cli_needs_only_a_kubeconfig,
         shop::lost_database_is_refilled_from_bucket,
         validation::server_validates_samples,

@@ -21,6 +21,15 @@ async fn acknowledged_records_survive_sigkill() {
     assert!(report.counts.pushed > 0, "nothing was pushed to the audit: {report}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn http_consumer_is_exactly_once_across_sigkill() {
+    // The third round loses the database.
+    let rounds = count_from_env(ROUNDS_VARIABLE, 3);
+    let mut suite = SuiteConfig::new("kill suite over HTTP", min_activity(rounds, Fault::KILLS));
+    suite.options.pushes_over_http = true;
+    suite.run_and_check(async |run: &mut TestRun| kill_all(run, rounds).await).await;
+}
+
 async fn kill_all(run: &mut TestRun, rounds: u32) -> anyhow::Result<()> {
     let mut round = 0;
     while run.needs_round(round, rounds)? {

@@ -5,7 +5,6 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
@@ -13,18 +12,12 @@ use pyramid_e2e::history::Fault;
 use pyramid_e2e::load::PROGRESS_TIMEOUT;
 use pyramid_e2e::network;
 use pyramid_e2e::process::{
-    DEADLINE, Process, ProcessSpec, TestDir, capture_stdout, free_port, wait_until,
+    DEADLINE, Process, ProcessSpec, TestDir, capture_output, capture_stdout, free_port, program,
+    wait_until,
 };
 use pyramid_e2e::writer::CLUSTER_ID;
-use pyramid_protocol::net::{TcpConnect, channel};
+use pyramid_protocol::pb::v1::TransferLeadershipRequest;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
-use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
-use pyramid_protocol::pb::v1::push_response::Result as PushResult;
-use pyramid_protocol::pb::v1::{
-    Accepted, Position, PushRequest, TransferLeadershipRequest, WrongOffset,
-};
-use pyramid_protocol::{Batch, Offset, Records};
-use rusqlite::Connection;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
@@ -42,9 +35,6 @@ const DATABASE_LOSS_KILL: u32 = 1;
 
 /// The number of lines that a producer appends, 100 at a time. Half of them fit into a pipe.
 const LINES: usize = 2_000;
-
-/// The largest stream id, which not every language represents exactly by default.
-const STREAM_ID: u64 = (1 << 53) - 1;
 
 fn python_command() -> anyhow::Result<Vec<String>> {
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/orders-python/orders.py");
@@ -87,109 +77,51 @@ async fn run_and_check(name: &'static str, command: Vec<String>) {
 }
 
 #[tokio::test]
-async fn python_consumer_follows_the_protocol() {
-    check_with_sqlite(&python_command().unwrap()).await.unwrap();
-}
-
-#[tokio::test]
-async fn go_consumer_follows_the_protocol() {
-    check_with_sqlite(&go_command().unwrap()).await.unwrap();
-}
-
-#[tokio::test]
-async fn python_consumer_works_with_postgresql() {
-    check_with_postgresql(&python_command().unwrap()).await.unwrap();
-}
-
-#[tokio::test]
-async fn go_consumer_works_with_postgresql() {
-    check_with_postgresql(&go_command().unwrap()).await.unwrap();
-}
-
-async fn check_with_postgresql(command: &[String]) -> anyhow::Result<()> {
-    let dir = TestDir::new()?;
-    let server = Postgresql::start(&dir).await?;
-    check_responses(command, Path::new(&server.url), &dir).await?;
-    let query = "SELECT stream, \"offset\", encode(body, 'escape') FROM orders ORDER BY 2";
-    let rows = server.query(query).await?;
-    ensure!(rows == "orders|0|a\norders|1|\norders|2|c\norders|3|d\n", "{rows}");
-    Ok(())
-}
-
-async fn check_with_sqlite(command: &[String]) -> anyhow::Result<()> {
-    let dir = TestDir::new()?;
-    let database = dir.join("orders.db");
-    check_responses(command, &database, &dir).await?;
-    let database = Connection::open(database)?;
-    let mut query = database.prepare("SELECT stream, offset, body FROM orders ORDER BY offset")?;
-    let rows = query.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
-    let rows: Vec<(String, u64, Vec<u8>)> = rows.collect::<Result<_, _>>()?;
-    let expected = [(0_u64, "a"), (1, ""), (2, "c"), (3, "d")]
-        .map(|(offset, body)| ("orders".to_owned(), offset, body.as_bytes().to_vec()));
-    ensure!(rows == expected, "{rows:?}");
-    Ok(())
-}
-
-/// Checks each case in the table of `docs/push-protocol.md` and leaves four records stored.
-async fn check_responses(command: &[String], database: &Path, dir: &TestDir) -> anyhow::Result<()> {
-    let port = free_port()?;
-    let spec = application_spec(command, port, database, dir)?;
-    let application = spec.start().await?;
-    let mut client =
-        ConsumerClient::new(channel(Arc::new(TcpConnect), &format!("127.0.0.1:{port}"))?);
-
-    let three = push(
-        "orders",
-        Some(position_at(0)),
-        &[batch(0, &["a", ""]), batch(2, &["c"])],
-        position_at(3),
-    );
-    let here = wrong_offset(Some(position_at(3)));
-    let other_epoch = Position { epoch: 2, ..position_at(3) };
-    let other_stream = Position { stream_id: 7, ..position_at(3) };
-    let cases = [
-        ("records before any position", three.clone(), wrong_offset(None)),
-        (
-            "the first empty push",
-            push("orders", None, &[], position_at(0)),
-            accepted_response(position_at(0)),
-        ),
-        ("records", three.clone(), accepted_response(position_at(3))),
-        ("the same records", three.clone(), here.clone()),
-        ("the empty push of a new pusher", push("orders", None, &[], position_at(0)), here.clone()),
-        (
-            "an empty push",
-            push("orders", Some(position_at(3)), &[], position_at(3)),
-            accepted_response(position_at(3)),
-        ),
-        ("another epoch", push("orders", Some(other_epoch), &[], other_epoch), here.clone()),
-        ("another stream", push("orders", Some(other_stream), &[], other_stream), here.clone()),
-        (
-            "a second name",
-            push("returns", None, &[], position_at(5)),
-            accepted_response(position_at(5)),
-        ),
-    ];
-    for (what, push, expected) in cases {
-        let response = client.push(push).await.context(what)?.into_inner().result;
-        ensure!(response.as_ref() == Some(&expected), "{what}: {response:?}");
+async fn sample_consumers_pass_the_conformance_test() {
+    let rust = program("orders").unwrap().display().to_string();
+    let over_http = vec![rust.clone(), "--http".to_owned()];
+    for command in [vec![rust], over_http, python_command().unwrap(), go_command().unwrap()] {
+        let dir = TestDir::new().unwrap();
+        let database = dir.join("orders.db");
+        let count = format!(
+            "{} --print --database {} | wc -l",
+            program("orders").unwrap().display(),
+            database.display()
+        );
+        run_test_app(&command, &database, &count, &dir).await.unwrap();
     }
+}
 
-    // Of two concurrent pushes, as after a timeout, exactly one takes effect.
-    let fourth = push("orders", Some(position_at(3)), &[batch(3, &["d"])], position_at(4));
-    let mut other = client.clone();
-    let (one, two) = tokio::join!(client.push(fourth.clone()), other.push(fourth.clone()));
-    let responses = [one?.into_inner().result, two?.into_inner().result];
-    let here = wrong_offset(Some(position_at(4)));
-    let is_once = responses.contains(&Some(accepted_response(position_at(4))))
-        && responses.contains(&Some(here.clone()));
-    ensure!(is_once, "two concurrent pushes: {responses:?}");
+#[tokio::test]
+async fn postgresql_consumers_pass_the_conformance_test() {
+    let dir = TestDir::new().unwrap();
+    let server = Postgresql::start(&dir).await.unwrap();
+    let psql = server.programs.join("psql");
+    let count = format!("{} -XAtc 'SELECT count(*) FROM orders' {}", psql.display(), server.url);
+    for command in [python_command().unwrap(), go_command().unwrap()] {
+        run_test_app(&command, Path::new(&server.url), &count, &dir).await.unwrap();
+    }
+    let bodies = "SELECT DISTINCT encode(body, 'escape') FROM orders ORDER BY 1";
+    assert_eq!(server.query(bodies).await.unwrap(), "\ntea\n");
+}
 
-    // Simulate a lost response.
-    application.kill().await?;
-    let _application = spec.start().await?;
-    let response = client.push(fourth).await?.into_inner().result;
-    ensure!(response == Some(here), "the same records after a kill: {response:?}");
+/// Runs `pyramid test-app` against an application. `count` prints the number of its rows.
+async fn run_test_app(
+    command: &[String],
+    database: &Path,
+    count: &str,
+    dir: &TestDir,
+) -> anyhow::Result<()> {
+    let port = free_port()?;
+    let _application = application_spec(command, port, database, dir)?.start().await?;
+    let scheme = if command.iter().any(|word| word == "--http") { "http://" } else { "" };
+    let mut test = Command::new(program("pyramid")?);
+    test.args(["test-app", &format!("{scheme}127.0.0.1:{port}"), "--count", count]);
+    let report = capture_output(test.args(["--record", "tea", "--record", ""]), None).await?;
+    ensure!(
+        report.success && report.stdout.matches("PASS").count() == 9,
+        "{command:?}: {report:?}"
+    );
     Ok(())
 }
 
@@ -332,34 +264,6 @@ async fn wait_for_end(env: &TestEnv, len: u64) -> anyhow::Result<()> {
         Ok(env.api.stream(ORDERS).await?.next_offset >= len)
     })
     .await
-}
-
-fn position_at(offset: u64) -> Position {
-    Position { stream_id: STREAM_ID, epoch: 1, offset }
-}
-
-fn batch(base: u64, bodies: &[&str]) -> Bytes {
-    let records = Records::from_values(bodies).expect("the records are within all limits");
-    Batch::new(Offset::new(base), 1, &records).encode()
-}
-
-fn push(stream: &str, base: Option<Position>, batches: &[Bytes], next: Position) -> PushRequest {
-    PushRequest {
-        subscription: "till".into(),
-        stream: stream.into(),
-        base,
-        batches: batches.to_vec(),
-        next: Some(next),
-        stream_next_offset: next.offset,
-    }
-}
-
-fn accepted_response(next: Position) -> PushResult {
-    PushResult::Accepted(Accepted { next: Some(next) })
-}
-
-fn wrong_offset(stored: Option<Position>) -> PushResult {
-    PushResult::WrongOffset(WrongOffset { stored })
 }
 
 /// Debian installs each PostgreSQL version in its own subdirectory.

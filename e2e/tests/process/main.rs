@@ -11,6 +11,7 @@ mod chunk_reader;
 mod crash_points;
 mod disk;
 mod guide;
+mod http;
 mod kill;
 mod languages;
 mod on_call;

@@ -46,6 +46,8 @@ pub(crate) struct TestEnvOptions {
     pub(crate) flags: Vec<(&'static str, u64)>,
     /// The command that starts the application, or `None` for the sample application.
     pub(crate) application: Option<Vec<String>>,
+    /// Whether the sample application receives its pushes over HTTP.
+    pub(crate) pushes_over_http: bool,
 }
 
 /// The directories, ports and processes of a run.
@@ -98,7 +100,14 @@ impl TestEnv {
     }
 
     async fn prepare(options: TestEnvOptions) -> anyhow::Result<Self> {
-        let TestEnvOptions { disk_bytes, has_bucket, is_replicated, flags, application } = options;
+        let TestEnvOptions {
+            disk_bytes,
+            has_bucket,
+            is_replicated,
+            flags,
+            application,
+            pushes_over_http,
+        } = options;
         let dir = TestDir::new()?;
         let ports = Ports::allocate()?;
         let kek = write_kek(&dir.join("kek"))?;
@@ -125,20 +134,17 @@ impl TestEnv {
             writer = new.spec(writer);
             disk = Some(new);
         }
-        let pusher = |name, subscription: &str, application: u16, local| {
+        let pusher = |name, subscription: &str, application: String, local| {
+            let subscription = format!("{subscription}={application}");
             let spec = ProcessSpec::new(name, program("pyramid-pusher")?, "ready ", &dir)
-                .args(["--writer", &writers.join(","), "--subscriptions", subscription])
-                .flags([("--app-port", application)])
+                .args(["--writer", &writers.join(","), "--subscriptions", &subscription])
                 .flags([("--local", loopback(local)), ("--ops-listen", loopback(0))])
                 .flags([("--chunk-directory", dir.join("objects").display())])
                 .flags([("--tls", identities.pusher.display())])
                 .args(["--object-store-http"]);
             anyhow::Ok(spec.through("env", ALLOCATOR_ENV))
         };
-        let application = match application {
-            Some(command) => command,
-            None => vec![program("orders")?.display().to_string()],
-        };
+        let (application, target) = application_command(application, pushes_over_http, ports)?;
         let database = dir.join(DATABASE_FILE);
         Ok(Self {
             running: RunningProcesses::default(),
@@ -148,8 +154,13 @@ impl TestEnv {
             ports,
             kek,
             writer,
-            pusher: pusher("pusher", SUBSCRIPTION, ports.application, ports.local)?,
-            audit_pusher: pusher("audit-pusher", AUDIT_NAME, ports.audit, ports.audit_local)?,
+            pusher: pusher("pusher", SUBSCRIPTION, target, ports.local)?,
+            audit_pusher: pusher(
+                "audit-pusher",
+                AUDIT_NAME,
+                loopback(ports.audit),
+                ports.audit_local,
+            )?,
             application: application_spec(&application, ports.application, &database, &dir)?,
             api: WriterApi::new(writers, &admins, Some(identities.clone()))?,
             identities,
@@ -322,6 +333,18 @@ pub(crate) fn application_spec(
     let (program, first) = command.split_first().context("the command is empty")?;
     let spec = ProcessSpec::new("application", program, "listening on ", dir).args(first);
     Ok(spec.flags([("--listen", loopback(port)), ("--database", database.display().to_string())]))
+}
+
+/// Returns the command that starts the application, and the target at which it receives pushes.
+fn application_command(
+    command: Option<Vec<String>>,
+    is_http: bool,
+    ports: Ports,
+) -> anyhow::Result<(Vec<String>, String)> {
+    let mut command = command.unwrap_or(vec![program("orders")?.display().to_string()]);
+    command.extend(is_http.then(|| "--http".to_owned()));
+    let scheme = if is_http { "http://" } else { "" };
+    Ok((command, format!("{scheme}{}", loopback(ports.application))))
 }
 
 fn loopback(port: u16) -> String {

@@ -7,6 +7,7 @@ mod assignment;
 mod delivery;
 mod fake_application;
 mod halts;
+mod http;
 mod local;
 mod many_streams;
 mod ops;
@@ -21,6 +22,7 @@ use std::time::Duration;
 use pyramid_protocol::SeededEntropy;
 use pyramid_protocol::net::TcpConnect;
 use pyramid_protocol::pb::v1::{PushState, StreamReport};
+use pyramid_pusher::application::Target;
 use pyramid_pusher::config::{Subscription, Timing};
 use pyramid_pusher::health::Readiness;
 use pyramid_pusher::{Config, Environment, Error, ListenAddresses, Ports, run_with};
@@ -65,7 +67,7 @@ fn config(writer: &FakeWriter, subscriptions: &[(&str, &FakeApplication)]) -> Co
         .iter()
         .map(|(name, application)| Subscription {
             name: (*name).to_owned(),
-            application: application.address.to_string(),
+            application: Target::grpc(application.address.to_string()),
         })
         .collect();
     Config {

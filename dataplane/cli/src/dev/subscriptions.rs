@@ -1,164 +1,128 @@
-//! The subscriptions that `pyramid dev --subscribe` declares at each start.
+//! Declares the streams and subscriptions of a [`Plan`] in the Writer.
 //!
-//! A subscription of an earlier run is deleted unless it has skips or is paused. Those are decisions
-//! of the user, which one start without `--subscribe` must not discard.
+//! No stream is ever deleted. A subscription of an earlier plan is, unless it has skips or is paused.
+//! Those are decisions of the user, which one start with other flags must not discard.
 
-use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr};
-
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail};
 use pyramid_protocol::StreamName;
-use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::{self as pb, Reason};
 
-use crate::admin::{AdminConnection, subscription_request};
+use super::plan::{Delivery, Plan};
+use crate::admin::{AdminConnection, PutOutcome, create_request, grant_to_creator, update_request};
 use crate::output::{print_notice, shell_quote};
-use crate::sub::{ParkingArgs, writer};
+use crate::sub::writer;
 
-/// A parsed `--subscribe STREAM=PORT`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct SubscribeArg {
-    pub(super) stream: StreamName,
-    port: u16,
-}
+/// The start of the uid that distinguishes these subscriptions from those of `pyramid sub create`.
+const UID_PREFIX: &str = "dev:";
 
-impl SubscribeArg {
-    pub(super) fn name(&self) -> String {
-        subscription_name(self.stream.as_str())
-    }
-
-    pub(super) fn application(&self) -> SocketAddr {
-        SocketAddr::from((Ipv4Addr::LOCALHOST, self.port))
-    }
-}
-
-/// Returns the name of a stream's subscription. It is in the stream's namespace, because a
-/// subscription grants no access to streams in other namespaces.
-fn subscription_name(stream: &str) -> String {
-    match stream.rsplit_once('/') {
-        Some((namespace, name)) => format!("{namespace}/dev-{name}"),
-        None => format!("dev-{stream}"),
-    }
-}
-
-fn namespace(stream: &StreamName) -> Option<&str> {
-    stream.as_str().split_once('/').map(|(namespace, _)| namespace)
-}
-
-pub(super) fn parse_subscribe(text: &str) -> Result<SubscribeArg, String> {
-    let expected = "expected STREAM=PORT, where PORT is the port of the application";
-    let (stream, port) = text.rsplit_once('=').ok_or(expected)?;
-    let port = port.parse().ok().filter(|&port| port != 0).ok_or(expected)?;
-    let stream = stream.parse().map_err(|error| format!("{error}"))?;
-    Ok(SubscribeArg { stream, port })
-}
-
-/// Checks the flags before anything is written.
-pub(super) fn check_flags(
-    subscribe: &[SubscribeArg],
-    park_to: Option<&StreamName>,
-) -> anyhow::Result<()> {
-    let mut streams = BTreeSet::new();
-    for SubscribeArg { stream, .. } in subscribe {
-        ensure!(streams.insert(stream.as_str()), "--subscribe lists stream {stream} twice");
-        let Some(target) = park_to else { continue };
-        ensure!(target != stream, "--park-to {target} is also subscribed; choose another stream");
-        ensure!(
-            namespace(target) == namespace(stream),
-            "--park-to {target} must be in the same namespace as stream {stream}"
-        );
-    }
-    ensure!(park_to.is_none() || !subscribe.is_empty(), "--park-to requires --subscribe");
-    Ok(())
-}
-
-/// Declares the subscriptions of this run for the identity `pusher`, and removes earlier ones.
-pub(super) async fn declare(
+/// Applies `plan` for the identity `pusher`, after `previous`. Returns the streams that it created.
+pub(super) async fn apply(
     admin: &mut AdminConnection,
-    subscribe: &[SubscribeArg],
-    parking: &ParkingArgs,
+    plan: &Plan,
+    previous: &Plan,
     pusher: &str,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<StreamName>> {
+    let mut created = Vec::new();
+    for (stream, settings) in &plan.streams {
+        let declared = declare_stream(admin, stream, *settings).await;
+        if declared.with_context(|| format!("declare stream {stream}"))? {
+            created.push(stream.clone());
+        }
+    }
     // The data must stay readable even if the Writer cannot write, for example on a full disk.
-    if let Err(error) = remove_earlier(admin, subscribe, pusher).await {
+    if let Err(error) = remove_earlier(admin, plan, pusher).await {
         print_notice(&format!("subscriptions of earlier runs were not removed: {error:#}"));
     }
-    for arg in subscribe {
-        let request = subscription_request(arg.name(), &arg.stream, vec![pusher.to_owned()]);
-        let wanted = pb::PutSubscription { parking: parking.to_request(), ..request };
-        let declared = writer::declare(admin, &wanted).await;
-        declared.with_context(|| format!("--subscribe {}", arg.stream))?;
+    for Delivery { subscription, .. } in &plan.deliveries {
+        let name = &subscription.name;
+        let uid = format!("{UID_PREFIX}{name}");
+        let wanted = pb::PutSubscription {
+            object: Some(pb::ObjectRef { uid, ..pb::ObjectRef::default() }),
+            service_accounts: vec![pusher.to_owned()],
+            ..subscription.clone()
+        };
+        writer::declare(admin, &wanted).await?;
+        // Only a change of the manifest overrides `pyramid sub pause` and `resume`.
+        let mut before = previous.deliveries.iter().map(|it| &it.subscription);
+        if subscription.paused != before.any(|it| it.name == *name && it.paused) {
+            writer::set_paused(admin, name, subscription.paused).await?;
+        }
+        if admin.subscription(name).await?.is_some_and(|it| it.paused) {
+            let quoted = shell_quote(name);
+            print_notice(&format!(
+                "subscription {name} is paused; continue with `pyramid sub resume {quoted}`"
+            ));
+        }
     }
-    Ok(())
+    Ok(created)
 }
 
-/// Removes the subscriptions of earlier runs. Those that stay paused or unused are reported.
+/// Returns whether the stream was created. An existing stream keeps its permissions, and without
+/// `settings` also its retention.
+async fn declare_stream(
+    admin: &mut AdminConnection,
+    stream: &StreamName,
+    settings: Option<pb::StreamSettings>,
+) -> anyhow::Result<bool> {
+    let put = match (admin.stream_config(stream).await?, settings) {
+        (Some(_), None) => return Ok(false),
+        (Some(config), Some(pb::StreamSettings { retention_ms, retention_bytes, .. })) => {
+            let old = config.stream.and_then(|it| it.settings).unwrap_or_default();
+            let new = pb::StreamSettings { retention_ms, retention_bytes, ..old };
+            if new == old {
+                return Ok(false);
+            }
+            let (object, permissions) = (config.object, config.permissions);
+            update_request(
+                stream,
+                Some(new),
+                object.unwrap_or_default(),
+                permissions.unwrap_or_default(),
+            )
+        }
+        (None, settings) => {
+            let mut permissions = pb::StreamPermissions::default();
+            grant_to_creator(&mut permissions, admin.caller())?;
+            create_request(
+                format!("dev-{stream}"),
+                stream,
+                settings.unwrap_or_default(),
+                permissions,
+            )
+        }
+    };
+    match admin.put_stream(put).await? {
+        PutOutcome::Applied { created, .. } => Ok(created),
+        PutOutcome::Refused(refusal) if refusal.reason() == Reason::AlreadyExists => Ok(false),
+        PutOutcome::Refused(refusal) => bail!("{}", refusal.message),
+    }
+}
+
 async fn remove_earlier(
     admin: &mut AdminConnection,
-    subscribe: &[SubscribeArg],
+    plan: &Plan,
     pusher: &str,
 ) -> anyhow::Result<()> {
-    let current: BTreeSet<_> = subscribe.iter().map(SubscribeArg::name).collect();
     let request = pb::ListSubscriptionStatsRequest { streams_max: 1, ..Default::default() };
-    for pb::SubscriptionStats { name, paused, .. } in admin.subscription_stats(request).await? {
-        let quoted = shell_quote(&name);
-        if current.contains(&name) {
-            if paused {
-                print_notice(&format!(
-                    "subscription {name} is paused; continue with `pyramid sub resume {quoted}`"
-                ));
-            }
+    for pb::SubscriptionStats { name, object, .. } in admin.subscription_stats(request).await? {
+        let is_planned = plan.deliveries.iter().any(|it| it.subscription.name == name);
+        if is_planned || !object.is_some_and(|it| it.uid.starts_with(UID_PREFIX)) {
             continue;
         }
         let declared = admin.subscription(&name).await?;
-        let Some(declared) = declared.filter(|it| is_declared_by_dev(it, pusher)) else { continue };
+        let Some(declared) = declared.filter(|it| it.service_accounts == [pusher]) else {
+            continue;
+        };
         if declared.paused || !declared.skips.is_empty() {
+            let quoted = shell_quote(&name);
             print_notice(&format!(
                 "subscription {name} of an earlier run is kept, because it has skips or is paused; \
                  delete it with `pyramid sub rm {quoted}`"
             ));
         } else {
             admin.delete_subscription(&name, declared.object.unwrap_or_default()).await?;
+            print_notice(&format!("removed subscription {name}, which is no longer declared"));
         }
     }
     Ok(())
-}
-
-/// Distinguishes the subscriptions of `--subscribe` from those of `pyramid sub create`.
-fn is_declared_by_dev(declared: &pb::PutSubscription, pusher: &str) -> bool {
-    matches!(&declared.streams[..], [stream] if declared.name == subscription_name(stream))
-        && declared.service_accounts == [pusher]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn subscribe_flag_needs_a_stream_and_a_port() {
-        let subscribed =
-            |stream: &str, port| SubscribeArg { stream: stream.parse().unwrap(), port };
-        assert_eq!(parse_subscribe("orders=50051"), Ok(subscribed("orders", 50051)));
-        assert_eq!(parse_subscribe("a=b=1"), Ok(subscribed("a=b", 1)));
-        for text in ["orders", "orders=", "orders=0", "orders=65536", "=1", "a\n=1"] {
-            assert!(parse_subscribe(text).is_err(), "{text:?}");
-        }
-    }
-
-    #[test]
-    fn subscription_is_in_the_namespace_of_its_stream() {
-        let names = ["orders=1", "shop/orders=1"].map(|text| parse_subscribe(text).unwrap().name());
-        assert_eq!(names, ["dev-orders", "shop/dev-orders"]);
-    }
-
-    #[test]
-    fn parking_needs_another_stream_of_the_namespace() {
-        let is_valid = |subscribe: &[&str], target: &str| {
-            let subscribe = subscribe.iter().map(|text| parse_subscribe(text).unwrap());
-            check_flags(&subscribe.collect::<Vec<_>>(), Some(&target.parse().unwrap())).is_ok()
-        };
-        assert!(is_valid(&["a=1", "b=1"], "parked") && is_valid(&["shop/a=1"], "shop/parked"));
-        assert!(!is_valid(&["a=1", "b=1"], "b"));
-        assert!(!is_valid(&["shop/a=1"], "parked"));
-        assert!(!is_valid(&[], "parked"));
-    }
 }

@@ -20,7 +20,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::control::get_stream;
-use super::input::{InputLine, InputSource, LineRules, LineStream};
+use super::input::{InputLine, InputSource, LineFormat, LineRules, LineStream};
 use crate::backend::BackendArgs;
 use crate::connection::{AccessMethod, explain, explain_refusal};
 use crate::output::{self, Output, ProgressIndicator, pluralize, print_notice};
@@ -40,13 +40,14 @@ Examples:
   pyramid stream append orders < orders.txt    # Append one record per line
   pyramid stream append orders --file orders.jsonl --jsonl --header source=shop
   pyramid stream append orders --file day-7.jsonl --producer day-7
+  pyramid stream read kept --output json | pyramid stream append orders --import --producer copy
 
 With --producer, each line is written exactly once, even if the command is repeated or the file
 has grown: lines that the producer already wrote are skipped. A last line without a newline is
 left for the next run. Each input needs its own producer name. If a stream has more than 1024
 producers, those that have been idle for a day expire and cannot resume.
 
-Compressed input, UTF-16 input and oversized lines are rejected. Files are validated before
+Input that is not UTF-8 text, and oversized lines, are rejected. Files are validated before
 anything is appended. Standard input is appended up to the first invalid line.
 
 With --jsonl, blank lines are skipped and CRLF line endings are stripped. Without it, a blank
@@ -68,6 +69,15 @@ pub(super) struct Args {
     #[arg(long)]
     jsonl: bool,
 
+    /// Read whole records, as `pyramid stream read --output json` prints them. They keep their
+    /// values and headers, and get new offsets and times.
+    #[arg(long, conflicts_with_all = ["jsonl", "binary", "headers"])]
+    import: bool,
+
+    /// Accept lines that are not UTF-8 text. The input is still cut at each newline byte.
+    #[arg(long, conflicts_with = "jsonl")]
+    binary: bool,
+
     /// Header to add to every record. Can be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
     headers: Vec<(String, String)>,
@@ -82,7 +92,7 @@ pub(super) async fn run(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let Args { name, records, file, jsonl, headers, producer } = args;
+    let Args { name, records, file, jsonl, import, binary, headers, producer } = args;
     let headers = RecordHeaders::new(headers)?;
     let file = file.filter(|file| file != Path::new("-"));
     let (target, name) = backend.resolve_stream(name).await?;
@@ -96,8 +106,11 @@ pub(super) async fn run(
     if matches!(source, InputSource::StandardInput) && std::io::stdin().is_terminal() {
         print_notice("reading one record per line; press Ctrl-D to finish");
     }
-    let (len_max, needs_newline) = (headers.value_len_max(), producer.is_some());
-    let rules = LineRules { json: jsonl, len_max, needs_newline };
+    let formats =
+        [(import, LineFormat::Records), (jsonl, LineFormat::Json), (binary, LineFormat::Binary)];
+    let format = formats.into_iter().find_map(|(is_set, format)| is_set.then_some(format));
+    let rules = LineRules::new(format.unwrap_or(LineFormat::Text), headers.value_len_max());
+    let rules = LineRules { needs_newline: producer.is_some(), ..rules };
     let input = LineStream::open(source, rules).await?;
     let (appender, written) = Appender::open(&client, &name, producer.as_deref(), access).await?;
     let mut batches = LineBatcher::new(input, headers, written);
@@ -453,7 +466,7 @@ impl LineBatcher {
 
     /// Adds the line to the open batch. If that batch was full, returns it and opens a new one.
     fn push_line(&mut self, line: &InputLine) -> Option<anyhow::Result<InputBatch>> {
-        let input_bytes = u64::try_from(line.value.len()).unwrap_or(0) + 1;
+        let input_bytes = line.input_len as u64;
         if self.skipped < self.prior_progress.records {
             self.open_input_bytes += input_bytes;
             return self.skip(line).err().map(Err);
@@ -461,7 +474,7 @@ impl LineBatcher {
         if self.anomalous_line.is_none() {
             self.anomalous_line = line.anomaly().map(|anomaly| (line.number, anomaly));
         }
-        let record = self.headers.record(line.value.clone());
+        let record = self.record(line);
         let len = record.encoded_len();
         // Add the field tag and the length prefix.
         let len = 1 + length_delimiter_len(len) + len;
@@ -475,6 +488,12 @@ impl LineBatcher {
         self.open_bytes += len;
         self.open_input_bytes += input_bytes;
         full
+    }
+
+    fn record(&self, line: &InputLine) -> pb::Record {
+        let mut record = self.headers.record(line.value.clone());
+        record.headers.extend_from_slice(&line.headers);
+        record
     }
 
     /// Checks that the input was at least as long as what the producer had already written.
@@ -491,7 +510,7 @@ impl LineBatcher {
 
     /// Skips a line. After the last one, checks that the skipped lines match what was written.
     fn skip(&mut self, line: &InputLine) -> anyhow::Result<()> {
-        let record = Records::encode(&[self.headers.record(line.value.clone())])?;
+        let record = Records::encode(&[self.record(line)])?;
         let len = u32::try_from(record.bytes().len())?;
         self.skipped_crc32c = checksum::combine(self.skipped_crc32c, record.crc32c(), len);
         self.skipped += 1;
@@ -577,7 +596,7 @@ mod tests {
     ) -> (Vec<InputBatch>, anyhow::Result<()>) {
         let headers = RecordHeaders::default();
         let len_max = headers.value_len_max();
-        let rules = LineRules { json: false, len_max, needs_newline: false };
+        let rules = LineRules::new(LineFormat::Text, len_max);
         let input = LineStream::open(InputSource::Lines(lines), rules).await.unwrap();
         let mut batches = LineBatcher::new(input, headers, PriorProgress { records, crc32c: None });
         let mut all = Vec::new();

@@ -4,8 +4,9 @@
 //! runtime. It pauses when [`QUEUE_LEN_MAX`] blocks are queued. A regular file is read twice, so
 //! that no line is returned unless all of them are valid.
 //!
-//! Input that is not plain text is rejected. In JSON mode, byte order marks and carriage returns
-//! are stripped and blank lines are skipped, because they are never significant there.
+//! Input that is not text is rejected, unless the user asks for it. In the JSON formats, byte order
+//! marks and carriage returns are stripped and blank lines are skipped, because they are never
+//! significant there.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -13,6 +14,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow};
 use bytes::Bytes;
+use pyramid_protocol::Records;
+use pyramid_protocol::json::JsonRecord;
+use pyramid_protocol::limits::RECORD_BYTES_MAX;
+use pyramid_protocol::pb::v1 as pb;
 use tokio::sync::mpsc;
 
 /// The size of the read buffer in bytes.
@@ -24,48 +29,66 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// The maximum number of bytes around a line's content: a byte order mark and CRLF.
 const FRAMING_LEN_MAX: usize = BYTE_ORDER_MARK.len() + b"\r\n".len();
 
-/// The magic bytes of non-text formats, each with a description and a command that converts it to
-/// text. Splitting such a file at newline bytes would produce unreadable records.
-const BINARY_FORMATS: [(&[u8], &str, &str); 7] = [
-    (b"\x1f\x8b", "compressed with gzip", "gzip -dc"),
-    (b"\x28\xb5\x2f\xfd", "compressed with zstd", "zstd -dc"),
-    (b"\xfd7zXZ\0", "compressed with xz", "xz -dc"),
-    (b"BZh91AY&SY", "compressed with bzip2", "bzip2 -dc"),
-    (b"PK\x03\x04", "a zip archive", "unzip -p"),
-    (b"\xff\xfe", "UTF-16 text", "iconv -f UTF-16 -t UTF-8"),
-    (b"\xfe\xff", "UTF-16 text", "iconv -f UTF-16 -t UTF-8"),
-];
+/// The maximum length of a line with a whole record. JSON needs up to six bytes for one.
+const RECORD_LINE_LEN_MAX: usize = 8 * RECORD_BYTES_MAX;
 
 #[derive(Debug)]
-pub(super) enum InputSource {
+pub(crate) enum InputSource {
     Lines(Vec<String>),
     File(PathBuf),
     StandardInput,
 }
 
-/// The requirements for each input line.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct LineRules {
-    /// Whether each line must be a JSON value or blank.
-    pub(super) json: bool,
-    /// The maximum length in bytes, excluding the newline.
-    pub(super) len_max: usize,
-    /// Whether to leave out a last line without a newline, which may still be being written.
-    pub(super) needs_newline: bool,
+/// What a line must be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LineFormat {
+    /// A value of any bytes.
+    Binary,
+    /// A value that is UTF-8 without NUL.
+    Text,
+    /// A value that is JSON.
+    Json,
+    /// A whole record in its JSON form.
+    Records,
 }
 
-/// One line without its newline.
+/// A line is not text. Cutting such input at newline bytes would give useless records.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the input is not text (line {0} has a NUL or invalid UTF-8); decompress it, convert it with \
+     `iconv`, or pass --binary to append its lines as they are"
+)]
+struct NotText(u64);
+
+/// The requirements for each input line.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LineRules {
+    pub(crate) format: LineFormat,
+    /// The maximum length in bytes, excluding the newline.
+    pub(crate) len_max: usize,
+    /// Whether to leave out a last line without a newline, which may still be being written.
+    pub(crate) needs_newline: bool,
+}
+
+/// The record that one line stands for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct InputLine {
+pub(crate) struct InputLine {
     /// The line number, starting at 1.
-    pub(super) number: u64,
-    pub(super) value: Bytes,
+    pub(crate) number: u64,
+    pub(crate) value: Bytes,
+    /// The headers, in the format [`LineFormat::Records`].
+    pub(crate) headers: Vec<pb::Header>,
+    /// The length of the line in the input, with its newline.
+    pub(crate) input_len: usize,
 }
 
 impl InputLine {
     /// Describes an encoding artifact that the user probably did not want in the record.
-    pub(super) fn anomaly(&self) -> Option<&'static str> {
-        if self.value.ends_with(b"\r") {
+    pub(crate) fn anomaly(&self) -> Option<&'static str> {
+        if self.input_len != self.value.len() + 1 {
+            // The value was decoded from JSON, so it is as intended.
+            None
+        } else if self.value.ends_with(b"\r") {
             Some("ends with a carriage return")
         } else if self.number == 1 && self.value.starts_with(BYTE_ORDER_MARK) {
             Some("starts with a byte order mark")
@@ -76,7 +99,7 @@ impl InputLine {
 }
 
 /// A stream of lines, delivered in blocks. It ends after the first error.
-pub(super) struct LineStream {
+pub(crate) struct LineStream {
     messages: mpsc::Receiver<anyhow::Result<InputEvent>>,
     unfinished: Option<u64>,
 }
@@ -90,16 +113,14 @@ enum InputEvent {
 
 impl LineStream {
     /// Starts reading. Fails if a file is unreadable, or if a file or argument has an invalid line.
-    pub(super) async fn open(source: InputSource, rules: LineRules) -> anyhow::Result<Self> {
+    pub(crate) async fn open(source: InputSource, rules: LineRules) -> anyhow::Result<Self> {
         let (sender, messages) = mpsc::channel(QUEUE_LEN_MAX);
         let read: Box<dyn FnOnce() + Send> = match source {
             InputSource::Lines(lines) => {
                 // Arguments are few and already in memory, so they are validated here.
-                let lines =
-                    (1..).zip(lines).map(|(number, line)| InputLine { number, value: line.into() });
-                let mut lines: Vec<_> = lines.collect();
-                lines.iter().try_for_each(|line| rules.validate_line(line))?;
-                lines.retain(|line| !rules.skips(line));
+                let lines = (1..).zip(lines).filter(|(_, line)| !rules.skips(line.as_bytes()));
+                let lines = lines.map(|(number, line)| rules.parse_line(number, line.into()));
+                let lines = lines.collect::<anyhow::Result<_>>()?;
                 Box::new(move || drop(sender.blocking_send(Ok(InputEvent::Lines(lines)))))
             }
             InputSource::File(path) => {
@@ -126,7 +147,7 @@ impl LineStream {
     }
 
     /// Returns the next block of lines. This method is cancel safe.
-    pub(super) async fn next(&mut self) -> Option<anyhow::Result<Vec<InputLine>>> {
+    pub(crate) async fn next(&mut self) -> Option<anyhow::Result<Vec<InputLine>>> {
         match self.messages.recv().await? {
             Ok(InputEvent::Lines(lines)) => Some(Ok(lines)),
             Ok(InputEvent::Unfinished(number)) => {
@@ -139,7 +160,7 @@ impl LineStream {
 
     /// Returns the number of the last line if it was left out for lacking a newline. This is only
     /// known once [`Self::next`] has returned `None`.
-    pub(super) fn unterminated_line(&self) -> Option<u64> {
+    pub(crate) fn unterminated_line(&self) -> Option<u64> {
         self.unfinished
     }
 }
@@ -185,43 +206,68 @@ fn validate_all(input: impl Read, rules: LineRules) -> anyhow::Result<()> {
 }
 
 impl LineRules {
+    /// Returns the rules for values of at most `value_len_max` bytes.
+    pub(crate) fn new(format: LineFormat, value_len_max: usize) -> Self {
+        let len_max =
+            if format == LineFormat::Records { RECORD_LINE_LEN_MAX } else { value_len_max };
+        Self { format, len_max, needs_newline: false }
+    }
+
+    fn is_json(self) -> bool {
+        matches!(self.format, LineFormat::Json | LineFormat::Records)
+    }
+
     /// Returns whether the line is valid but does not become a record.
-    fn skips(self, line: &InputLine) -> bool {
-        self.json && line.value.iter().all(u8::is_ascii_whitespace)
+    fn skips(self, line: &[u8]) -> bool {
+        self.is_json() && line.len() <= self.len_max && line.iter().all(u8::is_ascii_whitespace)
     }
 
     /// Validates a line. The error includes the line number.
-    fn validate_line(self, line: &InputLine) -> anyhow::Result<()> {
-        let InputLine { number, value } = line;
-        if value.len() > self.len_max {
+    fn parse_line(self, number: u64, line: Bytes) -> anyhow::Result<InputLine> {
+        // A line that is too long was cut, possibly within a character.
+        let is_cut = line.len() > self.len_max;
+        let is_utf8 =
+            str::from_utf8(&line).map_or_else(|it| is_cut && it.error_len().is_none(), |_| true);
+        if self.format != LineFormat::Binary && (!is_utf8 || line.contains(&0)) {
+            return Err(NotText(number).into());
+        }
+        if is_cut {
             let max = self.len_max;
             return Err(anyhow!("line {number} is too long; a record holds at most {max} bytes"));
         }
-        if !self.json || self.skips(line) {
-            return Ok(());
-        }
-        let Ok(text) = str::from_utf8(value) else {
-            return Err(anyhow!("line {number} is not JSON: invalid UTF-8"));
-        };
-        if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
-            // Strip the parser's line number, which is always 1 and would be confusing.
-            let column = error.column();
-            let error = error.to_string();
-            let reason = error.split_once(" at line ").map_or(error.as_str(), |(reason, _)| reason);
+        if self.is_json()
+            && let Err(error) = serde_json::from_slice::<serde::de::IgnoredAny>(&line)
+        {
+            let (reason, column) = (without_location(&error), error.column());
             return Err(anyhow!("line {number} is not JSON: {reason}, at column {column}"));
         }
-        Ok(())
+        let input_len = line.len() + 1;
+        let pb::Record { value, headers } = match self.format {
+            LineFormat::Binary | LineFormat::Text | LineFormat::Json => {
+                pb::Record { value: line, headers: Vec::new() }
+            }
+            LineFormat::Records => parse_record(&line).map_err(|error| {
+                anyhow!(
+                    "line {number} is not a record as `pyramid stream read --output json` prints \
+                     it: {}",
+                    without_location(&error)
+                )
+            })?,
+        };
+        Ok(InputLine { number, value, headers, input_len })
     }
 }
 
-/// Fails if the input starts with the magic bytes of a non-text format.
-fn reject_binary_formats(first_line: &[u8]) -> anyhow::Result<()> {
-    match BINARY_FORMATS.iter().find(|(start, ..)| first_line.starts_with(start)) {
-        Some((_, format_name, command)) => {
-            Err(anyhow!("the input is {format_name}; convert it with `{command}` first"))
-        }
-        None => Ok(()),
-    }
+fn parse_record(line: &[u8]) -> anyhow::Result<pb::Record> {
+    let record = JsonRecord::parse(line)?;
+    Records::encode(std::slice::from_ref(&record))?;
+    Ok(record)
+}
+
+/// Strips the JSON parser's line number, which is always 1 and would be confusing.
+fn without_location(error: &impl ToString) -> String {
+    let error = error.to_string();
+    error.split_once(" at line ").map_or(error.as_str(), |(reason, _)| reason).to_owned()
 }
 
 struct LineSplitter<R> {
@@ -241,11 +287,18 @@ impl<R: Read> LineSplitter<R> {
     /// Waits for one line and returns it with all further buffered lines. Also returns the final
     /// result if the input ends or fails after them.
     fn read_block(&mut self) -> (Vec<InputLine>, Option<anyhow::Result<()>>) {
-        let mut lines = Vec::new();
+        let (mut lines, is_first_block) = (Vec::new(), self.number == 0);
         while lines.is_empty() || self.input.buffer().contains(&b'\n') {
             match self.read_line() {
                 Ok(Some(line)) if self.rules.skips(&line) => {}
-                Ok(Some(line)) => lines.push(line),
+                Ok(Some(line)) => match self.rules.parse_line(self.number, line.into()) {
+                    Ok(line) => lines.push(line),
+                    // Binary formats may start with a few lines of text.
+                    Err(error) if is_first_block && error.is::<NotText>() => {
+                        return (Vec::new(), Some(Err(error)));
+                    }
+                    Err(error) => return (lines, Some(Err(error))),
+                },
                 Ok(None) => return (lines, Some(Ok(()))),
                 Err(error) => return (lines, Some(Err(error))),
             }
@@ -253,8 +306,8 @@ impl<R: Read> LineSplitter<R> {
         (lines, None)
     }
 
-    fn read_line(&mut self) -> anyhow::Result<Option<InputLine>> {
-        let LineRules { json, len_max, needs_newline } = self.rules;
+    fn read_line(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
+        let (json, LineRules { len_max, needs_newline, .. }) = (self.rules.is_json(), self.rules);
         let mut value = Vec::new();
         // Read just enough to detect a line that is too long.
         let read_max = u64::try_from(len_max.saturating_add(FRAMING_LEN_MAX)).unwrap_or(u64::MAX);
@@ -263,9 +316,6 @@ impl<R: Read> LineSplitter<R> {
             return Ok(None);
         }
         self.number += 1;
-        if self.number == 1 {
-            reject_binary_formats(&value)?;
-        }
         let is_finished = value.last() == Some(&b'\n');
         if is_finished {
             value.pop();
@@ -280,9 +330,7 @@ impl<R: Read> LineSplitter<R> {
             self.unfinished = Some(self.number);
             return Ok(None);
         }
-        let line = InputLine { number: self.number, value: value.into() };
-        self.rules.validate_line(&line)?;
-        Ok(Some(line))
+        Ok(Some(value))
     }
 }
 
@@ -295,7 +343,7 @@ mod tests {
     const LEN_MAX: usize = 24;
 
     fn rules(json: bool) -> LineRules {
-        LineRules { json, len_max: LEN_MAX, needs_newline: false }
+        LineRules::new(if json { LineFormat::Json } else { LineFormat::Text }, LEN_MAX)
     }
 
     /// Returns the lines of the input and its final result.
@@ -316,20 +364,17 @@ mod tests {
     }
 
     fn line(number: u64, value: &[u8]) -> InputLine {
-        InputLine { number, value: Bytes::copy_from_slice(value) }
+        let input_len = value.len() + 1;
+        InputLine { number, value: Bytes::copy_from_slice(value), headers: Vec::new(), input_len }
     }
 
     #[test]
     fn empty_and_unterminated_lines_are_records() {
         assert_eq!(lines(b"", false), (vec![], Ok(())));
         assert_eq!(lines(b"\n", false), (vec![line(1, b"")], Ok(())));
-        let expected = vec![
-            line(1, b"a"),
-            line(2, b""),
-            line(3, b"longer than a block\r"),
-            line(4, b"last\xff"),
-        ];
-        assert_eq!(lines(b"a\n\nlonger than a block\r\nlast\xff", false), (expected, Ok(())));
+        let expected =
+            vec![line(1, b"a"), line(2, b""), line(3, b"longer than a block\r"), line(4, b"last")];
+        assert_eq!(lines(b"a\n\nlonger than a block\r\nlast", false), (expected, Ok(())));
     }
 
     #[test]
@@ -347,8 +392,6 @@ mod tests {
     fn invalid_json_is_reported_with_its_line_number() {
         let (good, end) = lines(b"{\"a\":[1,null]}\n3\n", true);
         assert_eq!((good.len(), end), (2, Ok(())));
-        let (_, end) = lines(b"\"\xff\"\n", true);
-        assert_eq!(end, Err("line 1 is not JSON: invalid UTF-8".to_owned()));
         let cases = [
             ("{", "EOF while parsing an object, at column 1"),
             ("{} {}", "trailing characters, at column 4"),
@@ -393,17 +436,16 @@ mod tests {
     }
 
     #[test]
-    fn binary_input_is_rejected_with_a_conversion_hint() {
-        for (input, expected) in [
-            (&b"\x1f\x8b\x08\0\0\n"[..], "the input is compressed with gzip; convert it"),
-            (b"\xff\xfea\0\n\0", "convert it with `iconv -f UTF-16 -t UTF-8` first"),
-        ] {
-            for json in [false, true] {
-                let (taken, end) = lines(input, json);
-                let error = end.unwrap_err();
-                assert!(taken.is_empty() && error.contains(expected), "{error}");
-            }
+    fn input_that_is_not_text_yields_no_line() {
+        let read =
+            |input, format| LineSplitter::new(input, LineRules::new(format, LEN_MAX)).read_block();
+        for input in [&b"\x1f\x8b\x08\n"[..], b"a\0\n\0", b"%PDF-1.4\n%\xe2\xe3\n", b"caf\xe9\n"] {
+            let (taken, end) = read(input, LineFormat::Text);
+            assert!(taken.is_empty() && end.unwrap().unwrap_err().is::<NotText>(), "{input:?}");
+            assert!(!read(input, LineFormat::Binary).0.is_empty());
         }
+        let error = lines("é".repeat(LEN_MAX).as_bytes(), false).1.unwrap_err();
+        assert!(error.starts_with("line 1 is too long"), "{error}");
     }
 
     #[tokio::test]

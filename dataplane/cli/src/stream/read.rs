@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use pyramid_client::read::{Options, Start};
+use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Clock, Offset, StreamName, SystemClock};
-use serde_json::{Map, Value};
+use pyramid_protocol::{Clock, Offset, Position, StreamName, SystemClock};
 use tokio::time::timeout;
 
 use super::scan::Scanner;
 use super::selection::{HeaderFilter, Selection};
 use crate::backend::BackendArgs;
 use crate::connection::ChunkArgs;
-use crate::output::{Output, OutputClosed, OutputFormat, parse_time, put_bytes};
+use crate::output::{Output, OutputClosed, OutputFormat, parse_time};
 use crate::signals::{InterruptedError, ShutdownSignal};
 
 /// How long `--follow` continues after `--to-time`, for appends that are still in flight and for a
@@ -35,7 +35,8 @@ Examples:
   pyramid stream read orders --header source=shop --max-records 10
   pyramid stream read orders --last 5
 
-On a terminal, control characters are escaped. A pipe or a file gets the exact bytes.")]
+On a terminal, control characters are escaped. A pipe or a file gets the exact bytes.
+To copy records with their headers, pipe --output json into `pyramid stream append --import`.")]
 pub(super) struct ReadArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -219,8 +220,10 @@ async fn print_selection(
     scanner.scan(selection, Some(output)).await
 }
 
-/// Prints the value of a record as text, or the whole record as JSON.
+/// Prints the value of a record as text, or the whole record as JSON. `stream` is any position in
+/// the record's epoch, if one is known.
 pub(crate) fn print_record(
+    stream: Option<Position>,
     offset: Offset,
     time_ms: u64,
     record: &pb::Record,
@@ -228,22 +231,6 @@ pub(crate) fn print_record(
 ) -> anyhow::Result<()> {
     match output.format() {
         OutputFormat::Text => output.line(&record.value),
-        OutputFormat::Json => output.json(&to_json(offset, time_ms, record)),
+        OutputFormat::Json => output.json(&JsonRecord::new(stream, offset, time_ms, record)),
     }
-}
-
-fn to_json(offset: Offset, time_ms: u64, record: &pb::Record) -> Value {
-    let mut object = Map::new();
-    object.insert("offset".to_owned(), offset.get().into());
-    object.insert("time_ms".to_owned(), time_ms.into());
-    put_bytes(&mut object, "value", &record.value);
-    // Headers are a list, because a name can occur more than once.
-    let headers = record.headers.iter().map(|pb::Header { name, value }| {
-        let mut header = Map::new();
-        header.insert("name".to_owned(), name.as_str().into());
-        put_bytes(&mut header, "value", value);
-        Value::Object(header)
-    });
-    object.insert("headers".to_owned(), headers.collect());
-    Value::Object(object)
 }

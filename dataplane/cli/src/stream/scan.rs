@@ -7,7 +7,7 @@ use futures::StreamExt;
 use pyramid_client::read::{Error, Options, ReadEvent, Start};
 use pyramid_client::{Client, Reader};
 use pyramid_protocol::pb::v1::{Reason, refusal};
-use pyramid_protocol::{Batch, Offset, StreamName};
+use pyramid_protocol::{Batch, Offset, Position, StreamName};
 
 use super::read::print_record;
 use super::selection::Selection;
@@ -32,6 +32,8 @@ pub(super) struct Scanner {
     access: AccessMethod,
     /// The extent of the stream when the latest read started.
     bounds: Option<StreamBounds>,
+    /// The position at which the latest read started.
+    start: Option<Position>,
     notices: ConnectionReporter,
     /// The number of records that were read since one was printed.
     silent_records: u64,
@@ -50,7 +52,7 @@ impl Scanner {
         let follow = options.follow;
         let notices =
             ConnectionReporter { client: client.clone(), follow, printed_reasons: Vec::new() };
-        Self { client, options, access, bounds: None, notices, silent_records: 0 }
+        Self { client, options, access, bounds: None, start: None, notices, silent_records: 0 }
     }
 
     pub(super) fn is_following(&self) -> bool {
@@ -125,6 +127,7 @@ impl Scanner {
                 ReadEvent::Started { position, first_offset, next_offset, is_stale } => {
                     progress = None;
                     self.notices.report_started(position.offset, is_stale);
+                    self.start = Some(position);
                     self.options.stream_id = Some(position.stream_id);
                     self.options.epoch = Some(position.epoch);
                     self.options.start = Start::Offset(position.offset);
@@ -179,7 +182,7 @@ impl Scanner {
                 && let Some(output) = &mut output
             {
                 before_print();
-                print_record(offset, batch.append_time_ms, &record, output)?;
+                print_record(self.start, offset, batch.append_time_ms, &record, output)?;
                 self.silent_records = 0;
             }
         }

@@ -52,12 +52,12 @@ pub(super) struct CreateArgs {
 }
 
 /// The flags that park rejected records.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ParkingArgs {
     /// Append records that the application rejects to this stream, and continue without them.
     /// Default: halt at a rejected record.
     #[arg(long, value_name = "STREAM")]
-    pub(crate) park_to: Option<StreamName>,
+    park_to: Option<StreamName>,
 
     /// Halt instead of parking more than this many records in a row, up to 1000.
     #[arg(long, value_name = "N", default_value_t = 10, requires = "park_to",

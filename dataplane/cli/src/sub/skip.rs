@@ -302,11 +302,16 @@ pub(super) async fn unskip(
     let skip = find_skip(&subscription, stream.as_str(), is_wanted)?;
     let name = &subscription.summary.name;
     let changed = client.update(name, &Change::RemoveSkip { at: skip.at }).await?;
-    let text = format!(
-        "removed the skip at {} of stream {stream} from subscription {name}; it no longer applies \
-         to an application that reaches that position",
-        token(skip.at)
-    );
+    // A record that survived a recovery can be skipped in both epochs.
+    let is_twin =
+        |it: &&Skip| it.at != skip.at && pb::Position { epoch: skip.at.epoch, ..it.at } == skip.at;
+    let effect = match subscription.skips.iter().find(is_twin) {
+        Some(twin) => format!("the skip at {} may name the same record", token(twin.at)),
+        None => "it no longer applies to an application that reaches that position".to_owned(),
+    };
+    let at = token(skip.at);
+    let text =
+        format!("removed the skip at {at} of stream {stream} from subscription {name}; {effect}");
     output.print(&text, &name.to_json(&json!({ "changed": changed, "skip": skip.to_json() })))
 }
 

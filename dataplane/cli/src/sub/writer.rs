@@ -69,6 +69,14 @@ pub(super) async fn update(
     Ok(put(admin, name, next).await?.is_some())
 }
 
+pub(crate) async fn set_paused(
+    admin: &mut AdminConnection,
+    name: &str,
+    paused: bool,
+) -> anyhow::Result<()> {
+    update(admin, &name_of(name), &Change::SetPaused(paused)).await.map(drop)
+}
+
 /// Creates a subscription or replaces its declaration, but keeps its skips and its pause. Returns
 /// whether the subscription is new.
 pub(crate) async fn declare(

@@ -226,9 +226,16 @@ fn invalid_flags_are_rejected() {
     ] {
         run(dev.dev().args(flags)).expect_failure(2);
     }
-    let twice = ["--subscribe", "orders=1", "--subscribe", "orders=2"];
+    let twice = ["--subscribe", "orders=1", "--subscribe", "orders=1"];
     let error = run(dev.dev().args(twice)).expect_failure(1);
-    assert!(error.contains("twice"), "{error}");
+    assert!(error.contains("both push stream orders to 127.0.0.1:1"), "{error}");
+    for (flags, expected) in [
+        (["--local-listen", "0.0.0.0:0"], "pass --expose"),
+        (["--expose", "--admin-listen=0.0.0.0:0"], "must stay on loopback"),
+    ] {
+        let error = run(dev.dev().args(flags)).expect_failure(1);
+        assert!(error.contains(expected), "{error}");
+    }
 }
 
 /// An application that accepts every push and records the values.

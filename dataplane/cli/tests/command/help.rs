@@ -21,9 +21,12 @@ const EXAMPLE_FILES: [(&str, &str); 8] = [
     (".zfunc/other", ""),
 ];
 
+const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscription.yaml");
+
 /// The examples whose arguments are valid, but that need a cluster, other machines or another
 /// version, and a part of their errors. The test of the replication guide runs most of them.
-const EXPECTED_ERRORS: [(&str, &str); 12] = [
+const EXPECTED_ERRORS: [(&str, &str); 13] = [
+    ("test-app", "cannot be reached"),
     ("sub status billing -n", "no kubeconfig found: "),
     ("--reason 'unknown item'", "pass --yes to confirm"),
     ("sub move", "the stream does not contain position 4711:1:500"),
@@ -127,6 +130,7 @@ impl ExampleSandbox {
         // A second `pyramid dev` needs its own directory and ports.
         let other_dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(self.path("keys"), other_dir.path().join("keys")).unwrap();
+        std::fs::write(other_dir.path().join("manifests.yaml"), MANIFEST).unwrap();
         let is_dev = line.starts_with("pyramid dev");
         let root = if is_dev { other_dir.path() } else { self.dev.dir.path() };
         let mut command = shell(&format!("exec {line}"), root);
@@ -146,7 +150,7 @@ impl ExampleSandbox {
         }
         // jq may not be installed, so only check that the fields in the filter exist.
         let (typed, filter) = line.split_once(" | jq ").unwrap_or((line, ""));
-        let outcome = self.shell(&shorten_benchmark(typed));
+        let outcome = self.shell(&shorten(typed));
         if let Some((_, error)) = EXPECTED_ERRORS.iter().find(|(text, _)| line.contains(text)) {
             let printed = outcome.expect_failure(1);
             assert!(printed.contains(error), "{line}: {printed}");
@@ -162,9 +166,13 @@ impl ExampleSandbox {
     }
 }
 
-/// Reduces the duration or data size of a benchmark example to the minimum.
-fn shorten_benchmark(line: &str) -> String {
+/// Reduces the duration or data size of an example to the minimum.
+fn shorten(line: &str) -> String {
     let read = "pyramid bench read";
+    // No application can listen on port 1.
+    if line.starts_with("pyramid test-app") {
+        return line.replace("50051", "1").replace("8081", "1") + " --timeout-seconds 1";
+    }
     let line =
         line.replace("--seconds 2", "--seconds 1").replace("--megabytes 10", "--megabytes 1");
     if line == read { format!("{read} --megabytes 1") } else { line }

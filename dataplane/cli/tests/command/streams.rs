@@ -11,6 +11,9 @@ use crate::harness::{ChildGuard, DevProcess, OutputLines, path_str, run, wait_un
 fn strip_timestamps(mut records: Vec<Value>) -> Vec<Value> {
     for record in &mut records {
         let time_ms = record.as_object_mut().unwrap().remove("time_ms").unwrap();
+        let next = record.as_object_mut().unwrap().remove("next").unwrap();
+        let after = format!(":0:{}", record["offset"].as_u64().unwrap() + 1);
+        assert!(next.as_str().unwrap().ends_with(&after), "{next}");
         assert!(time_ms.as_u64().unwrap() > 1_700_000_000_000, "{time_ms}");
     }
     records
@@ -19,7 +22,7 @@ fn strip_timestamps(mut records: Vec<Value>) -> Vec<Value> {
 #[test]
 fn records_round_trip() {
     let dev = DevProcess::start().with_orders(&["tea", "two words"]);
-    dev.run_with_input(["stream", "append", "orders"], b"line 1\n\nlast, \xff").ok();
+    dev.run_with_input(["stream", "append", "orders", "--binary"], b"line 1\n\nlast, \xff").ok();
     let file = dev.dir.path().join("orders.jsonl");
     std::fs::write(&file, "{\"n\":1}\n[2]\n").unwrap();
     let file =
@@ -40,6 +43,24 @@ fn records_round_trip() {
     ];
     let read = dev.run(["stream", "read", "orders", "--output", "json"]).json();
     assert_eq!(strip_timestamps(read), expected);
+}
+
+#[test]
+fn export_is_imported_faithfully_and_only_once() {
+    let dev = DevProcess::start().with_orders(&["two\nlines\r", ""]);
+    dev.run_with_input(["stream", "append", "orders", "--binary", "--header=a=b"], b"\0\xff").ok();
+    dev.run(["stream", "create", "copy"]).ok();
+    let export = |stream| dev.run(["stream", "read", stream, "--output", "json"]);
+    let exported = export("orders").ok();
+    let import = ["stream", "append", "copy", "--import", "--producer", "copy"];
+    // The first run is interrupted within the second line.
+    let cut = exported.find('\n').unwrap() + 9;
+    for input in [&exported[..cut], &exported, &exported] {
+        dev.run_with_input(import, input.as_bytes()).ok();
+    }
+    assert_eq!(strip_timestamps(export("copy").json()), strip_timestamps(export("orders").json()));
+    let error = dev.run_with_input(import, b"{\"item\":\"tea\"}\n").expect_failure(1);
+    assert!(error.contains("line 1 is not a record as "), "{error}");
 }
 
 #[test]

@@ -43,7 +43,7 @@ fn records_are_escaped_only_on_a_terminal() {
     let dev = DevProcess::start().with_orders(&[]);
     dev.run(["stream", "append", "orders", HOSTILE, "--header", &format!("{HOSTILE}={HOSTILE}")])
         .ok();
-    dev.run_with_input(["stream", "append", "orders"], b"\x9b2J\xff").ok();
+    dev.run_with_input(["stream", "append", "orders", "--binary"], b"\x9b2J\xff").ok();
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     let (chunk, kek) = (dev.objects("pyc").remove(0), dev.data_dir().join("kek"));
     let inspect = ["chunk", "inspect", path_str(&chunk), "--kek-file", path_str(&kek), "--records"];

@@ -294,7 +294,9 @@ fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::
     }
     let records = Records::check(request.records).map_err(|_| refusal(Reason::Invalid))?;
     let stream = state.streams.get_mut(&request.stream).ok_or(refusal(Reason::NotFound))?;
+    let stream_id = stream.id;
     let appended = |first: u64, duplicate| pb::Appended {
+        stream_id,
         first_offset: Some(first),
         next_offset: Some(first + u64::from(records.count())),
         epoch: 1,

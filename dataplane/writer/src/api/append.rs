@@ -123,6 +123,7 @@ struct QueuedAppend {
     number: usize,
     arrived_at: Instant,
     stream: String,
+    stream_id: StreamId,
     has_producer: bool,
     bytes: usize,
     result: oneshot::Receiver<AppendResult>,
@@ -234,7 +235,8 @@ impl Session {
     /// Completes the oldest queued append, and submits the appends that were waiting for it.
     fn complete(&mut self, result: AppendResult) {
         let Some(queued) = self.queued.pop_front() else { return };
-        let QueuedAppend { number, arrived_at, stream, has_producer, bytes, result: _ } = queued;
+        let QueuedAppend { number, arrived_at, stream, stream_id, has_producer, bytes, result: _ } =
+            queued;
         if let Some(state) = self.streams.get_mut(&stream) {
             state.complete(&result);
         }
@@ -243,7 +245,7 @@ impl Session {
             Ok(AppendOutcome::Refused(AppendRefusal::NoStream)) => {
                 Err(self.member.view.read(|state, _| deleted_refusal(state, &self.caller, &stream)))
             }
-            Ok(outcome) => refusals::append_result(outcome, epoch),
+            Ok(outcome) => refusals::append_result(outcome, stream_id, epoch),
             Err(failure) => Err(self.member.refusal(failure).for_append(has_producer)),
         };
         self.member.metrics.record_append(&result, bytes, arrived_at.elapsed());
@@ -318,7 +320,8 @@ impl Session {
         }
         state.record_queued(expectation.is_some(), request.producer, record_count);
         let (stream, has_producer) = (mem::take(&mut request.stream), producer.is_some());
-        let queued = QueuedAppend { number, arrived_at, stream, has_producer, bytes, result };
+        let queued =
+            QueuedAppend { number, arrived_at, stream, stream_id, has_producer, bytes, result };
         self.queued.push_back(queued);
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! Converts outcomes and errors into the responses and refusals that clients receive.
 
+use pyramid_protocol::StreamId;
 use pyramid_protocol::limits::PRODUCERS_PER_STREAM_MAX;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal, append_response};
@@ -9,7 +10,7 @@ use crate::log::appender::{AppenderFailure, QUEUE_LEN_MAX};
 use crate::log::raft::PeerStatus;
 use crate::log::wal::WalUsage;
 use crate::member::attachments::TooManyPushers;
-use crate::state::{AppendOutcome, AppendPosition, AppendRefusal, ControlRefusal};
+use crate::state::{AppendOutcome, AppendRefusal, ControlRefusal};
 
 /// Wraps the result of an append in a response.
 pub(crate) fn append_response(result: Result<pb::Appended, Refusal>) -> pb::AppendResponse {
@@ -22,29 +23,24 @@ pub(crate) fn append_response(result: Result<pb::Appended, Refusal>) -> pb::Appe
 
 /// Converts the outcome of an append. `epoch` is the current epoch, which is reported for
 /// duplicates whose offsets are no longer known.
-pub(crate) fn append_result(outcome: AppendOutcome, epoch: u32) -> Result<pb::Appended, Refusal> {
-    match outcome {
-        AppendOutcome::Appended(appended) => Ok(with_offsets(appended, false)),
-        AppendOutcome::Duplicate(Some(appended)) => Ok(with_offsets(appended, true)),
-        AppendOutcome::Duplicate(None) => Ok(pb::Appended {
-            first_offset: None,
-            next_offset: None,
-            epoch,
-            append_time_ms: 0,
-            duplicate: true,
-        }),
-        AppendOutcome::Refused(refused) => Err(refusal(refused)),
-    }
-}
-
-fn with_offsets(appended: AppendPosition, duplicate: bool) -> pb::Appended {
-    pb::Appended {
-        first_offset: Some(appended.first.get()),
-        next_offset: Some(appended.next.get()),
-        epoch: appended.epoch,
-        append_time_ms: appended.time_ms,
+pub(crate) fn append_result(
+    outcome: AppendOutcome,
+    stream_id: StreamId,
+    epoch: u32,
+) -> Result<pb::Appended, Refusal> {
+    let (written, duplicate) = match outcome {
+        AppendOutcome::Appended(appended) => (Some(appended), false),
+        AppendOutcome::Duplicate(original) => (original, true),
+        AppendOutcome::Refused(refused) => return Err(refusal(refused)),
+    };
+    Ok(pb::Appended {
+        first_offset: written.map(|it| it.first.get()),
+        next_offset: written.map(|it| it.next.get()),
+        epoch: written.map_or(epoch, |it| it.epoch),
+        append_time_ms: written.map_or(0, |it| it.time_ms),
         duplicate,
-    }
+        stream_id: stream_id.get(),
+    })
 }
 
 pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {

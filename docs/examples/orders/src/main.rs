@@ -10,6 +10,7 @@
 mod check;
 mod consumer;
 mod database;
+mod http;
 mod produce;
 mod reject;
 mod service;
@@ -22,6 +23,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use pyramid_protocol::net::TcpAccept;
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The musl allocator is slow in multi-threaded programs.
@@ -38,6 +40,9 @@ struct Args {
     /// Address on which to accept pushes. Port 0 picks a free port and prints it.
     #[arg(long, default_value = "127.0.0.1:50051")]
     listen: SocketAddr,
+    /// Accept pushes as JSON over HTTP instead of gRPC.
+    #[arg(long)]
+    http: bool,
     /// Path of the database. Created if it does not exist.
     #[arg(long, required = true)]
     database: Option<PathBuf>,
@@ -77,7 +82,7 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> anyhow::Result<()> {
-    let Args { command, listen, database, print, reject } = args;
+    let Args { command, listen, http, database, print, reject } = args;
     match command {
         Some(Command::Produce(args)) => {
             return produce::run(*args, shutdown_signal()?, &mut io::stdout()).await;
@@ -97,10 +102,17 @@ async fn run(args: Args) -> anyhow::Result<()> {
             _ => Err(error),
         });
     }
-    let accept = TcpAccept::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
-    let shutdown = shutdown_signal()?;
+    let service = service::ConsumerService::new(database, reject.map(reject::Rejector::new));
+    let (shutdown, flag) = (shutdown_signal()?, || format!("--listen {listen}"));
+    if http {
+        let listener = TcpListener::bind(listen).await.with_context(flag)?;
+        writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
+        let serving = axum::serve(listener, http::router(service));
+        return Ok(serving.with_graceful_shutdown(shutdown).await?);
+    }
+    let accept = TcpAccept::bind(listen).await.with_context(flag)?;
     writeln!(io::stdout(), "listening on {}", accept.local_address()?)?;
-    service::serve(database, reject.map(reject::Rejector::new), accept, shutdown).await
+    service::serve(service, accept, shutdown).await
 }
 
 /// Returns a future that completes on SIGTERM or SIGINT.

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use pyramid_protocol::net::{self, Accept};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
+use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{PushRequest, PushResponse};
 use rusqlite::Connection;
 use tonic::{Request, Response, Status};
@@ -12,48 +13,52 @@ use tonic::{Request, Response, Status};
 use crate::consumer;
 use crate::reject::Rejector;
 
-struct ConsumerService {
+#[derive(Clone)]
+pub(crate) struct ConsumerService {
     /// Serializes pushes from different streams. Each stream has at most one push in flight.
     database: Arc<Mutex<Connection>>,
     rejector: Option<Arc<Rejector>>,
 }
 
-#[tonic::async_trait]
-impl Consumer for ConsumerService {
-    async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
+impl ConsumerService {
+    pub(crate) fn new(database: Connection, rejector: Option<Rejector>) -> Self {
+        Self { database: Arc::new(Mutex::new(database)), rejector: rejector.map(Arc::new) }
+    }
+
+    /// Handles a push. After an error nothing was stored, and the pusher will retry.
+    pub(crate) async fn handle(&self, request: PushRequest) -> anyhow::Result<PushResult> {
         let database = Arc::clone(&self.database);
         let rejector = self.rejector.clone();
         let push = move || {
             // Poisoning is harmless, because a panic drops the transaction and rolls it back.
             let mut database = database.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(rejector) = rejector
-                && let Some(rejected) = rejector.check(&database, request.get_ref())?
+                && let Some(rejected) = rejector.check(&database, &request)?
             {
                 return Ok(rejected);
             }
-            consumer::push(&mut database, request.into_inner())
+            consumer::push(&mut database, request)
         };
-        let result = tokio::task::spawn_blocking(push)
-            .await
-            .map_err(|error| Status::internal(error.to_string()))?
-            .inspect_err(|error| drop(writeln!(io::stderr(), "push failed: {error:#}")))
-            // Nothing was stored, and the pusher will retry.
-            .map_err(|error| Status::internal(format!("{error:#}")))?;
+        let result = tokio::task::spawn_blocking(push).await?;
+        result.inspect_err(|error| drop(writeln!(io::stderr(), "push failed: {error:#}")))
+    }
+}
+
+#[tonic::async_trait]
+impl Consumer for ConsumerService {
+    async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
+        let result = self.handle(request.into_inner()).await;
+        let result = result.map_err(|error| Status::internal(format!("{error:#}")))?;
         Ok(Response::new(PushResponse { result: Some(result) }))
     }
 }
 
 /// Serves pushes until `shutdown` completes or the listener fails.
 pub(crate) async fn serve(
-    database: Connection,
-    rejector: Option<Rejector>,
+    service: ConsumerService,
     accept: impl Accept,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    let service = ConsumerService {
-        database: Arc::new(Mutex::new(database)),
-        rejector: rejector.map(Arc::new),
-    };
     net::server()
         .add_service(ConsumerServer::new(service))
         .serve_with_incoming_shutdown(net::incoming(accept), shutdown)
@@ -68,7 +73,6 @@ mod tests {
     use bytes::Bytes;
     use pyramid_protocol::net::{TcpAccept, TcpConnect, channel};
     use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
-    use pyramid_protocol::pb::v1::push_response::Result as PushResult;
     use pyramid_protocol::pb::v1::{Accepted, Position, Record, Rejected, WrongOffset};
     use pyramid_protocol::{Batch, Offset, Records};
     use tempfile::TempDir;
@@ -98,7 +102,11 @@ mod tests {
             let database = database::open(&database_path(dir.path())).unwrap();
             let mut serving = JoinSet::new();
             let rejector = Some(Rejector::new("poison".into()));
-            serving.spawn(serve(database, rejector, accept, std::future::pending()));
+            serving.spawn(serve(
+                ConsumerService::new(database, rejector),
+                accept,
+                std::future::pending(),
+            ));
             let client = ConsumerClient::new(channel(Arc::new(TcpConnect), &address).unwrap());
             Self { dir, client, serving }
         }

@@ -6,6 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use pyramid_protocol::{SeededEntropy, Threads};
+use pyramid_pusher::application::Target;
 use pyramid_pusher::config::{Subscription, Timing};
 use pyramid_pusher::health::Readiness;
 use pyramid_pusher::{Config, Environment, Error, Ports, run_with};
@@ -64,7 +65,7 @@ impl SimPusher {
     /// Starts the pusher. One that is still shutting down is killed first, as after a grace period.
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
         self.kill();
-        let (host, application) = (Host::Pusher(self.pod), address(self.pod));
+        let (host, application) = (Host::Pusher(self.pod), Target::grpc(address(self.pod)));
         let config = Config {
             writers: self.writers.clone(),
             subscriptions: vec![Subscription { name: SUBSCRIPTION.to_owned(), application }],
@@ -95,7 +96,7 @@ impl SimPusher {
         let local = local_address(self.pod);
         let local = Some((local.parse()?, self.network.listen(host, &local)));
         let (ready, _receiver) = oneshot::channel();
-        let ports = Ports { local, ops: None };
+        let ports = Ports { local, ops: None, local_hosts: Vec::new() };
         self.shutdown = CancellationToken::new();
         let running = run_with(config, environment, ports, ready, self.shutdown.clone());
         self.running.spawn(Box::pin(running));

@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use kube::ResourceExt;
 use pyramid_crds::writer::pod_ordinal;
 use pyramid_crds::{Stream, Subscription, Writer};
-use pyramid_protocol::bootstrap::{Bootstrap, SubscriptionRoute, WriterAddress, other_streams};
+use pyramid_protocol::bootstrap::{
+    Bootstrap, PushLimits, SubscriptionRoute, WriterAddress, other_streams,
+};
 use serde::Serialize;
 
 use crate::controllers::cache::writers::{WriterName, allows_namespace};
@@ -70,8 +72,16 @@ pub(crate) fn render(
 
 /// Returns the Subscription's entry, or `None` if its port is out of range.
 pub(crate) fn route(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionRoute> {
-    let port = u16::try_from(subscription.spec.target.port).ok()?;
-    Some(SubscriptionRoute { writer: writer.to_string(), port })
+    let (target, delivery) = (&subscription.spec.target, subscription.spec.delivery);
+    Some(SubscriptionRoute {
+        writer: writer.to_string(),
+        port: target.port.try_into().ok()?,
+        http_path: target.http_path().map(str::to_owned),
+        limits: PushLimits {
+            push_records_max: delivery.max_push_records.map(i32::unsigned_abs),
+            push_bytes_max: delivery.max_push_bytes.map(i32::unsigned_abs),
+        },
+    })
 }
 
 fn address(name: &WriterName, entry: &WriterInfo<'_>, cluster_domain: &str) -> WriterAddress {
@@ -301,7 +311,11 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
             object_store_ca: Some("PEM".into()),
             object_store_http: false,
         };
-        let route = SubscriptionRoute { writer: "pyramid-system/b".into(), port: 6000 };
+        let route = SubscriptionRoute {
+            writer: "pyramid-system/b".into(),
+            port: 6000,
+            ..Default::default()
+        };
         let expected = Bootstrap {
             trust_domain: "td".into(),
             issuer: "pyramid-operator.pyramid-system.svc.k8s.test:8443".into(),
@@ -341,7 +355,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     fn route_at(port: u16) -> SubscriptionRoute {
-        SubscriptionRoute { writer: "a/w".to_owned(), port }
+        SubscriptionRoute { writer: "a/w".to_owned(), port, ..Default::default() }
     }
 
     #[test]
@@ -441,7 +455,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         let others = (0..20).flat_map(|number| many_streams(&format!("evil-{number}"), 5_000));
         let mut all =
             bootstrap(others.chain([stream_entry("zoo/bills"), stream_entry("shop/orders")]));
-        let route = SubscriptionRoute { writer: "a/w".to_owned(), port: 1 };
+        let route = SubscriptionRoute { writer: "a/w".to_owned(), port: 1, ..Default::default() };
         all.subscriptions.insert("projector".to_owned(), route.clone());
         let fitted = truncate_to_capacity(all, "shop", capacity);
         assert_eq!(fitted.subscriptions, [("projector".to_owned(), route)].into());

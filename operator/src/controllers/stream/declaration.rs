@@ -1,11 +1,10 @@
 //! Translates the access lists and retention of a Stream into the Writer's API types.
 
 use pyramid_crds::Stream;
+use pyramid_crds::quantity;
 use pyramid_crds::stream::{ANY_ACCOUNT, Account};
 use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::v1::{self as pb, StreamPermissions};
-
-use crate::kubernetes::quantity;
 
 /// An access list entry that is not a valid service account name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

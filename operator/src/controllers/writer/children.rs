@@ -35,10 +35,10 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec}
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pyramid_crds::quantity;
 use pyramid_crds::writer::{CA_KEY, ChunkLimits, ObjectStorage, pod_name};
 use pyramid_crds::{Writer, label};
 
-use crate::kubernetes::quantity;
 use crate::settings::{NetworkPolicySettings, Settings};
 
 /// The port for producers, pushers and the CLI.

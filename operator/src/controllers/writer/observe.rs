@@ -23,6 +23,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::core::DeserializeGuard;
 use kube::{Api, Resource, ResourceExt};
+use pyramid_crds::quantity;
 use pyramid_crds::writer::{CA_KEY, Role, pod_ordinal};
 use pyramid_crds::{Stream, Writer, annotation, finalizer, label};
 use pyramid_protocol::{Clock as _, SystemClock};
@@ -40,7 +41,7 @@ use crate::context::Context;
 use crate::controllers::bootstrap::{CA_BUNDLE_BYTES_MAX, ca_bundle};
 use crate::controllers::cache::writers::{StreamBindings, WriterName, allows_namespace};
 use crate::controllers::pause;
-use crate::kubernetes::{PAGE_LEN, quantity};
+use crate::kubernetes::PAGE_LEN;
 use crate::writer_client::AdminError;
 
 /// After this time without a leader, a missing majority is reported as lost.

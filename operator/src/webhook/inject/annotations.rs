@@ -7,10 +7,10 @@ use pyramid_crds::annotation::{
     PUSHER_CPU_REQUEST as CPU_REQUEST, PUSHER_MEMORY_LIMIT as MEMORY_LIMIT,
     PUSHER_MEMORY_REQUEST as MEMORY_REQUEST, READINESS, SUBSCRIPTIONS, TRUE,
 };
+use pyramid_crds::quantity::Quantity;
 use strsim::levenshtein;
 
 use super::refusal::{APPEND_STREAMS_MAX, InjectionRefusal, RESERVED_PORTS, SUBSCRIPTIONS_MAX};
-use crate::kubernetes::quantity::Quantity;
 
 /// The prefix of all Pyramid annotations.
 pub(super) const PREFIX: &str = "pyramid.dev/";

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::ResourceRequirements;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use pyramid_crds::quantity::Quantity;
 use pyramid_protocol::bootstrap::{CONFIG_MAP, ISSUER_AUDIENCE};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::annotations::{InjectionRequest, ResourceOverride};
 use super::refusal::{APPEND_PORT, InjectionRefusal, OPS_PORT, PUSHER_CONTAINER};
-use crate::kubernetes::quantity::Quantity;
 use crate::settings;
 
 /// The URL at which the application appends.

@@ -135,7 +135,7 @@ impl TestEnv {
     /// Adds a Subscription to the bootstrap configuration.
     pub(crate) fn subscription(&mut self, name: &str, writer: &str, application: SocketAddr) {
         let writer = format!("system/{writer}");
-        let key = SubscriptionRoute { writer, port: application.port() };
+        let key = SubscriptionRoute { writer, port: application.port(), ..Default::default() };
         self.bootstrap.subscriptions.insert(name.to_owned(), key);
     }
 

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
+use pyramid_crds::quantity;
 use pyramid_crds::{Writer, annotation};
 use pyramid_protocol::ExitCode;
 use pyramid_protocol::pb::v1 as pb;
@@ -16,7 +17,6 @@ use super::{controller_owner, elapsed};
 use crate::controllers::cache::writers::split_annotation;
 use crate::controllers::writer::children::{CLIENT_PORT, ParentWriter, RAFT_PORT, selector};
 use crate::controllers::writer::state::{ObservedClaim, ObservedPod, PodFailure, SizeState, Slot};
-use crate::kubernetes::quantity;
 use crate::writer_client::AdminError;
 
 /// The time within which a driver that supports online expansion resizes the file system.

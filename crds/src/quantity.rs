@@ -2,7 +2,7 @@
 //!
 //! A quantity consists of digits with at most one decimal point, followed by one of `n u m k M G T
 //! P E`, one of `Ki Mi Gi Ti Pi Ei`, or an exponent such as `e3`. Signs are not accepted, because
-//! the operator has no use for negative quantities.
+//! Pyramid has no use for negative quantities.
 
 /// The maximum number of digits in a [`Quantity`]. The API server never writes more.
 const DIGITS_MAX: usize = 18;
@@ -13,11 +13,12 @@ const NANOS_PER_UNIT: u128 = 1_000_000_000;
 
 /// An amount of CPU or memory, in billionths of a CPU or a byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Quantity(u128);
+pub struct Quantity(u128);
 
 impl Quantity {
     /// Parses a quantity. Returns `None` if it is malformed or too large.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
         let (whole, fraction, suffix) = split(text)?;
         let (digits, fraction_divisor) = join_digits(whole, fraction)?;
         if digits.len() > DIGITS_MAX {
@@ -29,12 +30,15 @@ impl Quantity {
         Some(Self(nanos.div_ceil(divisor.checked_mul(fraction_divisor)?)))
     }
 
-    pub(crate) fn is_zero(self) -> bool {
+    /// Returns whether the quantity is 0.
+    #[must_use]
+    pub fn is_zero(self) -> bool {
         self.0 == 0
     }
 
     /// Returns whether the quantity has no fractional part.
-    pub(crate) fn is_whole(self) -> bool {
+    #[must_use]
+    pub fn is_whole(self) -> bool {
         self.0.is_multiple_of(NANOS_PER_UNIT)
     }
 }
@@ -44,7 +48,8 @@ impl Quantity {
 ///
 /// Returns `None` if the size is malformed, exceeds a `u64` or has a fractional unit such as `m`,
 /// which in a size is almost certainly a mistake.
-pub(crate) fn bytes(text: &str) -> Option<u64> {
+#[must_use]
+pub fn bytes(text: &str) -> Option<u64> {
     let (whole, fraction, suffix) = split(text)?;
     let fraction = fraction.get(..FRACTION_DIGITS_MAX).unwrap_or(fraction);
     let (digits, fraction_divisor) = join_digits(whole, fraction)?;

@@ -1,0 +1,10 @@
+# rejected by a rule: target.path needs target.protocol HTTP
+apiVersion: pyramid.dev/v1alpha1
+kind: Subscription
+metadata:
+  name: orders-projector
+spec:
+  streams:
+    - name: orders
+  target:
+    path: /push

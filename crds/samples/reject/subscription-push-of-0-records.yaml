@@ -1,0 +1,10 @@
+# rejected by the schema: spec.delivery.maxPushRecords: Invalid value: 0
+apiVersion: pyramid.dev/v1alpha1
+kind: Subscription
+metadata:
+  name: orders-projector
+spec:
+  streams:
+    - name: orders
+  delivery:
+    maxPushRecords: 0

@@ -1,0 +1,239 @@
+//! [`Plan`]: the streams and subscriptions that the flags and manifests of `pyramid dev` ask for.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::{Context, bail, ensure};
+use pyramid_protocol::StreamName;
+use pyramid_protocol::net::is_loopback;
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_pusher::application::Target;
+
+use super::manifests::Manifests;
+use crate::sub::ParkingArgs;
+
+#[derive(Clone, Debug, clap::Args)]
+#[group(skip)]
+pub(super) struct PlanArgs {
+    /// Push the records of STREAM to an application. TARGET is PORT or HOST:PORT for gRPC, or
+    /// `http://HOST:PORT/PATH`. Can be repeated, also for one stream. The stream is created if it
+    /// does not exist, and so is that of --park-to. The subscription is named dev-STREAM, and
+    /// further ones dev-STREAM-2 and so on. A start without it deletes it, unless it has skips or
+    /// is paused.
+    #[arg(long, value_name = "STREAM=TARGET", value_parser = parse_subscribe)]
+    subscribe: Vec<(StreamName, Target)>,
+
+    #[command(flatten)]
+    parking: ParkingArgs,
+
+    /// Run the Streams and Subscriptions in this YAML file or directory, and reload them when they
+    /// change. Other kinds are ignored. Can be repeated.
+    #[arg(short, long = "filename", value_name = "PATH")]
+    pub(super) files: Vec<PathBuf>,
+
+    /// Namespace whose objects keep their plain names. All others are named NAMESPACE/NAME.
+    /// Default: that of the first object.
+    #[arg(short, long, value_name = "NAMESPACE", requires = "files")]
+    pub(super) namespace: Option<String>,
+
+    /// Push a subscription to this target instead of its spec.target, because local applications
+    /// cannot share a port as Pods do. Can be repeated.
+    #[arg(long = "target", value_name = "NAME=TARGET", value_parser = parse_target)]
+    targets: Vec<(String, Target)>,
+
+    /// Allow addresses other than loopback for --local-listen and for targets, as containers need.
+    /// Anyone who reaches the port can then append and read, without TLS. The Admin service must
+    /// stay on loopback.
+    #[arg(long)]
+    pub(super) expose: bool,
+
+    /// Name or address under which HTTP clients reach --local-listen, besides localhost. Can be
+    /// repeated.
+    #[arg(long = "allow-host", value_name = "HOST", requires = "expose")]
+    pub(super) allowed_hosts: Vec<String>,
+}
+
+/// What `pyramid dev` declares and pushes.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Plan {
+    /// All streams that must exist. Those of a manifest have settings.
+    pub(super) streams: BTreeMap<StreamName, Option<pb::StreamSettings>>,
+    pub(super) deliveries: Vec<Delivery>,
+}
+
+/// A subscription and its application.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Delivery {
+    /// The declaration, without its object and identities.
+    pub(super) subscription: pb::PutSubscription,
+    pub(super) target: Target,
+}
+
+fn parse_target(text: &str) -> Result<(String, Target), String> {
+    let (name, target) = text.rsplit_once('=').ok_or("expected a name, `=` and a target")?;
+    Ok((name.to_owned(), target.parse().map_err(|error| format!("{error}"))?))
+}
+
+fn parse_subscribe(text: &str) -> Result<(StreamName, Target), String> {
+    let (stream, target) = parse_target(text)?;
+    if stream.contains('*') {
+        return Err("there are no wildcards; use -f with a Subscription that has a selector".into());
+    }
+    Ok((stream.parse().map_err(|error| format!("{error}"))?, target))
+}
+
+fn namespace(stream: &str) -> Option<&str> {
+    stream.split_once('/').map(|(namespace, _)| namespace)
+}
+
+/// Returns the name of a stream's subscription with this number, counted from 1. It is in the
+/// stream's namespace, because a subscription grants no access to streams in other namespaces.
+fn subscription_name(stream: &str, number: usize) -> String {
+    let suffix = if number > 1 { format!("-{number}") } else { String::new() };
+    match stream.rsplit_once('/') {
+        Some((namespace, name)) => format!("{namespace}/dev-{name}{suffix}"),
+        None => format!("dev-{stream}{suffix}"),
+    }
+}
+
+impl Plan {
+    /// Combines the flags and the manifests, and checks them before anything is written.
+    pub(super) fn new(args: &PlanArgs, manifests: &Manifests) -> anyhow::Result<Self> {
+        let parking = args.parking.to_request();
+        ensure!(parking.is_none() || !args.subscribe.is_empty(), "--park-to requires --subscribe");
+        let mut plan = manifests.plan()?;
+        let mut counts = BTreeMap::new();
+        for (stream, target) in &args.subscribe {
+            let number = *counts.entry(stream).and_modify(|count| *count += 1).or_insert(1);
+            let subscription = pb::PutSubscription {
+                name: subscription_name(stream.as_str(), number),
+                streams: vec![stream.to_string()],
+                start_from: pb::StartFrom::Earliest.into(),
+                mode: pb::DeliveryMode::Broadcast.into(),
+                parking: parking.clone(),
+                ..pb::PutSubscription::default()
+            };
+            plan.deliveries.push(Delivery { subscription, target: target.clone() });
+        }
+        for (name, target) in &args.targets {
+            let found = plan.deliveries.iter_mut().find(|it| it.subscription.name == *name);
+            let found =
+                found.with_context(|| format!("--target: no subscription is named {name}"))?;
+            // Without a URL, the manifest still decides the protocol.
+            found.target.address.clone_from(&target.address);
+            found.target.http_path = target.http_path.clone().or(found.target.http_path.take());
+        }
+        for (index, delivery) in plan.deliveries.iter().enumerate() {
+            let pb::PutSubscription { name, streams, parking, .. } = &delivery.subscription;
+            delivery.check(args.expose).with_context(|| format!("subscription {name}"))?;
+            plan.deliveries
+                .iter()
+                .take(index)
+                .try_for_each(|other| delivery.check_beside(other))?;
+            for stream in streams.iter().chain(parking.as_ref().map(|it| &it.stream)) {
+                plan.streams.entry(stream.parse()?).or_default();
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Returns the subscriptions as the pusher needs them.
+    pub(super) fn routes(&self) -> Vec<pyramid_pusher::config::Subscription> {
+        let route = |Delivery { subscription, target }: &Delivery| {
+            let (name, application) = (subscription.name.clone(), target.clone());
+            pyramid_pusher::config::Subscription { name, application }
+        };
+        self.deliveries.iter().map(route).collect()
+    }
+}
+
+impl Delivery {
+    fn check(&self, is_exposed: bool) -> anyhow::Result<()> {
+        let Self { subscription, target } = self;
+        ensure!(
+            is_exposed || is_loopback(&target.address),
+            "{target} is not a loopback address; pass --expose to push there without TLS"
+        );
+        let Some(pb::Parking { stream: parked, .. }) = &subscription.parking else { return Ok(()) };
+        for stream in &subscription.streams {
+            ensure!(stream != parked, "it cannot park in its own stream {stream}; choose another");
+            ensure!(
+                namespace(stream) == namespace(parked),
+                "the parking stream {parked} must be in the same namespace as stream {stream}"
+            );
+        }
+        Ok(())
+    }
+
+    fn check_beside(&self, other: &Self) -> anyhow::Result<()> {
+        let (name, other_name) = (&self.subscription.name, &other.subscription.name);
+        ensure!(name != other_name, "two subscriptions are named {name}");
+        let mut streams = self.subscription.streams.iter();
+        if self.target.to_string() == other.target.to_string()
+            && let Some(stream) = streams.find(|it| other.subscription.streams.contains(it))
+        {
+            bail!(
+                "subscriptions {other_name} and {name} both push stream {stream} to {}; give one \
+                 of them another port with --target {name}=PORT",
+                self.target
+            );
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct Command {
+        #[command(flatten)]
+        args: PlanArgs,
+    }
+
+    /// Returns the routes of these flags as `NAME=TARGET`.
+    fn routes(flags: &str) -> Option<String> {
+        let args = Command::try_parse_from(format!("dev {flags}").split(' ')).ok()?.args;
+        let routes = Plan::new(&args, &Manifests::new(&args)).ok()?.routes();
+        let routes = routes.iter().map(|it| format!("{}={}", it.name, it.application));
+        Some(routes.collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn each_subscribe_flag_gets_a_subscription() {
+        for (flags, expected) in [
+            ("--subscribe a=b=1", "dev-a=b=127.0.0.1:1"),
+            ("--subscribe shop/a=1 --park-to shop/p", "shop/dev-a=127.0.0.1:1"),
+            (
+                "--subscribe a=1 --subscribe a=http://localhost:2 --target dev-a-2=3",
+                "dev-a=127.0.0.1:1 dev-a-2=http://127.0.0.1:3/",
+            ),
+            ("--subscribe a=billing:1 --expose", "dev-a=billing:1"),
+        ] {
+            assert_eq!(routes(flags).as_deref(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn mistakes_are_refused() {
+        for flags in [
+            "--subscribe a",
+            "--subscribe a=0",
+            "--subscribe =1",
+            "--subscribe a-*=1",
+            "--subscribe a=billing:1",
+            "--subscribe a=1 --subscribe a=1",
+            "--subscribe a=1 --subscribe a=2 --subscribe a-2=3",
+            "--subscribe a=1 --target b=2",
+            "--subscribe a=1 --park-to a",
+            "--subscribe shop/a=1 --park-to p",
+            "--park-to p",
+            "--allow-host a",
+        ] {
+            assert_eq!(routes(flags), None, "{flags}");
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! `pyramid test-app`: checks that an application's handler follows the push protocol.
+//!
+//! The [`rules`] send their pushes through a [`probe`], which uses the pusher's own client.
+
+mod probe;
+mod rules;
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_pusher::application::Target;
+use serde_json::json;
+use tokio::process::Command;
+
+use self::probe::{Failure, Probe};
+use self::rules::{RULES, Rule, Verdict};
+use crate::output::{Output, OutputFormat, ignore_closed, pluralize, print_notice};
+use crate::stream::input::{InputSource, LineFormat, LineRules, LineStream};
+
+/// The number of samples that are read. The rules push fewer records than this.
+const SAMPLES_MAX: usize = 1_000;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid test-app 50051 --record '{\"order\":{n}}'
+  pyramid test-app http://127.0.0.1:8081/ --file orders.jsonl --restart './restart.sh'
+
+THIS WRITES TO THE APPLICATION'S DATABASE: about 100 of your sample records, and positions in about
+30 new streams. Use a test database. No Writer or pusher is needed.
+
+The samples are used in turn, and {n} in a value becomes a number that is never repeated. Use it for
+keys that must be unique.
+
+Each rule is reported as PASS, FAIL or NOT SEEN. A race cannot be ruled out from outside, so one
+that was not triggered is NOT SEEN. The exit code is 1 if a rule fails or the test cannot run.")]
+pub(crate) struct Args {
+    /// The application: PORT or HOST:PORT for gRPC, or `http://HOST:PORT/PATH`.
+    #[arg(value_name = "TARGET")]
+    target: Target,
+
+    /// Value of a record that the application accepts. Can be repeated.
+    #[arg(long = "record", value_name = "VALUE", required_unless_present = "file")]
+    records: Vec<String>,
+
+    /// File with the value of one such record per line.
+    #[arg(long, value_name = "FILE", conflicts_with = "records")]
+    file: Option<PathBuf>,
+
+    /// The lines are whole records, as `pyramid stream read --output json` prints them.
+    #[arg(long)]
+    import: bool,
+
+    /// Shell command that kills the application and starts it again. It must not return before the
+    /// old process has ended.
+    #[arg(long, value_name = "COMMAND")]
+    restart: Option<String>,
+
+    /// Shell command that prints how many records the application has applied in total. With it,
+    /// each rule also checks the effects, and not only the responses.
+    #[arg(long, value_name = "COMMAND")]
+    count: Option<String>,
+
+    /// Start of the stream names, for a handler that looks at them.
+    #[arg(long, value_name = "TEXT", default_value = "test-app")]
+    stream_prefix: String,
+
+    /// How long the application may take to start, or to respond to a push.
+    #[arg(long, value_name = "SECONDS", default_value_t = 30,
+        value_parser = clap::value_parser!(u32).range(1..))]
+    timeout_seconds: u32,
+}
+
+pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
+    let samples = read_samples(&args).await?;
+    print_notice(&format!(
+        "warning: this writes sample records and positions to the database of the application at {}",
+        args.target
+    ));
+    let timeout = Duration::from_secs(args.timeout_seconds.into());
+    let mut probe = Probe::new(&args.target, samples, &args.stream_prefix, timeout)?;
+    probe.wait_until_reachable().await?;
+    let mut failed = 0;
+    for rule in &RULES {
+        let (result, detail) = match check(rule, &mut probe, &args).await {
+            Ok(Verdict::Pass) => ("PASS", String::new()),
+            Ok(Verdict::NotSeen(detail)) => ("NOT SEEN", detail),
+            Err(Failure::Broken(detail)) => ("FAIL", detail),
+            Err(Failure::Fatal(error)) => return Err(error.context("the test cannot continue")),
+        };
+        let fix = (result == "FAIL").then_some(rule.fix);
+        failed += u64::from(fix.is_some());
+        let notes = [Some(detail.clone()), fix.map(|fix| format!("Fix: {fix}"))];
+        let notes = notes.into_iter().flatten().filter(|note| !note.is_empty());
+        let lines = [format!("{result:<9} {}", rule.name)].into_iter();
+        let lines = lines.chain(notes.map(|note| format!("{:<9} {note}", "")));
+        let json = json!({ "rule": rule.name, "result": result, "detail": detail, "fix": fix });
+        ignore_closed(output.print_all(lines, [json]))?;
+    }
+    if output.format() == OutputFormat::Text {
+        print_notice("");
+    }
+    print_notice(
+        "Not visible from outside: effects beyond the database, such as emails; a crash between two \
+         commits; and a race between several Pods.",
+    );
+    if args.count.is_none() {
+        print_notice(
+            "Without --count, it is also not visible whether records were applied at all.",
+        );
+    }
+    ensure!(failed == 0, "{} failed; see docs/push-protocol.md", pluralize(failed, "rule"));
+    Ok(())
+}
+
+/// Checks a rule, and that the application has applied exactly the records that it accepted.
+async fn check(rule: &Rule, probe: &mut Probe, args: &Args) -> Result<Verdict, Failure> {
+    let (counted_before, accepted_before) = (count(args).await?, probe.accepted_records);
+    let verdict = (rule.check)(probe, args.restart.as_deref()).await?;
+    let accepted = probe.accepted_records - accepted_before;
+    match count(args).await?.zip(counted_before).map(|(after, before)| after - before) {
+        Some(applied) if applied != i128::from(accepted) => Err(Failure::Broken(format!(
+            "the application accepted {}, but --count changed by {applied}",
+            pluralize(accepted, "record")
+        ))),
+        Some(_) | None => Ok(verdict),
+    }
+}
+
+async fn count(args: &Args) -> anyhow::Result<Option<i128>> {
+    let Some(command) = &args.count else { return Ok(None) };
+    let ran = shell(command).stdout(Stdio::piped()).spawn()?.wait_with_output().await?;
+    ensure!(ran.status.success(), "the command of --count failed with {}", ran.status);
+    let text = String::from_utf8_lossy(&ran.stdout);
+    let count = text.trim().parse::<u64>().ok();
+    Ok(Some(count.with_context(|| format!("--count printed {text:?} instead of a number"))?.into()))
+}
+
+fn shell(command: &str) -> Command {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", command]).stdin(Stdio::null());
+    shell
+}
+
+async fn read_samples(args: &Args) -> anyhow::Result<Vec<pb::Record>> {
+    let format = if args.import { LineFormat::Records } else { LineFormat::Text };
+    let rules = LineRules::new(format, pyramid_protocol::limits::RECORD_BYTES_MAX);
+    let source = args.file.clone().map(InputSource::File);
+    let source = source.unwrap_or_else(|| InputSource::Lines(args.records.clone()));
+    let (mut input, mut samples) = (LineStream::open(source, rules).await?, Vec::new());
+    while samples.len() < SAMPLES_MAX
+        && let Some(lines) = input.next().await
+    {
+        let lines = lines?.into_iter().filter(|line| args.file.is_none() || !line.value.is_empty());
+        samples.extend(lines.map(|line| pb::Record { value: line.value, headers: line.headers }));
+    }
+    ensure!(!samples.is_empty(), "there is no sample record");
+    Ok(samples)
+}

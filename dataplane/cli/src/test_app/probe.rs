@@ -1,0 +1,273 @@
+//! [`Probe`]: builds pushes from the sample records, sends them, and compares the responses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use pyramid_protocol::net::TcpConnect;
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::push_response::Result as PushResult;
+use pyramid_protocol::{Batch, Clock, Entropy, Offset, Records, SystemClock, SystemEntropy};
+use pyramid_pusher::application::{ApplicationClient, Error, Target};
+use tokio::time::{Instant, sleep};
+
+/// The largest stream id, which a 32-bit column or a float of low precision does not hold.
+const STREAM_ID: u64 = (1 << 53) - 1;
+
+/// The number of pushes that race each other, each over a connection of its own.
+const RIVALS: usize = 4;
+
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Why a rule did not hold.
+pub(super) enum Failure {
+    /// The application violated the rule.
+    Broken(String),
+    /// No rule can be checked.
+    Fatal(anyhow::Error),
+}
+
+impl From<anyhow::Error> for Failure {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Fatal(error)
+    }
+}
+
+/// A response that names a position.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Reply {
+    Accepted(Option<pb::Position>),
+    WrongOffset(Option<pb::Position>),
+}
+
+/// A stream that only this run uses, and the position that the application should have in it.
+pub(super) struct TestStream {
+    pub(super) name: String,
+    pub(super) at: pb::Position,
+}
+
+pub(super) struct Probe {
+    client: ApplicationClient,
+    pub(super) rivals: Vec<ApplicationClient>,
+    is_http: bool,
+    samples: Vec<pb::Record>,
+    stream_prefix: String,
+    stream_count: usize,
+    /// The value of `{n}` in the first record. It fits a 32-bit column.
+    first_number: usize,
+    record_count: usize,
+    pub(super) timeout: Duration,
+    /// The number of records that the application should have applied.
+    pub(super) accepted_records: u64,
+}
+
+pub(super) fn position(offset: u64) -> pb::Position {
+    pb::Position { stream_id: STREAM_ID, epoch: 1, offset }
+}
+
+impl Probe {
+    pub(super) fn new(
+        target: &Target,
+        samples: Vec<pb::Record>,
+        stream_prefix: &str,
+        timeout: Duration,
+    ) -> anyhow::Result<Self> {
+        let client = || ApplicationClient::new(Arc::new(TcpConnect), target);
+        let mut random = [0; 4];
+        SystemEntropy.fill(&mut random);
+        let random = u32::from_le_bytes(random);
+        Ok(Self {
+            client: client()?,
+            rivals: (0..RIVALS).map(|_| client()).collect::<Result<_, _>>()?,
+            is_http: target.http_path.is_some(),
+            samples,
+            stream_prefix: format!("{stream_prefix}-{random:08x}"),
+            stream_count: 0,
+            first_number: (random >> 2) as usize + (1 << 29),
+            record_count: 0,
+            timeout,
+            accepted_records: 0,
+        })
+    }
+
+    /// Returns a stream in which the application has no position.
+    pub(super) fn new_stream(&mut self) -> TestStream {
+        self.stream_count += 1;
+        TestStream {
+            name: format!("{}-{}", self.stream_prefix, self.stream_count),
+            at: position(0),
+        }
+    }
+
+    /// Returns a stream in which the application has accepted `records` records.
+    pub(super) async fn started_stream(&mut self, records: u64) -> Result<TestStream, Failure> {
+        let mut stream = self.new_stream();
+        let first = self.empty(&stream, None, stream.at);
+        self.expect("the first push", &first, Reply::Accepted(first.next)).await?;
+        self.advance(&mut stream, records).await?;
+        Ok(stream)
+    }
+
+    /// Returns a push without records.
+    pub(super) fn empty(
+        &self,
+        stream: &TestStream,
+        base: Option<pb::Position>,
+        next: pb::Position,
+    ) -> pb::PushRequest {
+        pb::PushRequest {
+            subscription: "test-app".to_owned(),
+            stream: stream.name.clone(),
+            base,
+            batches: Vec::new(),
+            next: Some(next),
+            stream_next_offset: next.offset,
+        }
+    }
+
+    /// Returns a push of the next samples, two to a batch.
+    pub(super) fn records(
+        &mut self,
+        stream: &TestStream,
+        base: pb::Position,
+        count: u64,
+    ) -> anyhow::Result<pb::PushRequest> {
+        let next = pb::Position { offset: base.offset + count, ..base };
+        let mut push = self.empty(stream, Some(base), next);
+        for first in (base.offset..next.offset).step_by(2) {
+            let records: Vec<_> = (first..next.offset).take(2).map(|_| self.sample()).collect();
+            let records = Records::encode(&records)?;
+            push.batches
+                .push(Batch::new(Offset::new(first), SystemClock.wall_ms(), &records).encode());
+        }
+        Ok(push)
+    }
+
+    fn sample(&mut self) -> pb::Record {
+        let sample = self.samples.iter().cycle().nth(self.record_count);
+        let mut record = sample.cloned().unwrap_or_default();
+        let number = (self.first_number + self.record_count).to_string();
+        if let Ok(text) = str::from_utf8(&record.value) {
+            record.value = text.replace("{n}", &number).into();
+        }
+        self.record_count += 1;
+        record
+    }
+
+    /// Pushes records until the application has accepted `count` more.
+    pub(super) async fn advance(
+        &mut self,
+        stream: &mut TestStream,
+        count: u64,
+    ) -> Result<(), Failure> {
+        let end = stream.at.offset + count;
+        while stream.at.offset < end {
+            let push = self.records(stream, stream.at, end - stream.at.offset)?;
+            match self.send("new records", &push).await? {
+                // An application may accept only the first records of a push.
+                Reply::Accepted(Some(at))
+                    if (stream.at.offset + 1..=end).contains(&at.offset)
+                        && at == (pb::Position { offset: at.offset, ..stream.at }) =>
+                {
+                    self.accepted_records += at.offset - stream.at.offset;
+                    stream.at = at;
+                }
+                reply @ (Reply::Accepted(_) | Reply::WrongOffset(_)) => {
+                    return Err(self.mismatch("new records", Reply::Accepted(push.next), reply));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a push that must change nothing, and checks the stored position afterwards.
+    pub(super) async fn expect_refusal(
+        &self,
+        what: &str,
+        push: &pb::PushRequest,
+        stream: &TestStream,
+    ) -> Result<(), Failure> {
+        self.expect(what, push, Reply::WrongOffset(Some(stream.at))).await?;
+        self.expect_position(stream).await
+    }
+
+    pub(super) async fn expect_position(&self, stream: &TestStream) -> Result<(), Failure> {
+        let check = self.empty(stream, Some(stream.at), stream.at);
+        let what = format!("a check of the position {}", describe(check.base));
+        self.expect(&what, &check, Reply::Accepted(check.next)).await
+    }
+
+    pub(super) async fn expect(
+        &self,
+        what: &str,
+        push: &pb::PushRequest,
+        expected: Reply,
+    ) -> Result<(), Failure> {
+        let reply = self.send(what, push).await?;
+        if reply == expected { Ok(()) } else { Err(self.mismatch(what, expected, reply)) }
+    }
+
+    pub(super) fn mismatch(&self, what: &str, expected: Reply, reply: Reply) -> Failure {
+        let name = |reply| match (reply, self.is_http) {
+            (Reply::Accepted(at), true) => format!("200 with {}", describe(at)),
+            (Reply::Accepted(at), false) => format!("Accepted with {}", describe(at)),
+            (Reply::WrongOffset(at), true) => format!("409 with {}", describe(at)),
+            (Reply::WrongOffset(at), false) => format!("WrongOffset with {}", describe(at)),
+        };
+        Failure::Broken(format!("{what}: expected {}, but got {}", name(expected), name(reply)))
+    }
+
+    /// Sends a push, again and again while the application is not ready.
+    pub(super) async fn send(&self, what: &str, push: &pb::PushRequest) -> Result<Reply, Failure> {
+        self.send_until(what, push, |_| false).await
+    }
+
+    /// Also sends it again after errors that `is_transient` accepts.
+    pub(super) async fn send_until(
+        &self,
+        what: &str,
+        push: &pb::PushRequest,
+        is_transient: fn(&Error) -> bool,
+    ) -> Result<Reply, Failure> {
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            let may_retry = Instant::now() < deadline;
+            match self.client.push(push.clone(), self.timeout).await.map(|it| it.result) {
+                Ok(Some(PushResult::Accepted(it))) => return Ok(Reply::Accepted(it.next)),
+                Ok(Some(PushResult::WrongOffset(it))) => return Ok(Reply::WrongOffset(it.stored)),
+                Ok(Some(PushResult::NotReady(_))) if may_retry => {}
+                Err(error) if may_retry && is_transient(&error) => {}
+                Ok(Some(PushResult::NotReady(_))) => {
+                    return Err(anyhow!("the application is not ready").into());
+                }
+                Ok(Some(PushResult::Rejected(pb::Rejected { reason, .. }))) => {
+                    let advice = "pass samples that it accepts, with {n} in unique keys";
+                    return Err(
+                        anyhow!("the application rejected a sample: {reason}; {advice}").into()
+                    );
+                }
+                Ok(None) => return Err(Failure::Broken(format!("{what}: the response is empty"))),
+                Err(error @ (Error::Unreachable { .. } | Error::OtherProtocol { .. })) => {
+                    return Err(anyhow!(error).into());
+                }
+                Err(error) => return Err(Failure::Broken(format!("{what}: {error}"))),
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    pub(super) async fn wait_until_reachable(&mut self) -> anyhow::Result<()> {
+        let stream = self.new_stream();
+        let push = self.empty(&stream, Some(stream.at), stream.at);
+        match self.send_until("", &push, |error| matches!(error, Error::Unreachable { .. })).await {
+            Ok(_) | Err(Failure::Broken(_)) => Ok(()),
+            Err(Failure::Fatal(error)) => Err(error),
+        }
+    }
+}
+
+fn describe(position: Option<pb::Position>) -> String {
+    position.map_or("no position".to_owned(), |pb::Position { stream_id, epoch, offset }| {
+        format!("{stream_id}:{epoch}:{offset}")
+    })
+}

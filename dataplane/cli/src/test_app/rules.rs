@@ -1,0 +1,258 @@
+//! The rules of `docs/push-protocol.md`. Each one uses new streams, so that they fail separately.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use futures::future::{LocalBoxFuture, join_all};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::push_response::Result as PushResult;
+use pyramid_pusher::application::Error;
+
+use super::probe::{Failure, Probe, Reply, TestStream, position};
+use super::shell;
+
+/// The number of times that pushes of records race each other. First pushes race half as often.
+const RACES: usize = 40;
+
+/// Pushes are cancelled after these times, which cover the duration of a usual transaction.
+const CANCEL_AFTER_MS: [u64; 12] = [0, 0, 1, 1, 1, 2, 2, 3, 5, 8, 15, 30];
+
+/// The result of a rule that was not violated.
+pub(super) enum Verdict {
+    Pass,
+    /// The rule may still be violated, for this reason.
+    NotSeen(String),
+}
+
+type Checked = Result<Verdict, Failure>;
+
+pub(super) struct Rule {
+    pub(super) name: &'static str,
+    pub(super) fix: &'static str,
+    /// Checks the rule. The second argument is the command of `--restart`.
+    pub(super) check: for<'a> fn(&'a mut Probe, Option<&'a str>) -> LocalBoxFuture<'a, Checked>,
+}
+
+const COMPARE: &str = "Unless the stored position equals `base`, change nothing and return the \
+                       stored position. Do not compare with < or >.";
+const LOCK: &str = "Compare the position inside the transaction that applies the records, and lock \
+                    it: UPDATE … WHERE position = base, and INSERT … ON CONFLICT DO NOTHING for the \
+                    first push.";
+
+pub(super) const RULES: [Rule; 12] = [
+    Rule {
+        name: "The first push stores a position, once",
+        fix: "Without `base`, store `next` only if the stream has no position yet. With `base` and \
+              no stored position, return that there is none.",
+        check: |probe, _| Box::pin(first_push(probe)),
+    },
+    Rule {
+        name: "Records are accepted",
+        fix: "Apply the records, store `next` in the same transaction, and return it. If a key must \
+              be unique, put {n} into the samples.",
+        check: |probe, _| Box::pin(records(probe)),
+    },
+    Rule {
+        name: "A repeated push has no effect",
+        fix: COMPARE,
+        check: |probe, _| Box::pin(refused(probe, "the same offsets again", 0, 4)),
+    },
+    Rule {
+        name: "An overlapping push has no effect",
+        fix: COMPARE,
+        check: |probe, _| Box::pin(refused(probe, "offsets 2 to 5 after 0 to 3", 2, 4)),
+    },
+    Rule {
+        name: "A stale push or a gap has no effect",
+        fix: COMPARE,
+        check: |probe, _| Box::pin(stale_and_gap(probe)),
+    },
+    Rule {
+        name: "Another epoch or stream id is another position",
+        fix: "Store and compare the whole position, not only the offset.",
+        check: |probe, _| Box::pin(epoch(probe)),
+    },
+    Rule {
+        name: "A skip moves the position without records",
+        fix: "Store `next` even if the push has no records. Do not compute it from the records.",
+        check: |probe, _| Box::pin(skip(probe)),
+    },
+    Rule {
+        name: "Each stream has its own position",
+        fix: "Use the stream's name as the key of the position.",
+        check: |probe, _| Box::pin(two_streams(probe)),
+    },
+    Rule {
+        name: "Large offsets are exact",
+        fix: "Use 64-bit integers for offsets, or text for the position.",
+        check: |probe, _| Box::pin(large_offsets(probe)),
+    },
+    Rule {
+        name: "Of concurrent pushes, only one takes effect",
+        fix: LOCK,
+        check: |probe, _| Box::pin(races(probe)),
+    },
+    Rule {
+        name: "A cancelled push takes effect once or not at all",
+        fix: LOCK,
+        check: |probe, _| Box::pin(cancellations(probe)),
+    },
+    Rule {
+        name: "The position survives a restart",
+        fix: "Keep the position in the database, and commit before you respond.",
+        check: |probe, command| Box::pin(restart(probe, command)),
+    },
+];
+
+async fn first_push(probe: &mut Probe) -> Checked {
+    let mut stream = probe.new_stream();
+    let early = probe.records(&stream, position(0), 1)?;
+    probe.expect("records before any position", &early, Reply::WrongOffset(None)).await?;
+    stream.at = position(5);
+    let first = probe.empty(&stream, None, stream.at);
+    probe.expect("the first push", &first, Reply::Accepted(first.next)).await?;
+    let again = probe.empty(&stream, None, position(0));
+    probe.expect_refusal("the first push of a new pusher", &again, &stream).await?;
+    Ok(Verdict::Pass)
+}
+
+async fn records(probe: &mut Probe) -> Checked {
+    let mut stream = probe.started_stream(1).await?;
+    probe.advance(&mut stream, 9).await?;
+    probe.expect_position(&stream).await?;
+    Ok(Verdict::Pass)
+}
+
+/// Pushes `count` records from `offset` to an application that has accepted four.
+async fn refused(probe: &mut Probe, what: &str, offset: u64, count: u64) -> Checked {
+    let stream = probe.started_stream(4).await?;
+    let push = probe.records(&stream, position(offset), count)?;
+    probe.expect_refusal(what, &push, &stream).await?;
+    Ok(Verdict::Pass)
+}
+
+async fn stale_and_gap(probe: &mut Probe) -> Checked {
+    refused(probe, "offset 1 after 0 to 3", 1, 1).await?;
+    refused(probe, "a check of an old position", 1, 0).await?;
+    refused(probe, "offset 5 after 0 to 3", 5, 1).await
+}
+
+async fn epoch(probe: &mut Probe) -> Checked {
+    let mut stream = probe.started_stream(1).await?;
+    let recovered = pb::Position { epoch: 2, ..stream.at };
+    let recreated = pb::Position { stream_id: stream.at.stream_id - 1, ..stream.at };
+    for (what, base) in [("another epoch", recovered), ("another stream id", recreated)] {
+        let push = probe.records(&stream, base, 1)?;
+        probe.expect_refusal(what, &push, &stream).await?;
+    }
+    move_to(probe, "a new epoch in `next`", &mut stream, recovered).await
+}
+
+async fn skip(probe: &mut Probe) -> Checked {
+    let mut stream = probe.started_stream(1).await?;
+    move_to(probe, "a skip of offset 1", &mut stream, position(2)).await
+}
+
+/// Moves the application with a push without records, and then pushes a record.
+async fn move_to(
+    probe: &mut Probe,
+    what: &str,
+    stream: &mut TestStream,
+    to: pb::Position,
+) -> Checked {
+    let push = probe.empty(stream, Some(stream.at), to);
+    probe.expect(what, &push, Reply::Accepted(push.next)).await?;
+    stream.at = to;
+    probe.advance(stream, 1).await?;
+    probe.expect_position(stream).await?;
+    Ok(Verdict::Pass)
+}
+
+async fn two_streams(probe: &mut Probe) -> Checked {
+    for stream in [probe.started_stream(1).await?, probe.started_stream(2).await?] {
+        probe.expect_position(&stream).await?;
+    }
+    Ok(Verdict::Pass)
+}
+
+async fn large_offsets(probe: &mut Probe) -> Checked {
+    let mut stream = probe.started_stream(0).await?;
+    move_to(probe, "a move to offset 2^40", &mut stream, position(1 << 40)).await
+}
+
+/// Sends the pushes at the same time, and fails if several are accepted. Errors are allowed,
+/// because a database may abort the losers.
+async fn race(probe: &Probe, what: &str, push: &pb::PushRequest) -> Result<(), Failure> {
+    let calls = probe.rivals.iter().map(|rival| rival.push(push.clone(), probe.timeout));
+    let results = join_all(calls).await.into_iter().filter_map(|it| it.ok()?.result);
+    match results.filter(|it| matches!(it, PushResult::Accepted(_))).count() {
+        0 | 1 => Ok(()),
+        accepted => Err(Failure::Broken(format!("{accepted} copies of {what} were accepted"))),
+    }
+}
+
+/// Repeats a push of one record whose outcome is unknown, as the pusher would.
+async fn settle(
+    probe: &mut Probe,
+    stream: &mut TestStream,
+    push: &pb::PushRequest,
+) -> Result<(), Failure> {
+    let what = "the retry of an interrupted push";
+    match probe.send_until(what, push, |_| true).await? {
+        Reply::Accepted(at) | Reply::WrongOffset(at) if at == push.next => {
+            stream.at.offset += 1;
+            probe.accepted_records += 1;
+            Ok(())
+        }
+        reply @ (Reply::Accepted(_) | Reply::WrongOffset(_)) => {
+            Err(probe.mismatch(what, Reply::Accepted(push.next), reply))
+        }
+    }
+}
+
+async fn races(probe: &mut Probe) -> Checked {
+    let mut stream = probe.started_stream(0).await?;
+    for _ in 0..RACES {
+        let push = probe.records(&stream, stream.at, 1)?;
+        race(probe, "one push", &push).await?;
+        settle(probe, &mut stream, &push).await?;
+    }
+    for _ in 0..RACES / 2 {
+        let stream = probe.new_stream();
+        race(probe, "a first push", &probe.empty(&stream, None, stream.at)).await?;
+    }
+    Ok(Verdict::NotSeen(format!("no push was accepted twice in {} races", RACES + RACES / 2)))
+}
+
+async fn cancellations(probe: &mut Probe) -> Checked {
+    let (mut stream, mut cancelled) = (probe.started_stream(0).await?, 0);
+    for (milliseconds, rival) in
+        CANCEL_AFTER_MS.into_iter().zip(probe.rivals.clone().iter().cycle())
+    {
+        let push = probe.records(&stream, stream.at, 1)?;
+        let result = rival.push(push.clone(), Duration::from_millis(milliseconds)).await;
+        cancelled += usize::from(matches!(result, Err(Error::Timeout { .. })));
+        settle(probe, &mut stream, &push).await?;
+    }
+    probe.expect_position(&stream).await?;
+    Ok(Verdict::NotSeen(format!("no wrong position after {cancelled} cancelled pushes")))
+}
+
+async fn restart(probe: &mut Probe, command: Option<&str>) -> Checked {
+    let Some(command) = command else {
+        return Ok(Verdict::NotSeen("pass --restart to check this".to_owned()));
+    };
+    let mut stream = probe.started_stream(2).await?;
+    let push = probe.records(&stream, stream.at, 1)?;
+    // The new process must not inherit this command's output, or a pipe would never close.
+    let restarted = shell(command).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    let interrupted = probe.rivals.iter().take(1).map(|it| it.push(push.clone(), probe.timeout));
+    let status = tokio::join!(restarted, join_all(interrupted)).0.context("run --restart")?;
+    if !status.success() {
+        return Err(anyhow!("the command of --restart failed with {status}").into());
+    }
+    settle(probe, &mut stream, &push).await?;
+    probe.expect_position(&stream).await?;
+    Ok(Verdict::Pass)
+}

@@ -1,0 +1,271 @@
+//! The JSON form of a record and of a push, which the CLI and the pusher's HTTP API share.
+//!
+//! ```json
+//! {"offset":7,"time_ms":1790000000000,"next":"4711:0:8","value":"tea","headers":[]}
+//! ```
+//!
+//! Text is written as `value`, and anything else as `value_base64`. `docs/http.md` describes the
+//! form for users.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::pb::v1 as pb;
+use crate::{Batch, Offset, Position, PositionToken, Records, batch, records};
+
+/// A record. Its offset, time and position are optional on input.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JsonRecord {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    time_ms: Option<u64>,
+    /// The position after the record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<PositionToken>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+    /// A list, because a name can occur more than once.
+    #[serde(default)]
+    headers: Vec<JsonHeader>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JsonHeader {
+    name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+}
+
+/// A `PushRequest`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JsonPush {
+    subscription: String,
+    stream: String,
+    base: Option<PositionToken>,
+    next: PositionToken,
+    stream_next_offset: u64,
+    records: Vec<JsonRecord>,
+}
+
+/// A record or a push cannot be converted.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The text is not JSON, or has other fields than a record.
+    #[error("{0}")]
+    Syntax(#[from] serde_json::Error),
+    /// A record or a header has no value, or two.
+    #[error("expected either `value` or `value_base64`")]
+    Value,
+    /// A binary value is not padded standard Base64.
+    #[error("invalid Base64")]
+    Base64,
+    /// A record exceeds a limit.
+    #[error(transparent)]
+    Records(#[from] records::Error),
+    /// A push lacks a position or an offset, or has a corrupt batch.
+    #[error("malformed push")]
+    Push,
+}
+
+impl From<batch::Error> for Error {
+    fn from(_: batch::Error) -> Self {
+        Self::Push
+    }
+}
+
+impl JsonRecord {
+    /// Converts the record at `offset`. `stream` is any position in the same epoch, if one is known.
+    #[must_use]
+    pub fn new(
+        stream: Option<Position>,
+        offset: Offset,
+        time_ms: u64,
+        record: &pb::Record,
+    ) -> Self {
+        let after = Offset::new(offset.get().saturating_add(1));
+        let next = stream.map(|stream| PositionToken(Position { offset: after, ..stream }));
+        let header = |pb::Header { name, value }: &pb::Header| {
+            let (value, value_base64) = encode_value(value);
+            JsonHeader { name: name.clone(), value, value_base64 }
+        };
+        let headers = record.headers.iter().map(header).collect();
+        let (value, value_base64) = encode_value(&record.value);
+        let (offset, time_ms) = (Some(offset.get()), Some(time_ms));
+        Self { offset, time_ms, next, value, value_base64, headers }
+    }
+
+    /// Returns the position after the record, if it is known.
+    #[must_use]
+    pub fn next(&self) -> Option<PositionToken> {
+        self.next
+    }
+
+    /// Parses the value and the headers of a record. Its limits are not checked.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Syntax`], [`Error::Value`] or [`Error::Base64`].
+    pub fn parse(json: &[u8]) -> Result<pb::Record, Error> {
+        serde_json::from_slice::<Self>(json)?.into_record()
+    }
+
+    fn into_record(self) -> Result<pb::Record, Error> {
+        let header = |JsonHeader { name, value, value_base64 }| {
+            Ok(pb::Header { name, value: decode_value(value, value_base64)? })
+        };
+        Ok(pb::Record {
+            value: decode_value(self.value, self.value_base64)?,
+            headers: self.headers.into_iter().map(header).collect::<Result<_, Error>>()?,
+        })
+    }
+}
+
+impl TryFrom<&pb::PushRequest> for JsonPush {
+    type Error = Error;
+
+    fn try_from(push: &pb::PushRequest) -> Result<Self, Error> {
+        let token = |at| Position::try_from(at).map(PositionToken).map_err(|_| Error::Push);
+        let next = token(push.next.ok_or(Error::Push)?)?;
+        let mut records = Vec::new();
+        for batch in &push.batches {
+            let batch = Batch::decode(batch.clone())?;
+            // The application gets no checksum, so this is the last chance to verify it.
+            batch.verify()?;
+            for record in batch.iter() {
+                let (offset, record) = record.map_err(|_| Error::Push)?;
+                records.push(JsonRecord::new(Some(next.0), offset, batch.append_time_ms, &record));
+            }
+        }
+        Ok(Self {
+            subscription: push.subscription.clone(),
+            stream: push.stream.clone(),
+            base: push.base.map(token).transpose()?,
+            next,
+            stream_next_offset: push.stream_next_offset,
+            records,
+        })
+    }
+}
+
+/// For applications with one handler for both protocols. Each record becomes a batch of its own.
+impl TryFrom<JsonPush> for pb::PushRequest {
+    type Error = Error;
+
+    fn try_from(push: JsonPush) -> Result<Self, Error> {
+        let JsonPush { subscription, stream, base, next, stream_next_offset, records } = push;
+        let batch = |record: JsonRecord| {
+            let (offset, time_ms) = record.offset.zip(record.time_ms).ok_or(Error::Push)?;
+            let records = Records::encode(&[record.into_record()?])?;
+            Ok(Batch::new(Offset::new(offset), time_ms, &records).encode())
+        };
+        Ok(Self {
+            subscription,
+            stream,
+            base: base.map(|base| base.0.into()),
+            batches: records.into_iter().map(batch).collect::<Result<_, Error>>()?,
+            next: Some(next.0.into()),
+            stream_next_offset,
+        })
+    }
+}
+
+/// Returns the text or the Base64. Text is UTF-8 without bytes below 0x20 other than tabs and line
+/// ends. It therefore fits a text column of any database, and at most doubles in size as JSON.
+fn encode_value(bytes: &[u8]) -> (Option<String>, Option<String>) {
+    let is_plain = |byte: &u8| *byte >= b' ' || b"\t\n\r".contains(byte);
+    match str::from_utf8(bytes) {
+        Ok(text) if bytes.iter().all(is_plain) => (Some(text.to_owned()), None),
+        Ok(_) | Err(_) => (None, Some(BASE64.encode(bytes))),
+    }
+}
+
+/// Returns the bytes of whichever form of a value is present.
+///
+/// # Errors
+///
+/// Returns [`Error::Value`] or [`Error::Base64`].
+pub fn decode_value(text: Option<String>, base64: Option<String>) -> Result<Bytes, Error> {
+    match (text, base64) {
+        (Some(text), None) => Ok(text.into()),
+        (None, Some(base64)) => BASE64.decode(base64).map(Bytes::from).map_err(|_| Error::Base64),
+        (None, None) | (Some(_), Some(_)) => Err(Error::Value),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+
+    fn record(value: &[u8], header: &[u8]) -> pb::Record {
+        let header = pb::Header { name: "h".to_owned(), value: header.to_vec().into() };
+        pb::Record { value: value.to_vec().into(), headers: vec![header] }
+    }
+
+    #[test]
+    fn push_has_readable_text_and_base64_for_the_rest() {
+        let at = |offset| Some(pb::Position { stream_id: 7, epoch: 1, offset });
+        let records = [record("tea ☕\r\n".as_bytes(), b"\xff"), record(b"\0", b"")];
+        let batch = |(offset, record): (u64, &pb::Record)| {
+            let records = Records::encode(std::slice::from_ref(record)).unwrap();
+            Batch::new(Offset::new(offset), 99, &records).encode()
+        };
+        let request = pb::PushRequest {
+            subscription: "s".to_owned(),
+            stream: "a".to_owned(),
+            base: at(0),
+            batches: (0..).zip(&records).map(batch).collect(),
+            next: at(2),
+            stream_next_offset: 5,
+        };
+        let expected = json!({
+            "subscription": "s", "stream": "a", "base": "7:1:0", "next": "7:1:2",
+            "stream_next_offset": 5,
+            "records": [
+                {"offset": 0, "time_ms": 99, "next": "7:1:1", "value": "tea ☕\r\n",
+                 "headers": [{"name": "h", "value_base64": "/w=="}]},
+                {"offset": 1, "time_ms": 99, "next": "7:1:2", "value_base64": "AA==",
+                 "headers": [{"name": "h", "value": ""}]},
+            ],
+        });
+        assert_eq!(json!(JsonPush::try_from(&request).unwrap()), expected);
+        let parsed: JsonPush = serde_json::from_value(expected).unwrap();
+        assert_eq!(pb::PushRequest::try_from(parsed).unwrap(), request);
+    }
+
+    #[test]
+    fn ambiguous_records_are_refused() {
+        assert_eq!(JsonRecord::parse(br#"{"value":""}"#).unwrap(), pb::Record::default());
+        for text in [
+            "{}",
+            r#"{"value":1}"#,
+            r#"{"value":"a","value_base64":"YQ=="}"#,
+            r#"{"value_base64":"YQ"}"#,
+            r#"{"value":"a","header":[]}"#,
+            r#"{"value":"a","headers":[{"name":"h"}]}"#,
+        ] {
+            assert!(JsonRecord::parse(text.as_bytes()).is_err(), "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_record_survives(bytes: Vec<u8>, text: String) {
+            for record in [record(&bytes, text.as_bytes()), record(text.as_bytes(), &bytes)] {
+                let json = serde_json::to_vec(&JsonRecord::new(None, Offset::START, 1, &record));
+                prop_assert_eq!(JsonRecord::parse(&json.unwrap()).unwrap(), record);
+            }
+        }
+    }
+}

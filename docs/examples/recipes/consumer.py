@@ -1,0 +1,21 @@
+import sqlite3
+from flask import Flask, request
+
+app = Flask(__name__)
+db = sqlite3.connect("orders.db", check_same_thread=False)
+db.execute("CREATE TABLE IF NOT EXISTS orders (body TEXT)")
+db.execute("CREATE TABLE IF NOT EXISTS positions (stream TEXT PRIMARY KEY, position TEXT)")
+
+@app.post("/")
+def handle():
+    push = request.json
+    with db:  # The records and the position are stored in one transaction.
+        db.execute("BEGIN IMMEDIATE")
+        (stored,) = db.execute("SELECT max(position) FROM positions WHERE stream = :stream", push).fetchone()
+        if stored != push["base"]:
+            return {"position": stored}, 409  # The pusher continues from there.
+        db.executemany("INSERT INTO orders VALUES (:value)", push["records"])
+        db.execute("REPLACE INTO positions VALUES (:stream, :next)", push)
+    return {"position": push["next"]}
+
+app.run("127.0.0.1", 8081, threaded=False)

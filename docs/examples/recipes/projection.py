@@ -1,0 +1,41 @@
+"""Adds up the orders of each customer in PostgreSQL."""
+
+import json
+import os
+
+import uvicorn
+from fastapi import FastAPI
+from fastapi.responses import JSONResponse
+from psycopg_pool import ConnectionPool
+
+# This application serves only the pusher. Your public API is another one, on another port.
+pushes = FastAPI()
+pool = ConnectionPool(os.environ["DATABASE_URL"], open=True)
+with pool.connection() as db:
+    db.execute("""CREATE TABLE IF NOT EXISTS positions (stream text PRIMARY KEY, position text NOT NULL);
+                  CREATE TABLE IF NOT EXISTS totals (customer text PRIMARY KEY, cents bigint NOT NULL)""")
+
+START = "INSERT INTO positions VALUES (%(stream)s, %(next)s) ON CONFLICT DO NOTHING"
+ADVANCE = "UPDATE positions SET position = %(next)s WHERE stream = %(stream)s AND position = %(base)s"
+ADD = "INSERT INTO totals VALUES (%s, %s) ON CONFLICT (customer) DO UPDATE SET cents = totals.cents + excluded.cents"
+
+
+@pushes.post("/")
+def handle(push: dict):
+    with pool.connection() as db:
+        # This compares the position, and locks it until the commit at the end of the block.
+        if db.execute(ADVANCE if push["base"] else START, push).rowcount == 0:
+            row = db.execute("SELECT position FROM positions WHERE stream = %(stream)s", push).fetchone()
+            return JSONResponse({"position": row and row[0]}, 409)
+        for record in push["records"]:
+            try:
+                order = json.loads(record["value"])
+                amount = (str(order["customer"]), int(order["cents"]))
+            except (KeyError, TypeError, ValueError) as error:
+                db.rollback()
+                return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r}"}, 422)
+            db.execute(ADD, amount)
+    return {"position": push["next"]}
+
+
+uvicorn.run(pushes, host="127.0.0.1", port=8081, access_log=False)

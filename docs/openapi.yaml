@@ -1,0 +1,218 @@
+openapi: 3.1.0
+info:
+  title: Pyramid
+  version: "1"
+  description: The HTTP API of the pusher, and the push that it sends to an application. See http.md.
+  license: {name: Apache 2.0, identifier: Apache-2.0}
+servers:
+  - url: http://127.0.0.1:7410
+paths:
+  /v1/streams/{stream}:
+    parameters: [{$ref: "#/components/parameters/Stream"}, {$ref: "#/components/parameters/Version"}]
+    get:
+      operationId: getStream
+      summary: Get the first and the next position of a stream.
+      responses:
+        "200":
+          description: The stream.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Stream"}}}
+        default: {$ref: "#/components/responses/Problem"}
+  /v1/streams/{stream}/records:
+    parameters: [{$ref: "#/components/parameters/Stream"}, {$ref: "#/components/parameters/Version"}]
+    post:
+      operationId: append
+      summary: Append records, all or none.
+      description: The headers `Pyramid-Header-NAME` and `ce-NAME` are stored with the records too.
+      parameters:
+        - {name: If-Match, in: header, schema: {type: string}, description: Append only if the stream ends at this position.}
+        - {name: Pyramid-Producer, in: header, schema: {type: string}, description: The `producer` of initProducer.}
+        - {name: Pyramid-Sequence, in: header, schema: {type: integer}, description: The producer's number for the first record.}
+        - {name: traceparent, in: header, schema: {type: string}, description: Stored with each record.}
+        - {name: tracestate, in: header, schema: {type: string}, description: Stored with each record.}
+      requestBody:
+        description: At most 4 MiB, for at most 4,096 records of 1 MiB each and 2 MiB in total.
+        content:
+          "*/*": {schema: {description: The value of one record.}}
+          application/x-ndjson: {schema: {type: string, description: Each line is a JSON value.}}
+          application/jsonl: {schema: {type: string, description: Each line is a JSON value.}}
+          application/vnd.pyramid.records+jsonl: {schema: {type: string, description: Each line is a Record.}}
+          application/cloudevents+json: {schema: {$ref: "#/components/schemas/CloudEvent"}}
+          application/cloudevents-batch+json: {schema: {type: array, items: {$ref: "#/components/schemas/CloudEvent"}}}
+      responses:
+        "200":
+          description: The records are durable.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Appended"}}}
+        default: {$ref: "#/components/responses/Problem"}
+    get:
+      operationId: read
+      summary: Read records, by default from the oldest to the newest.
+      parameters:
+        - {name: from, in: query, schema: {$ref: "#/components/schemas/Position"}, description: Start at this position.}
+        - {name: offset, in: query, schema: {type: integer, minimum: 0}, description: Start at this offset.}
+        - {name: time_ms, in: query, schema: {type: integer, minimum: 0}, description: Start at this Unix time in milliseconds.}
+        - {name: last, in: query, schema: {type: integer, minimum: 0}, description: Start this many records before the end.}
+        - {name: follow, in: query, schema: {type: boolean}, description: Wait for new records. It is the default for events.}
+        - {name: max_records, in: query, schema: {type: integer, minimum: 0}, description: Stop after this many records.}
+        - {name: max_bytes, in: query, schema: {type: integer, minimum: 0}, description: Stop before the records exceed this size. The first one may.}
+        - {name: Last-Event-ID, in: header, schema: {$ref: "#/components/schemas/Position"}, description: Overrides the start.}
+      responses:
+        "200":
+          description: Each line, or the data of each event, is a Record. After a failure, the last one has a Problem.
+          headers:
+            Pyramid-Start: {schema: {$ref: "#/components/schemas/Position"}, description: Where the read starts.}
+          content:
+            application/x-ndjson: {schema: {type: string}}
+            text/event-stream: {schema: {type: string}}
+        default: {$ref: "#/components/responses/Problem"}
+  /v1/streams/{stream}/producers/{name}:
+    parameters:
+      - {$ref: "#/components/parameters/Stream"}
+      - {$ref: "#/components/parameters/Version"}
+      - {name: name, in: path, required: true, schema: {type: string}}
+    post:
+      operationId: initProducer
+      summary: Create or take over a producer, and fence its earlier instances.
+      parameters:
+        - {name: resume_sequence, in: query, schema: {type: integer, minimum: 0}, description: With it an unknown name is refused.}
+      responses:
+        "200":
+          description: The producer.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Producer"}}}
+        default: {$ref: "#/components/responses/Problem"}
+  /v1/streams/{stream}/applied:
+    parameters: [{$ref: "#/components/parameters/Stream"}, {$ref: "#/components/parameters/Version"}]
+    get:
+      operationId: waitApplied
+      summary: Wait until all subscriptions of this pusher have applied a position.
+      parameters:
+        - {name: position, in: query, required: true, schema: {$ref: "#/components/schemas/Position"}}
+        - {name: timeout_ms, in: query, schema: {type: integer, minimum: 0, maximum: 60000, default: 10000}}
+      responses:
+        "200":
+          description: The position that has been applied.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}
+        default: {$ref: "#/components/responses/Problem"}
+webhooks:
+  push:
+    post:
+      operationId: push
+      summary: The pusher delivers the next records of one stream to the application.
+      parameters: [{$ref: "#/components/parameters/Version"}]
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/Push"}}}
+      responses:
+        "200":
+          description: The application has stored this position together with the effects of the records.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}
+        "409":
+          description: The stored position is not `base`. Nothing has changed.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}
+        "422":
+          description: This record can never be processed. Nothing has changed.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Rejected"}}}
+        "503":
+          description: The application is not ready. Nothing has changed.
+          headers:
+            Retry-After: {schema: {type: integer}, description: Seconds until the next attempt.}
+components:
+  parameters:
+    Stream: {name: stream, in: path, required: true, schema: {type: string}, description: "NAME, or NAMESPACE%2FNAME."}
+    Version: {name: Pyramid-Version, in: header, required: true, schema: {type: string, enum: ["1"]}}
+  responses:
+    Problem:
+      description: The request was refused.
+      content: {application/problem+json: {schema: {$ref: "#/components/schemas/Problem"}}}
+  schemas:
+    Position: {type: string, description: An opaque position. Store it unchanged and compare it for equality.}
+    OptionalPosition: {type: [string, "null"]}
+    Record:
+      type: object
+      description: All fields are present in reads and pushes. An append needs only the value.
+      additionalProperties: false
+      oneOf: [{required: [value]}, {required: [value_base64]}]
+      properties:
+        offset: {type: integer}
+        time_ms: {type: integer, description: The Unix time of the append in milliseconds.}
+        next: {$ref: "#/components/schemas/Position"}
+        value: {type: string}
+        value_base64: {type: string, contentEncoding: base64}
+        headers: {type: array, maxItems: 64, items: {$ref: "#/components/schemas/Header"}}
+    Header:
+      type: object
+      additionalProperties: false
+      required: [name]
+      oneOf: [{required: [value]}, {required: [value_base64]}]
+      properties:
+        name: {type: string}
+        value: {type: string}
+        value_base64: {type: string, contentEncoding: base64}
+    CloudEvent:
+      type: object
+      required: [specversion, id, source, type]
+      properties:
+        specversion: {const: "1.0"}
+        id: {type: string}
+        source: {type: string}
+        type: {type: string}
+    Stream:
+      type: object
+      required: [name, first, next, first_offset, next_offset, closed]
+      properties:
+        name: {type: string}
+        first: {$ref: "#/components/schemas/Position"}
+        next: {$ref: "#/components/schemas/Position"}
+        first_offset: {type: integer}
+        next_offset: {type: integer}
+        closed: {type: boolean}
+    Appended:
+      type: object
+      description: The offsets and the position are null for a duplicate that is older than the producer's last 16 appends.
+      required: [first_offset, next_offset, next, duplicate]
+      properties:
+        first_offset: {type: [integer, "null"]}
+        next_offset: {type: [integer, "null"]}
+        next: {$ref: "#/components/schemas/OptionalPosition"}
+        duplicate: {type: boolean}
+    Producer:
+      type: object
+      required: [producer, next_sequence, known]
+      properties:
+        producer: {type: string}
+        next_sequence: {type: integer, description: The number of records that this name has written.}
+        known: {type: boolean}
+    Push:
+      type: object
+      required: [subscription, stream, base, next, stream_next_offset, records]
+      properties:
+        subscription: {type: string}
+        stream: {type: string}
+        base: {$ref: "#/components/schemas/OptionalPosition"}
+        next: {$ref: "#/components/schemas/Position"}
+        stream_next_offset: {type: integer}
+        records: {type: array, maxItems: 4096, items: {$ref: "#/components/schemas/Record"}}
+    Stored:
+      type: object
+      required: [position]
+      properties:
+        position: {$ref: "#/components/schemas/OptionalPosition"}
+    Rejected:
+      type: object
+      required: [offset, reason]
+      properties:
+        offset: {type: integer}
+        reason: {type: string}
+    Problem:
+      type: object
+      required: [title, status, detail, reason, effect, retry]
+      properties:
+        title: {type: string}
+        status: {type: integer}
+        detail: {type: string, description: What to do. Do not parse it.}
+        reason: {type: string, description: One of the reasons in errors.md.}
+        effect: {enum: [NO_EFFECT, UNKNOWN], description: With UNKNOWN the records may have been written.}
+        retry: {type: boolean, description: Whether it is safe and useful to send the same request again.}
+        first_offset: {type: integer}
+        next_offset: {type: integer}
+        safe_offset: {type: integer}
+        expected_sequence: {type: integer}

@@ -1,0 +1,119 @@
+"""Checks that `pyramid test-app` passes a correct handler, and names the fault of each wrong one."""
+
+import json
+import os
+import signal
+import sys
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from harness import RECIPES, TestCase
+
+TEST_APP = ["pyramid", "test-app", "http://127.0.0.1:8081/", "--record", '{"order":{n}}', "--output=json"]
+
+
+class Application:
+    """A correct handler with a database in memory. Each subclass has one fault."""
+
+    def __init__(self):
+        self.lock, self.positions, self.applied = threading.Lock(), {}, 0
+
+    def matches(self, stored, base):
+        return stored == base
+
+    def apply(self, push):
+        self.applied += len(push["records"])
+        self.positions[push["stream"]] = push["next"]
+        return 200, push["next"]
+
+    def handle(self, push):
+        with self.lock:
+            stored = self.positions.get(push["stream"])
+            return self.apply(push) if self.matches(stored, push["base"]) else (409, stored)
+
+
+class ChecksOutsideTheTransaction(Application):
+    def handle(self, push):
+        stored = self.positions.get(push["stream"])
+        if stored != push["base"]:
+            return 409, stored
+        time.sleep(0.02)
+        with self.lock:
+            return self.apply(push)
+
+
+class AcceptsEverything(Application):
+    def matches(self, stored, base):
+        return True
+
+
+class ComparesOnlyTheOffset(Application):
+    def matches(self, stored, base):
+        return str(stored).split(":")[-1] == str(base).split(":")[-1]
+
+
+class IgnoresEmptyPushes(Application):
+    def apply(self, push):
+        return super().apply(push) if push["records"] or not push["base"] else (200, push["next"])
+
+
+class AppliesBeforeTheCheck(Application):
+    def handle(self, push):
+        status, position = super().handle(push)
+        self.applied += len(push["records"]) * (status == 409)
+        return status, position
+
+
+class Handlers(TestCase):
+    def results(self, *flags):
+        result = self.run_command(*TEST_APP, *flags)
+        rules = [json.loads(line) for line in result.stdout.splitlines()]
+        self.assertEqual((len(rules), result.returncode), (12, int(any(rule["fix"] for rule in rules))), result)
+        self.assertIn("warning: this writes", result.stderr)
+        return {rule["rule"]: rule["result"] for rule in rules}
+
+    def failed_rules(self, application):
+        class Handler(BaseHTTPRequestHandler):
+            def do_POST(self):
+                status, position = application.handle(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+                self.respond(status, {"position": position})
+
+            def do_GET(self):
+                self.respond(200, application.applied)
+
+            def respond(self, status, body):
+                self.send_response_only(status)
+                self.end_headers()
+                self.wfile.write(json.dumps(body).encode())
+
+        with ThreadingHTTPServer(("127.0.0.1", 8081), Handler) as server:
+            server.handle_error = lambda *_: None  # Cancelled pushes cause errors.
+            threading.Thread(target=server.serve_forever).start()
+            try:
+                results = self.results("--count", "curl -s 127.0.0.1:8081")
+            finally:
+                server.shutdown()
+        return [rule for rule, result in results.items() if result == "FAIL"]
+
+    def test_each_wrong_handler_fails_its_rule(self):
+        self.assertEqual(self.failed_rules(Application()), [])
+        for application, rule in [
+            (ChecksOutsideTheTransaction, "Of concurrent pushes, only one takes effect"),
+            (AcceptsEverything, "A repeated push has no effect"),
+            (ComparesOnlyTheOffset, "Another epoch or stream id is another position"),
+            (IgnoresEmptyPushes, "A skip moves the position without records"),
+            (AppliesBeforeTheCheck, "An overlapping push has no effect"),
+        ]:
+            self.assertIn(rule, self.failed_rules(application()), application)
+
+    def test_restart_shows_whether_the_position_is_durable(self):
+        pid_file = self.directory / "pid"
+        start = f"{sys.executable} {RECIPES}/consumer.py >>log 2>&1 & echo $! >pid"
+        stop = "kill -9 $(cat pid); while curl -s 127.0.0.1:8081; do sleep 0.1; done"
+        self.run_command("sh", "-c", start)
+        self.addCleanup(lambda: os.kill(int(pid_file.read_text()), signal.SIGKILL))
+        results = self.results("--restart", f"{stop}; {start}")
+        self.assertEqual(list(results.values()), ["PASS"] * 9 + ["NOT SEEN"] * 2 + ["PASS"])
+        results = self.results("--restart", f"{stop}; rm orders.db*; {start}")
+        self.assertEqual(results["The position survives a restart"], "FAIL")

@@ -1,0 +1,184 @@
+"""Runs the README's example and the programs of docs/recipes.md, and kills them while records flow."""
+
+import json
+import os
+import re
+import runpy
+import sqlite3
+import sys
+from base64 import b64decode
+from contextlib import closing
+
+import psycopg
+import yaml
+from confluent_kafka import Producer
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+
+from harness import RECIPES, ROOT, TestCase
+
+ORDERS = [json.dumps({"customer": f"c{n % 7}", "cents": n * 37 % 10_000, "n": n}) for n in range(2000)]
+PUSH_OVER_HTTP = "--subscribe=orders=http://127.0.0.1:8081/"
+
+
+class Recipes(TestCase):
+    def database(self):
+        db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
+        db.execute("DROP TABLE IF EXISTS positions, totals, outbox")
+        return db
+
+    def append_orders(self, orders):
+        self.pyramid("stream", "append", "orders", input="\n".join(orders))
+
+    def values(self, stream):
+        return [record["value"] for record in self.records(stream)]
+
+    def end(self, stream):
+        return self.api.get(f"/streams/{stream}").json()["next_offset"]
+
+    def crash_while_working(self, command, feed, progress):
+        """Feeds a quarter of the orders to each of four runs, and kills three as soon as they progress."""
+        for start in range(0, len(ORDERS), 500):
+            before = progress()
+            feed(ORDERS[start:start + 500])
+            program = self.start_python(*command)
+            self.until("the program makes progress", lambda: progress() != before)
+            if start + 500 < len(ORDERS):
+                program.kill()
+                program.wait()
+
+    def test_readme(self):
+        readme = (ROOT / "README.md").read_text()
+        self.start_dev("--subscribe=" + re.search(r"pyramid dev --subscribe (\S+http\S+)", readme)[1])
+        self.start_python(RECIPES / "consumer.py")
+        self.assertIn('"next_offset":1', self.run_command("sh", "-c", re.search("(?m)^curl .*", readme)[0]).stdout)
+        self.wait_applied("orders")
+        with closing(sqlite3.connect(self.directory / "orders.db")) as db:
+            self.assertEqual(db.execute("SELECT body FROM orders").fetchall(), [('{"item":"tea"}',)])
+
+    def test_commands_of_the_http_guide(self):
+        self.start_dev(PUSH_OVER_HTTP)
+        self.start_python(RECIPES / "consumer.py")
+        blocks = re.findall("(?s)```sh\n(.*?)```", (ROOT / "docs/http.md").read_text())
+        result = self.run_command("bash", "-eo", "pipefail", "-c", "".join(blocks))
+        self.assertEqual(result.returncode, 0, result)
+        self.assertEqual(len(self.records("orders")), 7)
+
+    def test_projection(self):
+        db = self.database()
+        self.start_dev(PUSH_OVER_HTTP, "--park-to=parked")
+
+        def totals():
+            exists = db.execute("SELECT to_regclass('totals')").fetchone()[0]
+            return dict(db.execute("SELECT * FROM totals").fetchall()) if exists else {}
+
+        self.crash_while_working([RECIPES / "projection.py"], lambda orders: self.append_orders([*orders, "bad"]), totals)
+        self.wait_applied("orders")
+        orders = list(map(json.loads, ORDERS))
+        names = {order["customer"] for order in orders}
+        self.assertEqual(totals(), {name: sum(it["cents"] for it in orders if it["customer"] == name) for name in names})
+        self.assertEqual(set(self.values("parked")), {"bad"})
+        count = f"""{sys.executable} -c 'import os, psycopg; db = psycopg.connect(os.environ["DATABASE_URL"])
+print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
+        self.pyramid("test-app", "http://127.0.0.1:8081/", "--record", '{"customer":"a","cents":1}', "--count", count)
+
+    def test_outbox(self):
+        db = self.database()
+        db.execute(re.search('TABLE = "(.*)"', (RECIPES / "outbox.py").read_text())[1])
+        self.start_dev()
+        self.pyramid("stream", "create", "orders")
+        # This row has the lowest id, and is committed last.
+        slow = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"]))
+        slow.execute("INSERT INTO outbox (value) VALUES ('slow')")
+
+        def insert(orders):
+            db.execute("INSERT INTO outbox (value) SELECT unnest(%s::text[])", [orders])
+            with db.transaction(force_rollback=True):
+                db.execute("INSERT INTO outbox (value) VALUES ('rolled back')")
+
+        self.crash_while_working([RECIPES / "outbox.py"], insert, lambda: self.end("orders"))
+        self.start_python(RECIPES / "outbox.py")
+        self.until("all orders are appended", lambda: self.end("orders") >= len(ORDERS))
+        slow.commit()
+        self.until("the outbox is empty", lambda: not db.execute("SELECT FROM outbox").rowcount)
+        self.assertEqual(self.values("orders"), [*ORDERS, "slow"])
+
+    def test_relay(self):
+        self.start_dev()
+        for stream in ["orders", "large-orders"]:
+            self.pyramid("stream", "create", stream)
+        self.crash_while_working([RECIPES / "relay.py"], self.append_orders, lambda: self.end("large-orders"))
+        # Of two relays, the slower one fails instead of appending a copy.
+        self.start_python(RECIPES / "relay.py")
+        self.append_orders(ORDERS)
+        expected = [order for order in ORDERS if json.loads(order)["cents"] >= 5000] * 2
+        self.until("all orders are relayed", lambda: self.end("large-orders") >= len(expected))
+        self.assertEqual(self.values("large-orders"), expected)
+
+    def test_kafka_import(self):
+        # Without KAFKA_BROKERS, the client library runs its own broker.
+        brokers = os.environ.get("KAFKA_BROKERS")
+        kafka = Producer({"bootstrap.servers": brokers} if brokers else {"test.mock.num.brokers": 1})
+        broker = next(iter(kafka.list_topics().brokers.values()))
+        self.start_dev()
+        self.pyramid("stream", "create", "orders")
+
+        def produce(orders):
+            for order in orders:
+                kafka.produce("orders", order, key=b"\xff", headers=[("source", "shop")], partition=0)
+            kafka.flush()
+
+        command = [RECIPES / "kafka_import.py", f"{broker.host}:{broker.port}", "orders", "0", "orders"]
+        self.crash_while_working(command, produce, lambda: self.end("orders"))
+        produce([None])
+        self.until("all messages are imported", lambda: self.end("orders") > len(ORDERS))
+        self.assertEqual(self.values("orders"), [*ORDERS, ""])
+        headers = {header["name"]: header for header in self.records("orders")[-1]["headers"]}
+        self.assertEqual(list(headers), ["kafka-offset", "kafka-time-ms", "kafka-key", "kafka-tombstone", "source"])
+        self.assertEqual(b64decode(headers["kafka-key"]["value_base64"]), b"\xff")
+
+    def test_tracing(self):
+        trace.set_tracer_provider(TracerProvider())
+        tracing = runpy.run_path(RECIPES / "tracing.py")
+        self.addCleanup(tracing["pyramid"].close)
+        self.start_dev(PUSH_OVER_HTTP)
+        with trace.get_tracer("shop").start_as_current_span("checkout") as checkout:
+            tracing["append"]("orders", "tea")
+        with tracing["processing"]("orders", self.records("orders")[0]) as span:
+            self.assertEqual(span.parent.trace_id, checkout.get_span_context().trace_id)
+
+    def test_compose_example_and_reload(self):
+        example = ROOT / "docs/examples/compose"
+        services = yaml.safe_load((example / "compose.yaml").read_text())["services"]
+        # The test has a private mount namespace.
+        (self.directory / "hosts").write_text(f"127.0.0.1 localhost\n127.0.0.2 {' '.join(services)}\n")
+        self.run_command("mount", "--bind", "hosts", "/etc/hosts", check=True)
+        self.addCleanup(self.run_command, "umount", "/etc/hosts")
+        manifests = self.directory / "manifests.yaml"
+        manifests.write_text((example / "manifests.yaml").read_text())
+        flags = [flag.replace("/data", ".pyramid").replace("/manifests/", "") for flag in services["pyramid"]["command"]]
+        self.start_dev(*flags[1:])
+        self.assertIn("warning: with --expose", self.logged())
+        for name in ["billing", "search"]:
+            self.start("orders", *(flag.replace("/data/", name) for flag in services[name]["command"]))
+        self.api.post("http://pyramid:7410/v1/streams/orders/records", content="tea").raise_for_status()
+        self.assertEqual(self.api.get("http://billing:7410/v1/streams/orders").status_code, 403)
+
+        def table(name):
+            return self.run_command("orders", f"--database={name}orders.db", "--print").stdout
+
+        def edit(old, new, message):
+            count = self.logged().count(message)
+            manifests.write_text(manifests.read_text().replace(old, new))
+            self.until(message, lambda: self.logged().count(message) > count)
+
+        self.wait_applied("orders")
+        self.assertEqual([table("billing"), table("search")], ["tea\n"] * 2)
+        edit("port: 8081", "prot: 8081", "Subscription search: unknown field spec.target.prot")
+        edit("prot: 8081}", "port: 8081}\n  state: Paused\n  delivery: {maxPushRecords: 1}", "reloaded the manifests")
+        edit("streams: [{name: orders}]", "streams: [{name: orders}, {name: returns}]", "reloaded the manifests")
+        self.api.post("/streams/returns/records", content="milk").raise_for_status()
+        self.until("billing gets the new stream", lambda: "milk" in table("billing"))
+        self.assertEqual(table("search"), "tea\n")
+        edit("Paused", "Active", "reloaded the manifests")
+        self.until("search is resumed", lambda: "milk" in table("search"))

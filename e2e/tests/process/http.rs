@@ -1,0 +1,51 @@
+//! Runs the Python tests in `e2e/http`, each file in a private network.
+
+use std::process::Stdio;
+
+use pyramid_e2e::network;
+use pyramid_e2e::process::{TestDir, program};
+use tokio::process::Command;
+
+use crate::languages::{Postgresql, example};
+
+/// Runs a file of tests, with this value of `DATABASE_URL`.
+async fn run_python(module: &str, database_url: &str) {
+    let programs = program("pyramid").unwrap().with_file_name("");
+    let python = example("python/bin/python").unwrap();
+    let script = format!(
+        "unset ${{!PYRAMID_@}} {{http,HTTP,all,ALL}}_{{proxy,PROXY}}\n\
+         PATH={}:$PATH {python} -B -m unittest {module}",
+        programs.display()
+    );
+    // All processes of the tests end with their namespace.
+    let mut shell = Command::new("unshare");
+    shell.args(["--pid", "--kill-child", "--mount-proc", "bash", "-c", &script]);
+    shell
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/http"))
+        .env("DATABASE_URL", database_url);
+    let output = shell.stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn api_follows_its_openapi_file() {
+    if network::isolate().await.unwrap() {
+        run_python("test_api", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_handlers_fail_the_conformance_test() {
+    if network::isolate().await.unwrap() {
+        run_python("test_handlers", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recipes_are_exact_across_kills() {
+    if network::isolate().await.unwrap() {
+        let dir = TestDir::new().unwrap();
+        let server = Postgresql::start(&dir).await.unwrap();
+        run_python("test_recipes", &server.url).await;
+    }
+}

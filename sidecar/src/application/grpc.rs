@@ -1,0 +1,84 @@
+//! Pushes to the application's `Consumer` service.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::Uri;
+use hyper_util::rt::TokioIo;
+use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
+use pyramid_protocol::net::{Connect, Connection};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
+use tonic::Status;
+use tonic::transport::{Channel, Endpoint};
+
+use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, root_cause};
+use crate::negotiation::truncate_reason;
+
+/// Connecting to localhost either succeeds immediately or not at all.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The error of the HTTP/2 library if the server responds with text, as an HTTP/1 server does.
+const NOT_HTTP2: &str = "frame with invalid size";
+
+#[derive(Clone, Debug)]
+pub(super) struct GrpcClient {
+    client: ConsumerClient<Channel>,
+    address: Arc<str>,
+}
+
+impl GrpcClient {
+    pub(super) fn new(
+        connect: Arc<dyn Connect>,
+        address: &str,
+        counter: DisconnectCounter,
+    ) -> Result<Self, InvalidTarget> {
+        // Keep-alive pings are disabled: some gRPC servers close idle connections that ping them,
+        // and the exit of a local process is detected immediately anyway.
+        let endpoint = Endpoint::from_shared(format!("http://{address}"));
+        let endpoint = endpoint.map_err(|_| InvalidTarget)?.connect_timeout(CONNECT_TIMEOUT);
+        let address: Arc<str> = address.into();
+        let to = Arc::clone(&address);
+        let connector = tower::service_fn(move |_: Uri| {
+            let (connect, to, counter) = (Arc::clone(&connect), Arc::clone(&to), counter.clone());
+            async move {
+                let io = connect.connect(&to).await?;
+                Ok::<_, io::Error>(TokioIo::new(Connection::new(io, DisconnectGuard(counter))))
+            }
+        });
+        let client = ConsumerClient::new(endpoint.connect_with_connector_lazy(connector))
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        Ok(Self { client, address })
+    }
+
+    pub(super) async fn push(&self, request: pb::PushRequest) -> Result<pb::PushResponse, Error> {
+        let response = self.client.clone().push(request).await;
+        response.map(tonic::Response::into_inner).map_err(|status| self.error(&status))
+    }
+
+    fn error(&self, status: &Status) -> Error {
+        let address = self.address.to_string();
+        // Only a status that was generated locally, for a transport failure, has a source.
+        if std::error::Error::source(status).is_none() {
+            let message = truncate_reason(status.message().to_owned());
+            let status = format!("{:?}", status.code());
+            return Error::Failed { address, status, message, advice: SEE_LOG };
+        }
+        match root_cause(status) {
+            cause if cause.contains(NOT_HTTP2) => {
+                Error::OtherProtocol { address, expected: "gRPC" }
+            }
+            message => Error::Unreachable { address, message },
+        }
+    }
+}
+
+/// Counts a disconnect when the connection that it is attached to is dropped.
+struct DisconnectGuard(DisconnectCounter);
+
+impl Drop for DisconnectGuard {
+    fn drop(&mut self) {
+        self.0.increment();
+    }
+}

@@ -1,0 +1,218 @@
+//! Pushes to the application's HTTP handler, as described in `docs/http.md`.
+//!
+//! A status alone never counts, because frameworks return 200, 409 and 422 for their own reasons.
+//! The body must name a position or an offset.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::{HeaderValue, Method, Request, StatusCode, Uri};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use pyramid_protocol::PositionToken;
+use pyramid_protocol::json::JsonPush;
+use pyramid_protocol::net::{Connect, Connection};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::push_response::Result as PushResult;
+use serde::Deserialize;
+
+use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, Target, root_cause};
+use crate::local::http::{VERSION, VERSION_HEADER};
+use crate::negotiation::truncate_reason;
+
+/// The rest of a longer response is not read.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+/// Servers close idle connections after 2 s or more, which would race with the next push.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug)]
+pub(super) struct HttpClient {
+    /// It follows no redirect and uses no proxy.
+    client: Client<Connector, Full<Bytes>>,
+    uri: Uri,
+    counter: DisconnectCounter,
+}
+
+/// The body of 200 and 409. The field is required, but may be null.
+#[derive(Deserialize)]
+struct StoredPosition {
+    #[serde(deserialize_with = "Option::deserialize")]
+    position: Option<PositionToken>,
+}
+
+/// The body of 422.
+#[derive(Deserialize)]
+struct Rejection {
+    offset: u64,
+    reason: String,
+}
+
+pub(super) fn encode(request: &pb::PushRequest) -> Result<Bytes, Error> {
+    let push = JsonPush::try_from(request).map_err(|_| Error::Corrupt)?;
+    serde_json::to_vec(&push).map(Bytes::from).map_err(|_| Error::Corrupt)
+}
+
+impl HttpClient {
+    pub(super) fn new(
+        connect: Arc<dyn Connect>,
+        target: &Target,
+        counter: DisconnectCounter,
+    ) -> Result<Self, InvalidTarget> {
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .build(Connector { connect, address: target.address.as_str().into() });
+        Ok(Self { client, uri: target.to_string().parse().map_err(|_| InvalidTarget)?, counter })
+    }
+
+    pub(super) async fn push(&self, body: Bytes) -> Result<pb::PushResponse, Error> {
+        let mut request = Request::new(Full::new(body));
+        (*request.method_mut(), *request.uri_mut()) = (Method::POST, self.uri.clone());
+        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        request.headers_mut().insert(VERSION_HEADER, HeaderValue::from_static(VERSION));
+        let response = self.client.request(request).await.map_err(|error| self.error(&error))?;
+        let (head, mut frames) = response.into_parts();
+        let mut body = Vec::new();
+        while body.len() < RESPONSE_BYTES_MAX
+            && let Some(frame) = frames.frame().await
+        {
+            body.extend(frame.map_err(|error| self.error(&error))?.into_data().unwrap_or_default());
+        }
+        let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+        match interpret(head.status, retry_after, &body) {
+            Ok(result) => Ok(pb::PushResponse { result: Some(result) }),
+            Err(advice) => {
+                let text = String::from_utf8_lossy(&body);
+                let words: Vec<_> = text.split_whitespace().collect();
+                let message = if words.is_empty() { "no body".to_owned() } else { words.join(" ") };
+                let (address, status) = (self.uri.to_string(), head.status.to_string());
+                Err(Error::Failed { address, status, message: truncate_reason(message), advice })
+            }
+        }
+    }
+
+    fn error(&self, error: &(dyn std::error::Error + 'static)) -> Error {
+        // Many servers close each connection, so only a failure suggests a new process.
+        self.counter.increment();
+        let address = self.uri.to_string();
+        let cause = error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>());
+        if cause.is_some_and(hyper::Error::is_parse) {
+            return Error::OtherProtocol { address, expected: "HTTP/1.1" };
+        }
+        Error::Unreachable { address, message: root_cause(error) }
+    }
+}
+
+/// Returns the result that a response stands for, or else advice for the application's developer.
+pub(crate) fn interpret(
+    status: StatusCode,
+    retry_after: Option<&str>,
+    body: &[u8],
+) -> Result<PushResult, &'static str> {
+    // Serde would also accept an array of the fields.
+    let body = if body.trim_ascii_start().starts_with(b"{") { body } else { b"" };
+    let stored = serde_json::from_slice::<StoredPosition>(body).ok();
+    let stored = stored.map(|body| body.position.map(|token| pb::Position::from(token.0)));
+    match (status.as_u16(), stored) {
+        (200, Some(next @ Some(_))) => Ok(PushResult::Accepted(pb::Accepted { next })),
+        (200..300, _) => {
+            Err("this acknowledges nothing; return 200 with {\"position\": the stored `next`}")
+        }
+        (300..400, _) => Err("the pusher follows no redirect; configure the handler's exact path"),
+        (409, Some(stored)) => Ok(PushResult::WrongOffset(pb::WrongOffset { stored })),
+        (409, None) => Err("return 409 with {\"position\": the unchanged stored string, or null}"),
+        (404 | 405, _) => Err("configure the path of the handler, which must accept POST"),
+        (413, _) => Err("raise the application's limit, or set delivery.maxPushBytes"),
+        (422, _) => serde_json::from_slice(body)
+            .map(|Rejection { offset, reason }| {
+                PushResult::Rejected(pb::Rejected { offset, reason })
+            })
+            .map_err(|_| "to reject a record, return 422 with {\"offset\": N, \"reason\": TEXT}"),
+        (429 | 503, _) => {
+            let seconds = retry_after.and_then(|text| text.parse::<u32>().ok()).unwrap_or(0);
+            Ok(PushResult::NotReady(pb::NotReady { retry_after_ms: seconds.saturating_mul(1_000) }))
+        }
+        _ => Err(SEE_LOG),
+    }
+}
+
+/// Connects to one address, whatever the URI says.
+#[derive(Clone)]
+struct Connector {
+    connect: Arc<dyn Connect>,
+    address: Arc<str>,
+}
+
+impl tower::Service<Uri> for Connector {
+    type Response = TokioIo<Connection<()>>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Uri) -> Self::Future {
+        let Self { connect, address } = self.clone();
+        Box::pin(
+            async move { Ok(TokioIo::new(Connection::new(connect.connect(&address).await?, ()))) },
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn result(status: u16, body: &str) -> Option<PushResult> {
+        interpret(StatusCode::from_u16(status).unwrap(), Some("2"), body.as_bytes()).ok()
+    }
+
+    #[test]
+    fn status_and_body_together_give_the_result() {
+        let at = Some(pb::Position { stream_id: 7, epoch: 1, offset: 3 });
+        let rejected = pb::Rejected { offset: 3, reason: "bad".to_owned() };
+        for (status, body, expected) in [
+            (200, r#"{"position":"7:1:3"}"#, PushResult::Accepted(pb::Accepted { next: at })),
+            (
+                409,
+                r#"{"position":"7:1:3"}"#,
+                PushResult::WrongOffset(pb::WrongOffset { stored: at }),
+            ),
+            (409, r#" {"position":null}"#, PushResult::WrongOffset(pb::WrongOffset::default())),
+            (422, r#"{"offset":3,"reason":"bad"}"#, PushResult::Rejected(rejected)),
+            (503, "", PushResult::NotReady(pb::NotReady { retry_after_ms: 2_000 })),
+        ] {
+            assert_eq!(result(status, body), Some(expected));
+        }
+    }
+
+    #[test]
+    fn responses_of_a_framework_mean_nothing() {
+        for status in [200, 409, 422] {
+            for body in [
+                "",
+                "OK",
+                "{}",
+                "[null]",
+                r#"[3,"bad"]"#,
+                r#"{"detail":[]}"#,
+                r#"{"position":""}"#,
+                r#"{"position":"07:1:3"}"#,
+            ] {
+                assert_eq!(result(status, body), None, "{status} {body}");
+            }
+        }
+        assert_eq!(result(200, r#"{"position":null}"#), None);
+        for status in [201, 202, 204, 307, 400, 500] {
+            assert_eq!(result(status, r#"{"position":"7:1:3"}"#), None, "{status}");
+        }
+    }
+}

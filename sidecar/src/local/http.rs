@@ -1,0 +1,262 @@
+//! The HTTP form of the `Local` service. `docs/openapi.yaml` describes it.
+//!
+//! The port has no authentication, and a web page or a forged request can reach loopback. Neither
+//! can set a custom header, except through a host name that the attacker points at loopback. Every
+//! request therefore needs [`VERSION_HEADER`] and a known `Host`.
+
+pub(crate) mod body;
+mod problem;
+mod read;
+
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::HttpBody as _;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, Request, State};
+use axum::http::header::{HOST, IF_MATCH};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
+use pyramid_protocol::pb::v1::local_server::Local;
+use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::{PositionToken, net};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tonic::Code;
+
+use self::problem::Problem;
+use super::{AppendSessions, LocalService};
+
+/// The header that every request needs, and that every push has.
+pub(crate) const VERSION_HEADER: &str = "pyramid-version";
+pub(crate) const VERSION: &str = "1";
+
+/// The total size of the appends that are being received or sent. Further ones wait.
+const BODIES_BYTES_MAX: usize = 4 * MESSAGE_BYTES_MAX;
+/// The time that an append may wait for that memory, and then the time to send its body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+const DEFAULT_WAIT_MS: u32 = 10_000;
+
+#[derive(Clone)]
+struct HttpApi {
+    service: LocalService,
+    bodies: Arc<Semaphore>,
+}
+
+type PathResult<T> = Result<Path<T>, PathRejection>;
+
+/// Returns the API. Requests may name `hosts` as well as loopback.
+pub(super) fn router(service: LocalService, hosts: Vec<String>) -> Router {
+    let no_path = async || {
+        let text = "unknown path; use /v1/streams/NAME/records, and write a / in NAME as %2F";
+        Problem::invalid(text).with_status(StatusCode::NOT_FOUND)
+    };
+    let no_method = async || {
+        let text = "this path does not support the method; see the Allow header";
+        Problem::invalid(text).with_status(StatusCode::METHOD_NOT_ALLOWED)
+    };
+    Router::new()
+        .route("/v1/streams/{stream}", get(get_stream))
+        .route("/v1/streams/{stream}/records", get(read::read).post(append))
+        .route("/v1/streams/{stream}/producers/{name}", post(init_producer))
+        .route("/v1/streams/{stream}/applied", get(wait_applied))
+        .fallback(no_path)
+        .method_not_allowed_fallback(no_method)
+        .layer(middleware::from_fn_with_state(Arc::from(hosts), refuse_forgery))
+        .with_state(HttpApi { service, bodies: Arc::new(Semaphore::new(BODIES_BYTES_MAX)) })
+}
+
+async fn refuse_forgery(
+    State(hosts): State<Arc<[String]>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let denied = |text| Err(Refusal::new(Reason::Denied, text).into());
+    let in_header = || Authority::try_from(request.headers().get(HOST)?.as_bytes()).ok();
+    let authority = request.uri().authority().cloned().or_else(in_header);
+    let host = authority.map(|it| it.host().to_ascii_lowercase()).unwrap_or_default();
+    if !net::is_loopback(&format!("{host}:0")) && !hosts.contains(&host) {
+        return denied(
+            "this Host is not allowed; use localhost or 127.0.0.1, or add it with `pyramid dev \
+             --expose --allow-host`",
+        );
+    }
+    if request.headers().get(VERSION_HEADER).is_none_or(|version| version != VERSION) {
+        return denied("every request needs the header `Pyramid-Version: 1`");
+    }
+    Ok(next.run(request).await)
+}
+
+fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Problem> {
+    serde_urlencoded::from_str(uri.query().unwrap_or_default())
+        .map_err(|error| Problem::invalid(format!("invalid query: {error}")))
+}
+
+/// Parses a header that may occur once. Quotes are optional, because `If-Match` usually has them.
+fn parse_header<T: FromStr>(
+    headers: &HeaderMap,
+    name: &str,
+    expected: &str,
+) -> Result<Option<T>, Problem> {
+    let mut values = headers.get_all(name).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    let parsed = value.to_str().ok().and_then(|text| text.trim_matches('"').parse().ok());
+    let invalid = || Problem::invalid(format!("invalid header {name}; expected {expected}"));
+    parsed.filter(|_| values.next().is_none()).map(Some).ok_or_else(invalid)
+}
+
+fn token(stream_id: u64, epoch: u32, offset: u64) -> Option<PositionToken> {
+    pb::Position { stream_id, epoch, offset }.try_into().ok().map(PositionToken)
+}
+
+async fn get_stream(
+    State(api): State<HttpApi>,
+    stream: PathResult<String>,
+) -> Result<Json<Value>, Problem> {
+    let request =
+        tonic::Request::new(pb::GetStreamRequest { stream: stream?.0, min_next_offset: None });
+    let info = api.service.get_stream(request).await?.into_inner();
+    let position = |offset| token(info.stream_id, info.epoch, offset);
+    Ok(Json(json!({
+        "name": info.name,
+        "first": position(info.first_offset),
+        "next": position(info.next_offset),
+        "first_offset": info.first_offset,
+        "next_offset": info.next_offset,
+        "closed": info.closed,
+    })))
+}
+
+/// An append has no parameters. One that is ignored could be a condition that the caller relies on.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AppendQuery {}
+
+/// The value of `Pyramid-Producer`, which is `ID:EPOCH`.
+struct ProducerToken(pb::Producer);
+
+impl FromStr for ProducerToken {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (id, epoch) = text.split_once(':').unwrap_or_default();
+        Ok(Self(pb::Producer { id: id.parse()?, epoch: epoch.parse()?, sequence: 0 }))
+    }
+}
+
+/// Returns the condition and the producer of an append, as a request without stream and records.
+pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, Problem> {
+    let expected: Option<PositionToken> = parse_header(headers, IF_MATCH.as_str(), "a position")?;
+    let producer = parse_header(headers, "pyramid-producer", "the `producer` of a response")?;
+    let producer = match (producer, parse_header(headers, "pyramid-sequence", "a number")?) {
+        (Some(ProducerToken(producer)), Some(sequence)) => {
+            Some(pb::Producer { sequence, ..producer })
+        }
+        (None, None) => None,
+        _ => return Err(Problem::invalid("Pyramid-Producer and Pyramid-Sequence need each other")),
+    };
+    Ok(pb::AppendRequest {
+        stream_id: expected.map(|at| at.0.stream_id.get()),
+        epoch: expected.map_or(0, |at| at.0.epoch),
+        expected_next_offset: expected.map(|at| at.0.offset.get()),
+        producer,
+        ..pb::AppendRequest::default()
+    })
+}
+
+async fn append(
+    State(api): State<HttpApi>,
+    stream: PathResult<String>,
+    request: Request,
+) -> Result<Json<Value>, Problem> {
+    let (stream, (head, body)) = (stream?.0, request.into_parts());
+    let AppendQuery {} = parse_query(&head.uri)?;
+    let options = append_options(&head.headers)?;
+    let too_large = || Problem::too_large(format!("the body exceeds {MESSAGE_BYTES_MAX} bytes"));
+    let announced = body.size_hint().exact().unwrap_or(MESSAGE_BYTES_MAX as u64);
+    let announced = u32::try_from(announced).ok().filter(|it| *it as usize <= MESSAGE_BYTES_MAX);
+    let memory = timeout(BODY_TIMEOUT, api.bodies.acquire_many(announced.ok_or_else(too_large)?));
+    let _memory = memory.await.map_err(|_| {
+        Refusal::new(Reason::ResourceExhausted, "too many large appends are in flight; retry")
+    })?;
+    let body = match timeout(BODY_TIMEOUT, Limited::new(body, MESSAGE_BYTES_MAX).collect()).await {
+        Ok(Ok(body)) => body.to_bytes(),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => return Err(too_large()),
+        Ok(Err(_)) | Err(_) => {
+            let refusal = Refusal::new(Reason::Unavailable, "the body did not arrive in time");
+            return Err(Problem::from(refusal).with_status(StatusCode::REQUEST_TIMEOUT));
+        }
+    };
+    let records = body::parse(&head.headers, body)?;
+    let (records_crc32c, records) = (Some(records.crc32c()), records.bytes().clone());
+    let request = pb::AppendRequest { stream, records, records_crc32c, ..options };
+    let pending = AppendSessions::new(api.service.clone()).append(request).await?;
+    let appended = pending.into_result().await?;
+    Ok(Json(json!({
+        "first_offset": appended.first_offset,
+        "next_offset": appended.next_offset,
+        "next": appended.next_offset.and_then(|it| token(appended.stream_id, appended.epoch, it)),
+        "duplicate": appended.duplicate,
+    })))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ProducerQuery {
+    resume_sequence: Option<u64>,
+}
+
+async fn init_producer(
+    State(api): State<HttpApi>,
+    path: PathResult<(String, String)>,
+    uri: Uri,
+) -> Result<Json<Value>, Problem> {
+    let ((stream, name), ProducerQuery { resume_sequence }) = (path?.0, parse_query(&uri)?);
+    let request = tonic::Request::new(pb::InitProducerRequest { stream, name, resume_sequence });
+    let pb::InitProducerResponse { id, epoch, next_sequence, known, .. } =
+        api.service.init_producer(request).await?.into_inner();
+    let producer = format!("{id}:{epoch}");
+    Ok(Json(json!({ "producer": producer, "next_sequence": next_sequence, "known": known })))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WaitQuery {
+    position: PositionToken,
+    timeout_ms: Option<u32>,
+}
+
+async fn wait_applied(
+    State(api): State<HttpApi>,
+    stream: PathResult<String>,
+    uri: Uri,
+) -> Result<Json<Value>, Problem> {
+    let WaitQuery { position, timeout_ms } = parse_query(&uri)?;
+    let request = pb::WaitAppliedRequest {
+        stream: stream?.0,
+        position: Some(position.0.into()),
+        timeout_ms: timeout_ms.unwrap_or(DEFAULT_WAIT_MS),
+    };
+    match api.service.wait_applied(tonic::Request::new(request)).await {
+        Ok(response) => {
+            let at = response.into_inner().accepted.unwrap_or_default();
+            Ok(Json(json!({ "position": token(at.stream_id, at.epoch, at.offset) })))
+        }
+        Err(status) if status.code() == Code::DeadlineExceeded => {
+            let refusal = Refusal::new(Reason::Unavailable, status.message());
+            Err(Problem::from(refusal).with_status(StatusCode::GATEWAY_TIMEOUT))
+        }
+        Err(status) => Err(status.into()),
+    }
+}

@@ -1,0 +1,136 @@
+//! [`Problem`]: a refusal as an HTTP response, in the format of RFC 9457.
+
+use axum::extract::rejection::PathRejection;
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use pyramid_protocol::pb::v1::refusal::Detail;
+use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
+use pyramid_protocol::text::truncate;
+use serde_json::{Value, json};
+
+/// The limit for a message, which may quote the request.
+const DETAIL_BYTES_MAX: usize = 1_000;
+
+/// A refusal and its HTTP status.
+#[derive(Debug)]
+pub(crate) struct Problem {
+    pub(super) status: StatusCode,
+    pub(super) refusal: Refusal,
+}
+
+impl Problem {
+    pub(super) fn invalid(message: impl Into<String>) -> Self {
+        Refusal::new(Reason::Invalid, message).into()
+    }
+
+    pub(super) fn too_large(message: impl Into<String>) -> Self {
+        Self::invalid(message).with_status(StatusCode::PAYLOAD_TOO_LARGE)
+    }
+
+    pub(super) fn with_status(self, status: StatusCode) -> Self {
+        Self { status, ..self }
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        let Self { status, refusal } = self;
+        let mut problem = json!({
+            "title": status.canonical_reason(),
+            "status": status.as_u16(),
+            "detail": truncate(&refusal.message, DETAIL_BYTES_MAX),
+            "reason": refusal.reason().as_str_name(),
+            "effect": refusal.effect().as_str_name(),
+            "retry": refusal.retry,
+        });
+        let detail = match refusal.detail {
+            Some(Detail::FirstOffset(offset)) => Some(("first_offset", offset)),
+            Some(Detail::NextOffset(offset)) => Some(("next_offset", offset)),
+            Some(Detail::SafeOffset(offset)) => Some(("safe_offset", offset)),
+            Some(Detail::ExpectedSequence(sequence)) => Some(("expected_sequence", sequence)),
+            Some(Detail::NewStreamId(_) | Detail::LeaderAddress(_)) | None => None,
+        };
+        if let Some(((name, number), fields)) = detail.zip(problem.as_object_mut()) {
+            fields.insert(name.to_owned(), number.into());
+        }
+        problem
+    }
+}
+
+impl From<Refusal> for Problem {
+    fn from(refusal: Refusal) -> Self {
+        Self { status: status(&refusal), refusal }
+    }
+}
+
+impl From<tonic::Status> for Problem {
+    fn from(status: tonic::Status) -> Self {
+        Refusal::from_status(&status).into()
+    }
+}
+
+impl From<PathRejection> for Problem {
+    fn from(rejection: PathRejection) -> Self {
+        Self::invalid(rejection.body_text())
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let content_type = [(CONTENT_TYPE, "application/problem+json")];
+        let mut response = (self.status, content_type, self.to_json().to_string()).into_response();
+        if self.refusal.retry {
+            let seconds = self.refusal.retry_after_ms.div_ceil(1_000).max(1);
+            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
+        }
+        response
+    }
+}
+
+/// Chooses the status. HTTP clients resend after 429 and 503 by themselves, so those are used only
+/// if that is safe.
+fn status(refusal: &Refusal) -> StatusCode {
+    if refusal.effect() != Effect::NoEffect && !refusal.retry {
+        return StatusCode::INTERNAL_SERVER_ERROR;
+    }
+    match refusal.reason() {
+        Reason::Invalid => StatusCode::BAD_REQUEST,
+        Reason::Denied => StatusCode::FORBIDDEN,
+        Reason::NotFound | Reason::UnknownProducer => StatusCode::NOT_FOUND,
+        Reason::Trimmed => StatusCode::GONE,
+        Reason::BeyondNext => StatusCode::RANGE_NOT_SATISFIABLE,
+        Reason::WrongOffset | Reason::StreamRecreated | Reason::EpochChanged => {
+            StatusCode::PRECONDITION_FAILED
+        }
+        Reason::Closed
+        | Reason::Fenced
+        | Reason::OutOfOrder
+        | Reason::Recovered
+        | Reason::TooManyProducers
+        | Reason::AlreadyExists
+        | Reason::Foreign => StatusCode::CONFLICT,
+        Reason::ResourceExhausted | Reason::WalFull => StatusCode::TOO_MANY_REQUESTS,
+        Reason::NotLeader
+        | Reason::Unavailable
+        | Reason::Dropped
+        | Reason::StaleRevision
+        | Reason::SessionBroken => StatusCode::SERVICE_UNAVAILABLE,
+        Reason::Unspecified | Reason::Damaged | Reason::Internal | Reason::Unimplemented => {
+            StatusCode::INTERNAL_SERVER_ERROR
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_safe_retry_is_invited() {
+        let lost = Refusal::unknown(Reason::Unavailable, "lost");
+        for (has_producer, expected) in [(true, (503, true)), (false, (500, false))] {
+            let response = Problem::from(lost.clone().for_append(has_producer)).into_response();
+            let invites_retry = response.headers().contains_key(RETRY_AFTER);
+            assert_eq!((response.status().as_u16(), invites_retry), expected);
+        }
+    }
+}
