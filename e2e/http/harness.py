@@ -39,8 +39,7 @@ class TestCase(unittest.TestCase):
 
     def start_dev(self, *flags):
         dev = self.start("pyramid", "dev", "--segment-bytes=16MiB", "--output=json", *flags, stdout=subprocess.PIPE)
-        self.assertTrue(dev.stdout.readline(), self.logged())
-        return dev
+        self.dev = json.loads(dev.stdout.readline() or self.fail(self.logged()))
 
     def run_command(self, *command, **options):
         return subprocess.run(command, cwd=self.directory, capture_output=True, text=True, **options)

@@ -208,14 +208,19 @@ class Api(TestCase):
         self.assert_problem(self.api.get("/streams/%ff"), 400, "INVALID")
         self.assert_problem(self.api.delete(RECORDS), 405, "INVALID")
         self.assert_problem(self.api.post(RECORDS, params={"expected": 1}), 400, "INVALID")
+        self.assert_problem(self.append("once", {"Idempotency-Key": "1"}), 400, "INVALID")
+        self.assert_problem(self.append("large", {"Cookie": "x" * 16384}), 431, "INVALID")
         largest, as_lines = b"1".ljust(4 << 20, b"\n"), {"Content-Type": "application/jsonl"}
         self.assert_problem(self.append(iter([largest, b"\n"]), as_lines), 413, "INVALID")
         self.assertEqual(self.append(largest, as_lines).json()["first_offset"], 0)
 
     def test_read_that_fails_later_ends_with_its_problem(self):
         received = []
-        with self.api.stream("GET", RECORDS, params={"follow": True}) as response:
+        with (self.api.stream("GET", RECORDS, params={"follow": True}) as response,
+              self.api.stream("GET", RECORDS, headers={"Accept": "text/event-stream"}) as as_events):
             self.pyramid("stream", "rm", "orders", "--yes")
+            *_, last = events(as_events)
+            self.assertEqual((last["event"], json.loads(last["data"])["reason"]), ("error", "NOT_FOUND"))
             with self.assertRaises(httpx.RemoteProtocolError):
                 received.extend(response.iter_lines())
         self.assertEqual([validate_as("Problem", json.loads(line)["error"])["reason"] for line in received], ["NOT_FOUND"])

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from harness import RECIPES, TestCase
 
-TEST_APP = ["pyramid", "test-app", "http://127.0.0.1:8081/", "--record", '{"order":{n}}', "--output=json"]
+TEST_APP = ["pyramid", "test-app", "http://127.0.0.1:8081/", "--record", '{"order":{i}}', "--output=json"]
 
 
 class Application:
@@ -23,6 +23,8 @@ class Application:
         return stored == base
 
     def apply(self, push):
+        if any(record["value"] == "bad" for record in push["records"]):
+            return 500, None
         self.applied += len(push["records"])
         self.positions[push["stream"]] = push["next"]
         return 200, push["next"]
@@ -58,6 +60,34 @@ class IgnoresEmptyPushes(Application):
         return super().apply(push) if push["records"] or not push["base"] else (200, push["next"])
 
 
+class HasOnePosition(Application):
+    def handle(self, push):
+        return super().handle(push | {"stream": "all"})
+
+
+class RestartsWithEachPusher(Application):
+    def matches(self, stored, base):
+        return base is None or stored == base
+
+
+class Has32BitOffsets(Application):
+    def apply(self, push):
+        history, offset = push["next"].rsplit(":", 1)
+        return super().apply(push | {"next": f"{history}:{int(offset) % 2**32}"})
+
+
+class DoesNotRollBack(Application):
+    def apply(self, push):
+        status, position = super().apply(push)
+        self.applied += status == 500
+        return status, position
+
+
+class AppliesTenRecords(Application):
+    def apply(self, push):
+        return super().apply(push | {"records": push["records"][:10]})
+
+
 class AppliesBeforeTheCheck(Application):
     def handle(self, push):
         status, position = super().handle(push)
@@ -69,7 +99,7 @@ class Handlers(TestCase):
     def results(self, *flags):
         result = self.run_command(*TEST_APP, *flags)
         rules = [json.loads(line) for line in result.stdout.splitlines()]
-        self.assertEqual((len(rules), result.returncode), (12, int(any(rule["fix"] for rule in rules))), result)
+        self.assertEqual((len(rules), result.returncode), (13, int(any(rule["fix"] for rule in rules))), result)
         self.assertIn("warning: this writes", result.stderr)
         return {rule["rule"]: rule["result"] for rule in rules}
 
@@ -91,7 +121,7 @@ class Handlers(TestCase):
             server.handle_error = lambda *_: None  # Cancelled pushes cause errors.
             threading.Thread(target=server.serve_forever).start()
             try:
-                results = self.results("--count", "curl -s 127.0.0.1:8081")
+                results = self.results("--bad-record=bad", "--count", "curl -s 127.0.0.1:8081")
             finally:
                 server.shutdown()
         return [rule for rule, result in results.items() if result == "FAIL"]
@@ -103,6 +133,12 @@ class Handlers(TestCase):
             (AcceptsEverything, "A repeated push has no effect"),
             (ComparesOnlyTheOffset, "Another epoch or stream id is another position"),
             (IgnoresEmptyPushes, "A skip moves the position without records"),
+            (AcceptsEverything, "A stale push or a gap has no effect"),
+            (HasOnePosition, "Each stream has its own position"),
+            (RestartsWithEachPusher, "The first push stores a position, once"),
+            (Has32BitOffsets, "Large offsets are exact"),
+            (DoesNotRollBack, "A push that fails has no effect"),
+            (AppliesTenRecords, "Records are accepted"),
             (AppliesBeforeTheCheck, "An overlapping push has no effect"),
         ]:
             self.assertIn(rule, self.failed_rules(application()), application)
@@ -114,6 +150,7 @@ class Handlers(TestCase):
         self.run_command("sh", "-c", start)
         self.addCleanup(lambda: os.kill(int(pid_file.read_text()), signal.SIGKILL))
         results = self.results("--restart", f"{stop}; {start}")
-        self.assertEqual(list(results.values()), ["PASS"] * 9 + ["NOT SEEN"] * 2 + ["PASS"])
+        self.assertEqual(list(results.values()), ["PASS"] * 9 + ["NOT SEEN"] * 3 + ["PASS"])
+        self.assertEqual(self.results("--restart", "true")["The position survives a restart"], "NOT SEEN")
         results = self.results("--restart", f"{stop}; rm orders.db*; {start}")
         self.assertEqual(results["The position survives a restart"], "FAIL")

@@ -213,8 +213,13 @@ impl Local for LocalService {
 
     async fn drain(
         &self,
-        _request: Request<pb::DrainRequest>,
+        request: Request<pb::DrainRequest>,
     ) -> Result<Response<pb::DrainResponse>, Status> {
+        // Only `pyramid dev --expose` has other peers.
+        let peer = net::Peer::source_of(request.extensions());
+        if !peer.is_loopback() && !peer.is_unspecified() {
+            return Err(Refusal::new(Reason::Denied, "only a local process may drain").into());
+        }
         self.drain.drain().await;
         Ok(Response::new(pb::DrainResponse {}))
     }

@@ -314,7 +314,8 @@ impl StreamSource {
 /// Returns the number of leading records with which a batch stays within `bytes_max` in a push.
 fn records_within(batch: &Batch, bytes_max: usize) -> u64 {
     let sizes = batch.iter().map_while(Result::ok).scan(batch::FIXED_LEN, |bytes, (_, record)| {
-        *bytes += FIELD_LEN_MAX + prost::Message::encoded_len(&record);
+        let len = prost::Message::encoded_len(&record);
+        *bytes += 1 + prost::length_delimiter_len(len) + len;
         Some(*bytes + FIELD_LEN_MAX)
     });
     sizes.take_while(|bytes| *bytes <= bytes_max).count() as u64
@@ -370,7 +371,9 @@ mod tests {
         let two = batches[0].encoded_len() + batches[1].encoded_len() + 2 * FIELD_LEN_MAX;
         let (source, _budget) = source(batches.to_vec()).await;
         for (bytes_max, base_offsets, next) in [
-            (0, vec![10], 12),
+            (0, vec![10], 11),
+            (two / 2 - 1, vec![10], 11),
+            (two / 2, vec![10], 12),
             (two - 1, vec![10], 12),
             (two, vec![10, 12], 14),
             (usize::MAX, vec![10, 12, 14], 16),

@@ -190,6 +190,10 @@ fn is_not_found(error: &KubeconfigError) -> bool {
 }
 
 impl Cluster {
+    pub(crate) fn label(&self) -> String {
+        format!("namespace {} of {}", self.namespace, self.server)
+    }
+
     /// Returns an untyped API for a large kind of which the CLI reads only a field or two. The
     /// typed deserializer of a Pod would add considerably to the binary size.
     pub(crate) fn untyped_api<K>(&self, namespace: &str) -> Api<DynamicObject>

@@ -204,13 +204,8 @@ impl Args {
         let data_dir = data_dir.unwrap_or_else(|| DATA_DIR.into());
         Ok(match find_running_dev(&data_dir, is_named)? {
             Some(dev) => {
-                let (writers, admins) = dev.addresses();
-                WriterTarget {
-                    admin: admin.or(Some(admins)),
-                    tls: tls.or_else(|| Some(CredentialDirs::find(&dev.tls))),
-                    dev: Some(dev),
-                    ..WriterTarget::plain(writers)
-                }
+                let dev = WriterTarget::for_dev(dev);
+                WriterTarget { admin: admin.or(dev.admin), tls: tls.or(dev.tls), ..dev }
             }
             None => WriterTarget {
                 admin: admin.or_else(|| Some(vec![DEFAULT_ADMIN_ADDRESS.to_owned()])),
@@ -234,6 +229,11 @@ impl WriterTarget {
     )]
     pub(crate) fn for_cluster(writers: Vec<String>, route: ClusterRoute) -> Self {
         Self { route: Some(route), access: AccessMethod::ServiceAccount, ..Self::plain(writers) }
+    }
+
+    pub(crate) fn for_dev(dev: DevInfo) -> Self {
+        let ((writers, admins), tls) = (dev.addresses(), CredentialDirs::find(&dev.tls));
+        Self { admin: Some(admins), tls: Some(tls), dev: Some(dev), ..Self::plain(writers) }
     }
 
     /// Returns a target for the pusher of this pod. The URL must point to localhost.
@@ -262,6 +262,11 @@ impl WriterTarget {
             Some(replica) => replica.pid(),
             None => dev.replicas.is_empty().then_some(dev.pid),
         }
+    }
+
+    /// Returns the object store, if the Writer is that of `pyramid dev`.
+    pub(crate) fn object_store(&self) -> Option<String> {
+        self.dev.as_ref().map(|dev| dev.object_store.clone())
     }
 
     /// Returns whether the object store is known to be a local directory.

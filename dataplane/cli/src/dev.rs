@@ -58,6 +58,8 @@ use crate::admin::replicas::ReplicaClients;
 use crate::admin::{
     AdminConnection, CallerIdentity, PutOutcome, grant_to_creator, status_error, update_request,
 };
+use crate::connection::WriterTarget;
+use crate::console::{Console, Source};
 use crate::dev_dir::certificates::{self, CertificateDirs, DevCertificates};
 use crate::dev_dir::layout::{self, ListenAddresses, ReplicaInfo};
 use crate::dev_dir::store::{self, SelectedStore};
@@ -148,6 +150,10 @@ pub(crate) struct Args {
         value_name = "ADDRESS"
     )]
     pusher_ops_listen: SocketAddr,
+
+    /// Port of the web console on 127.0.0.1. Default: a free one.
+    #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
+    console_port: u16,
 
     #[command(flatten)]
     store: store::Args,
@@ -252,6 +258,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     check_exposure(&args)?;
     let manifests = Manifests::new(&args.plan);
     let plan = Plan::new(&args.plan, &manifests)?;
+    plan.check_targets(&args.plan)?;
     check_free_space(&args.data_dir, &args.limits, args.replicas.unwrap_or(1))?;
     let mut signals = SignalListener::listen()?;
     let dir = DevDir::open(&args.data_dir).await?;
@@ -463,8 +470,9 @@ impl StartupContext<'_> {
                 running.tls.display()
             ));
         }
-        let banner = banner(&running, dir, &plan, &provisioned);
-        match output.print_all(banner.lines(), [&running]) {
+        let url = serve_console(args.console_port, &running, tasks, stop).await?;
+        let banner = banner(&running, &url, dir, &plan, &provisioned);
+        match output.print_all(banner.lines(), [StartupInfo { running: &running, console: &url }]) {
             // Keep running even if the parent process has closed standard output.
             Err(error) if error.is::<OutputClosed>() => Ok(()),
             printed => printed,
@@ -496,6 +504,29 @@ impl StartupContext<'_> {
             ops: ops.await.context("--pusher-ops-listen")?,
         })
     }
+}
+
+/// The JSON output. The console's address is a secret, so it is not in `dev.json`.
+#[derive(serde::Serialize)]
+struct StartupInfo<'a> {
+    #[serde(flatten)]
+    running: &'a DevInfo,
+    console: &'a str,
+}
+
+/// Starts the console, and returns its address.
+async fn serve_console(
+    port: u16,
+    running: &DevInfo,
+    tasks: &mut JoinSet<anyhow::Result<()>>,
+    stop: &CancellationToken,
+) -> anyhow::Result<String> {
+    let console = Console::bind(port).await.context("--console-port").map_err(hint_port_in_use)?;
+    let (url, stop) = (console.url(), stop.clone());
+    let source = Source::Writer(Box::new(WriterTarget::for_dev(running.clone())));
+    let serving = Box::pin(console.serve_on_demand(source));
+    tasks.spawn(async move { stop.run_until_cancelled(serving).await.unwrap_or(Ok(())) });
+    Ok(url)
 }
 
 /// The credentials of the in-process components.
@@ -668,11 +699,18 @@ async fn grant_on_all_streams(admin: &mut AdminConnection) -> anyhow::Result<()>
 }
 
 /// Returns the startup message, with the addresses and suggested next commands.
-fn banner(running: &DevInfo, dir: &DevDir, plan: &Plan, provisioned: &ProvisionResult) -> String {
+fn banner(
+    running: &DevInfo,
+    console: &str,
+    dir: &DevDir,
+    plan: &Plan,
+    provisioned: &ProvisionResult,
+) -> String {
     let mut text = String::from("Pyramid is ready.\n\n");
     let mut row = |name: &str, value: &str| {
         writeln!(text, "  {name:<8}{value}").expect("writing to a String cannot fail");
     };
+    row("Console", console);
     for replica in &running.replicas {
         let pid = replica.pid().map_or("not running".to_owned(), |pid| format!("pid {pid}"));
         let role = if u64::from(replica.id) == provisioned.leader { ", leader" } else { "" };
@@ -692,7 +730,7 @@ fn banner(running: &DevInfo, dir: &DevDir, plan: &Plan, provisioned: &ProvisionR
     let data = dir.path.display();
     row("Data", &format!("{data}  (log, encryption key in kek, certificates in tls/)"));
     row("Chunks", &running.object_store);
-    for Delivery { subscription, target } in &plan.deliveries {
+    for Delivery { subscription, target, .. } in &plan.deliveries {
         let pb::PutSubscription { name, streams, parking, .. } = subscription;
         let parked = parking.as_ref().map(|it| format!(", parks in {}", it.stream));
         let (streams, parked) = (streams.join(", "), parked.unwrap_or_default());

@@ -20,6 +20,7 @@ mod cluster;
 #[path = "no_cluster.rs"]
 mod cluster;
 mod connection;
+mod console;
 mod dev;
 mod dev_dir;
 mod drain;
@@ -97,6 +98,8 @@ enum Command {
     Tail(Box<stream::TailCommand>),
     /// Show the lag of subscriptions, pause them, and retry or skip records.
     Sub(sub::Args),
+    /// Show streams, records and lag in the browser.
+    Console(Box<console::Args>),
     /// Check that the handler of an application applies each record exactly once.
     TestApp(Box<test_app::Args>),
     /// List, add, remove and replace the replicas of a Writer.
@@ -141,6 +144,7 @@ fn main() -> ExitCode {
             Command::Drain(args) => Box::pin(drain::run(args, &mut output)).await,
             Command::Keys(args) => Box::pin(keys::run(args, &mut output)).await,
             Command::Sub(args) => Box::pin(sub::run(args, &mut output)).await,
+            Command::Console(args) => Box::pin(console::run(*args, &mut output)).await,
             Command::TestApp(args) => Box::pin(test_app::run(*args, &mut output)).await,
             Command::Replica(args) => Box::pin(replica::run(args, &mut output)).await,
             Command::Bench(args) => Box::pin(bench::run(*args, &mut output)).await,

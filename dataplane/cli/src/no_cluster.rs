@@ -7,6 +7,7 @@ use pyramid_protocol::pb::v1 as pb;
 
 use crate::connection::WriterTarget;
 use crate::output::Output;
+use crate::replica::list::WriterReport;
 
 /// An empty set of flags.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -39,6 +40,20 @@ impl Args {
 pub(crate) enum Cluster {}
 
 impl Cluster {
+    pub(crate) fn label(&self) -> String {
+        match *self {}
+    }
+
+    pub(crate) async fn replica_report(&self) -> anyhow::Result<WriterReport> {
+        match *self {}
+    }
+
+    pub(crate) async fn visible_streams(
+        &self,
+    ) -> anyhow::Result<(Vec<pb::StreamInfo>, Vec<String>)> {
+        match *self {}
+    }
+
     pub(crate) async fn resolve_stream(
         &self,
         _: &StreamName,

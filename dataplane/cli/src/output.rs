@@ -60,6 +60,11 @@ impl Output {
         file.and_then(|file| file.metadata()).is_ok_and(|metadata| metadata.is_file())
     }
 
+    /// Returns whether a value that is printed as text takes several lines.
+    pub(crate) fn splits(&self, value: &[u8]) -> bool {
+        self.format == OutputFormat::Text && !self.is_terminal && value.contains(&b'\n')
+    }
+
     /// Completes when the reader closes the output pipe.
     pub(crate) fn wait_until_closed(&self) -> impl Future<Output = ()> + use<> {
         let pipe = self.stdout.get_ref().as_fd().try_clone_to_owned();

@@ -2,7 +2,7 @@
 
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
-mod list;
+pub(crate) mod list;
 mod members;
 mod survivor;
 

@@ -6,7 +6,7 @@ pub(crate) mod input;
 mod permissions;
 pub(crate) mod read;
 mod scan;
-mod selection;
+pub(crate) mod selection;
 
 use clap::Subcommand;
 

@@ -26,17 +26,18 @@ const SAMPLES_MAX: usize = 1_000;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid test-app 50051 --record '{\"order\":{n}}'
+  pyramid test-app 50051 --record '{\"order\":{i}}'
   pyramid test-app http://127.0.0.1:8081/ --file orders.jsonl --restart './restart.sh'
 
-THIS WRITES TO THE APPLICATION'S DATABASE: about 100 of your sample records, and positions in about
+THIS WRITES TO THE APPLICATION'S DATABASE: about 350 of your sample records, and positions in about
 30 new streams. Use a test database. No Writer or pusher is needed.
 
-The samples are used in turn, and {n} in a value becomes a number that is never repeated. Use it for
+The samples are used in turn, and {i} in a value becomes a number that is never repeated. Use it for
 keys that must be unique.
 
 Each rule is reported as PASS, FAIL or NOT SEEN. A race cannot be ruled out from outside, so one
-that was not triggered is NOT SEEN. The exit code is 1 if a rule fails or the test cannot run.")]
+that was not triggered is NOT SEEN, even for a correct handler. The exit code is 1 if a rule
+fails or the test cannot run.")]
 pub(crate) struct Args {
     /// The application: PORT or HOST:PORT for gRPC, or `http://HOST:PORT/PATH`.
     #[arg(value_name = "TARGET")]
@@ -53,6 +54,10 @@ pub(crate) struct Args {
     /// The lines are whole records, as `pyramid stream read --output json` prints them.
     #[arg(long)]
     import: bool,
+
+    /// Value of a record that the application rejects or fails on.
+    #[arg(long, value_name = "VALUE", requires = "count")]
+    bad_record: Option<String>,
 
     /// Shell command that kills the application and starts it again. It must not return before the
     /// old process has ended.
@@ -88,7 +93,10 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         let (result, detail) = match check(rule, &mut probe, &args).await {
             Ok(Verdict::Pass) => ("PASS", String::new()),
             Ok(Verdict::NotSeen(detail)) => ("NOT SEEN", detail),
-            Err(Failure::Broken(detail)) => ("FAIL", detail),
+            Err(Failure::Unprepared(_)) if failed > 0 => {
+                ("NOT SEEN", "first fix the failure above".to_owned())
+            }
+            Err(Failure::Broken(detail) | Failure::Unprepared(detail)) => ("FAIL", detail),
             Err(Failure::Fatal(error)) => return Err(error.context("the test cannot continue")),
         };
         let fix = (result == "FAIL").then_some(rule.fix);
@@ -119,7 +127,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 /// Checks a rule, and that the application has applied exactly the records that it accepted.
 async fn check(rule: &Rule, probe: &mut Probe, args: &Args) -> Result<Verdict, Failure> {
     let (counted_before, accepted_before) = (count(args).await?, probe.accepted_records);
-    let verdict = (rule.check)(probe, args.restart.as_deref()).await?;
+    let verdict = (rule.check)(probe, args).await?;
     let accepted = probe.accepted_records - accepted_before;
     match count(args).await?.zip(counted_before).map(|(after, before)| after - before) {
         Some(applied) if applied != i128::from(accepted) => Err(Failure::Broken(format!(

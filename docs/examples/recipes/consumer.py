@@ -1,4 +1,5 @@
 import sqlite3
+from base64 import b64decode
 from flask import Flask, request
 
 app = Flask(__name__)
@@ -14,7 +15,9 @@ def handle():
         (stored,) = db.execute("SELECT max(position) FROM positions WHERE stream = :stream", push).fetchone()
         if stored != push["base"]:
             return {"position": stored}, 409  # The pusher continues from there.
-        db.executemany("INSERT INTO orders VALUES (:value)", push["records"])
+        for record in push["records"]:
+            body = record["value"] if "value" in record else b64decode(record["value_base64"])
+            db.execute("INSERT INTO orders VALUES (?)", [body])
         db.execute("REPLACE INTO positions VALUES (:stream, :next)", push)
     return {"position": push["next"]}
 

@@ -16,8 +16,11 @@ pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Ve
 db = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
 db.execute("SELECT pg_advisory_lock(7410)")  # Other replicas wait here, instead of fencing this one.
 db.execute(TABLE)
-producer = pyramid.post("/streams/orders/producers/outbox").raise_for_status().json()
+# If rows may have been sent, the Writer must still know the producer.
+resume = {"resume_sequence": 0} if db.execute("SELECT FROM outbox WHERE sequence IS NOT NULL").rowcount else {}
+producer = pyramid.post("/streams/orders/producers/outbox", params=resume).raise_for_status().json()
 written = producer["next_sequence"]
+db.execute("UPDATE outbox SET sequence = NULL WHERE sequence >= %s", [written])  # These were not written.
 while True:
     db.execute("DELETE FROM outbox WHERE sequence < %s", [written])
     db.execute(NUMBER, [written])  # The numbers are committed before the rows are sent.

@@ -6,6 +6,7 @@ import os
 import uvicorn
 from fastapi import FastAPI
 from fastapi.responses import JSONResponse
+from psycopg import DataError
 from psycopg_pool import ConnectionPool
 
 # This application serves only the pusher. Your public API is another one, on another port.
@@ -30,11 +31,10 @@ def handle(push: dict):
         for record in push["records"]:
             try:
                 order = json.loads(record["value"])
-                amount = (str(order["customer"]), int(order["cents"]))
-            except (KeyError, TypeError, ValueError) as error:
+                db.execute(ADD, [str(order["customer"]), int(order["cents"])])
+            except (KeyError, TypeError, ValueError, OverflowError, DataError) as error:
                 db.rollback()
                 return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r}"}, 422)
-            db.execute(ADD, amount)
     return {"position": push["next"]}
 
 

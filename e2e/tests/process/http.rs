@@ -42,6 +42,13 @@ async fn wrong_handlers_fail_the_conformance_test() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn console_works_in_a_browser() {
+    if network::isolate().await.unwrap() {
+        run_python("test_console", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn recipes_are_exact_across_kills() {
     if network::isolate().await.unwrap() {
         let dir = TestDir::new().unwrap();

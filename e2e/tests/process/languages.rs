@@ -294,7 +294,14 @@ impl Postgresql {
         let (program, first) = DROP_PRIVILEGES.split_first().context("the command is empty")?;
         let mut initdb = Command::new(program);
         initdb.args(first).arg(programs.join("initdb")).current_dir("/");
-        initdb.args(["--auth=trust", "--username=orders", "--no-locale", "--no-sync", "--pgdata"]);
+        initdb.args([
+            "--auth=trust",
+            "--username=orders",
+            "--no-locale",
+            "--encoding=UTF8",
+            "--no-sync",
+            "--pgdata",
+        ]);
         capture_stdout(initdb.arg(&data), None).await?;
 
         let server = programs.join("postgres").display().to_string();

@@ -192,8 +192,8 @@ fn embedded_code_matches_its_source() {
     let (printed, problems) = stale_embedded_files(&files);
     assert_no_problems(&problems);
     assert_eq!(
-        printed, 4,
-        "documents print three handlers and a producer, each after {EMBED_MARKER:?}"
+        printed, 10,
+        "documents print four handlers, a producer and five recipes, each after {EMBED_MARKER:?}"
     );
 }
 

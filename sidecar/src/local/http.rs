@@ -12,7 +12,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::HttpBody as _;
+use axum::body::{Body, Bytes, HttpBody as _};
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, Request, State};
 use axum::http::header::{HOST, IF_MATCH};
@@ -22,7 +22,7 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::BodyExt;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::local_server::Local;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
@@ -30,8 +30,8 @@ use pyramid_protocol::{PositionToken, net};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Code;
 
 use self::problem::Problem;
@@ -41,6 +41,8 @@ use super::{AppendSessions, LocalService};
 pub(crate) const VERSION_HEADER: &str = "pyramid-version";
 pub(crate) const VERSION: &str = "1";
 
+/// The total size of the names and values of the headers of a request, as for gRPC.
+const HEADERS_BYTES_MAX: usize = 16 << 10;
 /// The total size of the appends that are being received or sent. Further ones wait.
 const BODIES_BYTES_MAX: usize = 4 * MESSAGE_BYTES_MAX;
 /// The time that an append may wait for that memory, and then the time to send its body.
@@ -94,6 +96,11 @@ async fn refuse_forgery(
     }
     if request.headers().get(VERSION_HEADER).is_none_or(|version| version != VERSION) {
         return denied("every request needs the header `Pyramid-Version: 1`");
+    }
+    let sizes = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
+    if sizes.sum::<usize>() > HEADERS_BYTES_MAX {
+        let problem = Problem::invalid(format!("the headers exceed {HEADERS_BYTES_MAX} bytes"));
+        return Err(problem.with_status(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE));
     }
     Ok(next.run(request).await)
 }
@@ -157,6 +164,13 @@ impl FromStr for ProducerToken {
 
 /// Returns the condition and the producer of an append, as a request without stream and records.
 pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, Problem> {
+    // A caller would rely on these to prevent a duplicate.
+    if let Some(name) =
+        ["if-none-match", "idempotency-key"].iter().find(|it| headers.contains_key(**it))
+    {
+        let advice = "use If-Match, or Pyramid-Producer and Pyramid-Sequence";
+        return Err(Problem::invalid(format!("the header {name} is not supported; {advice}")));
+    }
     let expected: Option<PositionToken> = parse_header(headers, IF_MATCH.as_str(), "a position")?;
     let producer = parse_header(headers, "pyramid-producer", "the `producer` of a response")?;
     let producer = match (producer, parse_header(headers, "pyramid-sequence", "a number")?) {
@@ -175,6 +189,33 @@ pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, P
     })
 }
 
+/// Receives a body, and reserves its memory. A body of unknown size reserves only what has arrived,
+/// so that a slow one blocks no other.
+async fn receive(
+    mut body: Body,
+    memory: &Semaphore,
+) -> Result<(Bytes, SemaphorePermit<'_>), Problem> {
+    let too_large = || Problem::too_large(format!("the body exceeds {MESSAGE_BYTES_MAX} bytes"));
+    let checked = |len: usize| u32::try_from(len).ok().filter(|_| len <= MESSAGE_BYTES_MAX);
+    let busy = || Refusal::new(Reason::ResourceExhausted, "too many large appends are in flight");
+    let late = || {
+        let refusal = Refusal::new(Reason::Unavailable, "the body did not arrive in time");
+        Problem::from(refusal).with_status(StatusCode::REQUEST_TIMEOUT)
+    };
+    let announced = body.size_hint().lower().try_into().ok().and_then(checked);
+    let reserved = timeout(BODY_TIMEOUT, memory.acquire_many(announced.ok_or_else(too_large)?));
+    let mut reserved = reserved.await.ok().and_then(Result::ok).ok_or_else(busy)?;
+    let (deadline, mut bytes) = (Instant::now() + BODY_TIMEOUT, Vec::new());
+    while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(|_| late())? {
+        bytes.extend_from_slice(&frame.map_err(|_| late())?.into_data().unwrap_or_default());
+        checked(bytes.len()).ok_or_else(too_large)?;
+        let more = checked(bytes.len().saturating_sub(reserved.num_permits())).unwrap_or(0);
+        // Waiting here could deadlock with other bodies.
+        reserved.merge(memory.try_acquire_many(more).map_err(|_| busy())?);
+    }
+    Ok((bytes.into(), reserved))
+}
+
 async fn append(
     State(api): State<HttpApi>,
     stream: PathResult<String>,
@@ -183,21 +224,7 @@ async fn append(
     let (stream, (head, body)) = (stream?.0, request.into_parts());
     let AppendQuery {} = parse_query(&head.uri)?;
     let options = append_options(&head.headers)?;
-    let too_large = || Problem::too_large(format!("the body exceeds {MESSAGE_BYTES_MAX} bytes"));
-    let announced = body.size_hint().exact().unwrap_or(MESSAGE_BYTES_MAX as u64);
-    let announced = u32::try_from(announced).ok().filter(|it| *it as usize <= MESSAGE_BYTES_MAX);
-    let memory = timeout(BODY_TIMEOUT, api.bodies.acquire_many(announced.ok_or_else(too_large)?));
-    let _memory = memory.await.map_err(|_| {
-        Refusal::new(Reason::ResourceExhausted, "too many large appends are in flight; retry")
-    })?;
-    let body = match timeout(BODY_TIMEOUT, Limited::new(body, MESSAGE_BYTES_MAX).collect()).await {
-        Ok(Ok(body)) => body.to_bytes(),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => return Err(too_large()),
-        Ok(Err(_)) | Err(_) => {
-            let refusal = Refusal::new(Reason::Unavailable, "the body did not arrive in time");
-            return Err(Problem::from(refusal).with_status(StatusCode::REQUEST_TIMEOUT));
-        }
-    };
+    let (body, _memory) = receive(body, &api.bodies).await?;
     let records = body::parse(&head.headers, body)?;
     let (records_crc32c, records) = (Some(records.crc32c()), records.bytes().clone());
     let request = pb::AppendRequest { stream, records, records_crc32c, ..options };

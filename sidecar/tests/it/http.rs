@@ -113,9 +113,9 @@ async fn bare_200_and_redirects_acknowledge_nothing() {
 
 #[tokio::test]
 async fn pushes_stay_within_their_limits() {
-    // A record of 100 bytes counts as 108, and a batch as 34 more.
+    // A record of 100 bytes counts as 104, and a batch as 34 more.
     for (push_records_max, push_bytes_max, expected) in
-        [(Some(3), None, 3), (None, Some(250), 2), (None, Some(249), 1), (None, Some(1), 1)]
+        [(Some(3), None, 3), (None, Some(242), 2), (None, Some(241), 1), (None, Some(1), 1)]
     {
         let (writer, application) =
             (FakeWriter::with_streams(&["a"]).await, HttpApplication::start().await);

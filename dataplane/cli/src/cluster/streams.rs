@@ -106,6 +106,13 @@ pub(super) async fn unavailable_reason(
     })
 }
 
+type StreamsAndNotes = (Vec<pb::StreamInfo>, Vec<String>);
+
+fn print_notes((streams, notes): StreamsAndNotes) -> Vec<pb::StreamInfo> {
+    notes.iter().for_each(|note| print_notice(note));
+    streams
+}
+
 /// The readiness of a Stream.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum StreamReadiness {
@@ -146,7 +153,16 @@ impl Cluster {
             print_notice(&format!("no streams found in namespace {namespace}"));
             return Ok(Vec::new());
         }
-        self.query_writers(&objects, prefix).await
+        self.query_writers(&objects, prefix).await.map(print_notes)
+    }
+
+    /// Returns the streams that the service account may use, and a note about each other one.
+    pub(crate) async fn visible_streams(&self) -> anyhow::Result<StreamsAndNotes> {
+        let objects = list(self, &self.namespace).await?;
+        if objects.is_empty() {
+            return Ok(StreamsAndNotes::default());
+        }
+        self.query_writers(&objects, "").await
     }
 
     /// Lists the streams of each namespace as that namespace's service account. Also returns an
@@ -167,7 +183,7 @@ impl Cluster {
         let lists = group_by_namespace(objects, prefix).into_iter();
         let lists = lists.map(async |(namespace, objects)| {
             let cluster = Self { namespace, ..self.clone() };
-            let listed = cluster.query_writers(&objects, prefix).await;
+            let listed = cluster.query_writers(&objects, prefix).await.map(print_notes);
             listed.map_err(|error| format!("list namespace {}: {error:#}", cluster.namespace))
         });
         let mut lists = futures::stream::iter(lists).buffered(CONCURRENT_NAMESPACES_MAX);
@@ -186,7 +202,7 @@ impl Cluster {
         &self,
         objects: &[Stream],
         prefix: &str,
-    ) -> anyhow::Result<Vec<pb::StreamInfo>> {
+    ) -> anyhow::Result<StreamsAndNotes> {
         let namespace = &self.namespace;
         let prefix = qualify_prefix(namespace, prefix);
         let mut found = Vec::new();
@@ -206,13 +222,16 @@ impl Cluster {
             }
         }
         found.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        let mut notes = Vec::new();
         for object in objects {
             let name =
                 format!("{namespace}/{}", object.metadata.name.as_deref().unwrap_or_default());
-            if !name.starts_with(&prefix) || found.iter().any(|info| info.name == name) {
+            if !name.starts_with(&prefix)
+                || found.binary_search_by(|info| info.name.cmp(&name)).is_ok()
+            {
                 continue;
             }
-            print_notice(&match readiness(object) {
+            notes.push(match readiness(object) {
                 StreamReadiness::NotReady(cause) => format!("{name} is not ready: {cause}"),
                 StreamReadiness::Ready => {
                     format!(
@@ -221,7 +240,7 @@ impl Cluster {
                 }
             });
         }
-        Ok(found)
+        Ok((found, notes))
     }
 
     /// Creates a Stream and waits until it is ready. Only the retention in `settings` is used.

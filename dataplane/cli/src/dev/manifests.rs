@@ -3,6 +3,7 @@
 //! Permissions, `writerRef` and `skips` are ignored: all local applications share one identity and
 //! one Writer, and skips name the stream ids of another Writer.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -23,8 +24,8 @@ use super::plan::{Delivery, Plan, PlanArgs};
 #[derive(Debug)]
 pub(super) struct Manifests {
     paths: Vec<PathBuf>,
-    /// The namespace of the local applications. It is fixed by the first object that is ever read,
-    /// so that a reload renames nothing.
+    /// The namespace of the local applications. It is fixed at the start, so that a reload renames
+    /// nothing.
     namespace: Option<String>,
     /// The text of each file, or why one cannot be read.
     texts: Result<Vec<(PathBuf, String)>, String>,
@@ -34,8 +35,8 @@ pub(super) struct Manifests {
 struct Objects {
     streams: Vec<Stream>,
     subscriptions: Vec<Subscription>,
-    /// The namespace of the first object, which is empty if it has none.
-    first_namespace: Option<String>,
+    /// The namespaces of the objects. It is empty for an object that has none.
+    namespaces: BTreeSet<String>,
 }
 
 impl Manifests {
@@ -54,7 +55,7 @@ impl Manifests {
         }
         self.texts = texts;
         if self.namespace.is_none() {
-            self.namespace = self.objects().ok().and_then(|objects| objects.first_namespace);
+            self.namespace = self.objects().ok().and_then(|objects| objects.local_namespace());
         }
         true
     }
@@ -70,8 +71,12 @@ impl Manifests {
     pub(super) fn plan(&self) -> anyhow::Result<Plan> {
         let objects = self.objects()?;
         ensure!(
-            self.paths.is_empty() || objects.first_namespace.is_some(),
+            self.paths.is_empty() || !objects.namespaces.is_empty(),
             "the manifests contain no Stream and no Subscription of {GROUP}/{VERSION}"
+        );
+        ensure!(
+            self.paths.is_empty() || self.namespace.is_some(),
+            "the manifests have several namespaces; pass that of your applications with -n"
         );
         objects.plan(self.namespace.as_deref().unwrap_or_default())
     }
@@ -140,6 +145,11 @@ fn positive<T: TryFrom<i64>>(field: &str, number: impl Into<i64>) -> anyhow::Res
 }
 
 impl Objects {
+    /// Returns the namespace that `-n` defaults to, unless that would be a guess.
+    fn local_namespace(&self) -> Option<String> {
+        self.namespaces.first().filter(|it| it.is_empty() || self.namespaces.len() == 1).cloned()
+    }
+
     fn parse(&mut self, yaml: &str) -> anyhow::Result<()> {
         let documents = serde_saphyr::from_multiple::<Value>(yaml);
         // The rest of the message is a drawing of several lines.
@@ -153,15 +163,15 @@ impl Objects {
             let (kind, namespace) =
                 (text("/kind").to_owned(), text("/metadata/namespace").to_owned());
             let label = format!("{kind} {}", text("/metadata/name"));
-            if text("/apiVersion") != format!("{GROUP}/{VERSION}") {
-                continue;
-            }
+            let Some((GROUP, version)) = text("/apiVersion").split_once('/') else { continue };
+            ensure!(version == VERSION, "{label}: unknown apiVersion; expected {GROUP}/{VERSION}");
             match kind.as_str() {
                 "Stream" => self.streams.push(parse_strictly(document).context(label)?),
                 "Subscription" => self.subscriptions.push(parse_strictly(document).context(label)?),
-                _ => continue,
+                "Writer" => continue,
+                _ => bail!("{label}: unknown kind; expected Stream, Subscription or Writer"),
             }
-            self.first_namespace.get_or_insert(namespace);
+            self.namespaces.insert(namespace);
         }
         Ok(())
     }
@@ -221,7 +231,7 @@ impl Objects {
             parking,
             ..pb::PutSubscription::default()
         };
-        Ok(Delivery { subscription, target: target(object)? })
+        Ok(Delivery { subscription, target: target(object)?, has_manifest: true })
     }
 }
 
@@ -292,7 +302,7 @@ mod tests {
         let Plan { streams, deliveries } = plan.unwrap();
         let sizes = streams.iter().map(|(name, it)| (name.as_str(), it.unwrap().retention_bytes));
         assert_eq!(Vec::from_iter(sizes), [("bank/other", 0), ("orders", 2 << 20), ("parked", 0)]);
-        let Delivery { subscription, target } = &deliveries[0];
+        let Delivery { subscription, target, .. } = &deliveries[0];
         assert_eq!(subscription.streams, ["bank/rates", "orders"]);
         assert_eq!(target.to_string(), "http://127.0.0.1:8081/push");
         assert_eq!(target.limits, PushLimits { push_records_max: Some(5), push_bytes_max: None });

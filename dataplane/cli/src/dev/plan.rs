@@ -32,7 +32,7 @@ pub(super) struct PlanArgs {
     pub(super) files: Vec<PathBuf>,
 
     /// Namespace whose objects keep their plain names. All others are named NAMESPACE/NAME.
-    /// Default: that of the first object.
+    /// Default: the namespace of all objects, or none if one of them has none.
     #[arg(short, long, value_name = "NAMESPACE", requires = "files")]
     pub(super) namespace: Option<String>,
 
@@ -67,6 +67,8 @@ pub(super) struct Delivery {
     /// The declaration, without its object and identities.
     pub(super) subscription: pb::PutSubscription,
     pub(super) target: Target,
+    /// Whether a manifest declares it, and thereby decides whether it starts paused.
+    pub(super) has_manifest: bool,
 }
 
 fn parse_target(text: &str) -> Result<(String, Target), String> {
@@ -113,12 +115,15 @@ impl Plan {
                 parking: parking.clone(),
                 ..pb::PutSubscription::default()
             };
-            plan.deliveries.push(Delivery { subscription, target: target.clone() });
+            plan.deliveries.push(Delivery {
+                subscription,
+                target: target.clone(),
+                has_manifest: false,
+            });
         }
         for (name, target) in &args.targets {
             let found = plan.deliveries.iter_mut().find(|it| it.subscription.name == *name);
-            let found =
-                found.with_context(|| format!("--target: no subscription is named {name}"))?;
+            let Some(found) = found else { continue };
             // Without a URL, the manifest still decides the protocol.
             found.target.address.clone_from(&target.address);
             found.target.http_path = target.http_path.clone().or(found.target.http_path.take());
@@ -137,9 +142,18 @@ impl Plan {
         Ok(plan)
     }
 
+    /// Fails if a `--target` has no subscription. After a reload, that is only worth a warning.
+    pub(super) fn check_targets(&self, args: &PlanArgs) -> anyhow::Result<()> {
+        for (name, _) in &args.targets {
+            let is_used = self.deliveries.iter().any(|it| it.subscription.name == *name);
+            ensure!(is_used, "--target: no subscription is named {name}");
+        }
+        Ok(())
+    }
+
     /// Returns the subscriptions as the pusher needs them.
     pub(super) fn routes(&self) -> Vec<pyramid_pusher::config::Subscription> {
-        let route = |Delivery { subscription, target }: &Delivery| {
+        let route = |Delivery { subscription, target, .. }: &Delivery| {
             let (name, application) = (subscription.name.clone(), target.clone());
             pyramid_pusher::config::Subscription { name, application }
         };
@@ -149,7 +163,7 @@ impl Plan {
 
 impl Delivery {
     fn check(&self, is_exposed: bool) -> anyhow::Result<()> {
-        let Self { subscription, target } = self;
+        let Self { subscription, target, .. } = self;
         ensure!(
             is_exposed || is_loopback(&target.address),
             "{target} is not a loopback address; pass --expose to push there without TLS"
@@ -197,7 +211,8 @@ mod tests {
     /// Returns the routes of these flags as `NAME=TARGET`.
     fn routes(flags: &str) -> Option<String> {
         let args = Command::try_parse_from(format!("dev {flags}").split(' ')).ok()?.args;
-        let routes = Plan::new(&args, &Manifests::new(&args)).ok()?.routes();
+        let plan = Plan::new(&args, &Manifests::new(&args)).ok()?;
+        let routes = plan.check_targets(&args).ok().map(|()| plan.routes())?;
         let routes = routes.iter().map(|it| format!("{}={}", it.name, it.application));
         Some(routes.collect::<Vec<_>>().join(" "))
     }

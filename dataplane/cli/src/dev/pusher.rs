@@ -64,7 +64,9 @@ impl Reloader {
             while !self.poll().await {}
             while self.poll().await {}
             if let Err(error) = self.reload().await {
-                print_notice(&format!("error: the manifests were not applied: {error:#}"));
+                print_notice(&format!(
+                    "error: the manifests were not applied, or only in part: {error:#}"
+                ));
             }
         }
     }
@@ -76,7 +78,16 @@ impl Reloader {
 
     async fn reload(&mut self) -> anyhow::Result<()> {
         let plan = Plan::new(&self.args, &self.manifests)?;
-        subscriptions::apply(&mut self.admin, &plan, &self.plan, &self.pusher_identity).await?;
+        if let Err(error) = plan.check_targets(&self.args) {
+            print_notice(&format!("warning: {error}"));
+        }
+        let applied =
+            subscriptions::apply(&mut self.admin, &plan, &self.plan, &self.pusher_identity);
+        for stream in applied.await? {
+            let is_declared = plan.streams.get(&stream).is_some_and(Option::is_some);
+            let note = if is_declared { "" } else { ", which no manifest declares" };
+            print_notice(&format!("created stream {stream}{note}"));
+        }
         let streams = pluralize(plan.streams.len() as u64, "stream");
         let subscriptions = pluralize(plan.deliveries.len() as u64, "subscription");
         print_notice(&format!("reloaded the manifests: {streams}, {subscriptions}"));

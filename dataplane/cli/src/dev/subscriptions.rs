@@ -29,11 +29,7 @@ pub(super) async fn apply(
             created.push(stream.clone());
         }
     }
-    // The data must stay readable even if the Writer cannot write, for example on a full disk.
-    if let Err(error) = remove_earlier(admin, plan, pusher).await {
-        print_notice(&format!("subscriptions of earlier runs were not removed: {error:#}"));
-    }
-    for Delivery { subscription, .. } in &plan.deliveries {
+    for Delivery { subscription, has_manifest, .. } in &plan.deliveries {
         let name = &subscription.name;
         let uid = format!("{UID_PREFIX}{name}");
         let wanted = pb::PutSubscription {
@@ -42,9 +38,9 @@ pub(super) async fn apply(
             ..subscription.clone()
         };
         writer::declare(admin, &wanted).await?;
-        // Only a change of the manifest overrides `pyramid sub pause` and `resume`.
+        // `pyramid sub pause` and `resume` hold until the next start, or until the manifest changes.
         let mut before = previous.deliveries.iter().map(|it| &it.subscription);
-        if subscription.paused != before.any(|it| it.name == *name && it.paused) {
+        if *has_manifest && !before.any(|it| it.name == *name && it.paused == subscription.paused) {
             writer::set_paused(admin, name, subscription.paused).await?;
         }
         if admin.subscription(name).await?.is_some_and(|it| it.paused) {
@@ -53,6 +49,11 @@ pub(super) async fn apply(
                 "subscription {name} is paused; continue with `pyramid sub resume {quoted}`"
             ));
         }
+    }
+    // This comes last, so that a refused declaration removes nothing.
+    // The data must stay readable even if the Writer cannot write, for example on a full disk.
+    if let Err(error) = remove_earlier(admin, plan, pusher).await {
+        print_notice(&format!("subscriptions of earlier runs were not removed: {error:#}"));
     }
     Ok(created)
 }

@@ -7,11 +7,12 @@ use anyhow::{Context, bail, ensure};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use pyramid_crds::condition::{find, types};
-use pyramid_crds::writer::{DEFAULT_NAME, Member, Role};
+use pyramid_crds::writer::{DEFAULT_NAME, Member, Role, WriterStatus};
 use pyramid_crds::{Writer, annotation};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use super::list::WriterReport;
 use super::print_transfer;
 use crate::cluster::streams::format_condition;
 use crate::cluster::{ChartRole, Cluster, SYSTEM_NAMESPACE, explain_api_error};
@@ -32,17 +33,7 @@ impl Cluster {
     ) -> anyhow::Result<()> {
         let writer = self.select_writer(name).await?;
         let status = writer.status.clone().unwrap_or_default();
-        let mut notes: Vec<_> = status
-            .members
-            .iter()
-            .filter_map(|member| {
-                Some(format!("replica {}: {}", member.id, member.problem.as_ref()?))
-            })
-            .collect();
-        let ready = find(&status.conditions, types::READY).filter(|it| it.status != "True");
-        notes.extend(ready.map(|it| format!("the Writer is not ready: {}", format_condition(it))));
-        let degraded = find(&status.conditions, types::DEGRADED).filter(|it| it.status == "True");
-        notes.extend(degraded.filter(|_| ready.is_none()).map(|it| it.message.clone()));
+        let notes = problems(&status);
         ensure!(
             !status.members.is_empty(),
             "Writer {} has no members yet; {}",
@@ -63,14 +54,24 @@ impl Cluster {
         });
         let heading = ["ID", "POD", "ROLE", "LAG", "NODE", "IMAGE"];
         let table = format_table(heading.len(), &heading, &rows.collect::<Vec<_>>());
-        let objects = status.members.iter().map(|member| {
-            json!({
-                "id": node_id(member), "pod": member.name, "role": role(member), "lag": member.lag,
-                "node": member.node, "image": member.image, "voter": member.role != Role::Learner,
-                "problems": member.problem.as_slice(),
-            })
-        });
-        output.print_all(table.into_iter().chain(notes), objects)
+        output.print_all(table.into_iter().chain(notes), status.members.iter().map(member_json))
+    }
+
+    pub(crate) async fn replica_report(&self) -> anyhow::Result<WriterReport> {
+        let writer = self.select_writer(None).await?;
+        let status = writer.status.unwrap_or_default();
+        let store = find(&status.conditions, types::OBJECT_STORAGE_READY);
+        let store = store.filter(|it| it.status != "Unknown");
+        let mut notes = problems(&status);
+        let drained = find(&status.conditions, types::DRAINED).filter(|it| it.status == "True");
+        notes.extend(drained.map(format_condition));
+        Ok(WriterReport {
+            replicas: status.members.iter().map(member_json).collect(),
+            notes,
+            store: Some(format!("bucket {}", writer.spec.object_storage.bucket)),
+            store_error: store
+                .map(|it| if it.status == "True" { String::new() } else { format_condition(it) }),
+        })
     }
 
     pub(super) async fn transfer(
@@ -182,6 +183,27 @@ impl Cluster {
             }
         }
     }
+}
+
+fn problems(status: &WriterStatus) -> Vec<String> {
+    let mut notes: Vec<_> = status
+        .members
+        .iter()
+        .filter_map(|member| Some(format!("replica {}: {}", member.id, member.problem.as_ref()?)))
+        .collect();
+    let ready = find(&status.conditions, types::READY).filter(|it| it.status != "True");
+    notes.extend(ready.map(|it| format!("the Writer is not ready: {}", format_condition(it))));
+    let degraded = find(&status.conditions, types::DEGRADED).filter(|it| it.status == "True");
+    notes.extend(degraded.filter(|_| ready.is_none()).map(|it| it.message.clone()));
+    notes
+}
+
+fn member_json(member: &Member) -> Value {
+    json!({
+        "id": node_id(member), "pod": member.name, "role": role(member), "lag": member.lag,
+        "node": member.node, "image": member.image, "voter": member.role != Role::Learner,
+        "problems": member.problem.as_slice(),
+    })
 }
 
 fn full_name(writer: &Writer) -> String {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::bail;
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::members::{LOST_ID, has_lost_its_id};
 use crate::admin::replicas::no_leader_advice;
@@ -39,7 +40,43 @@ pub(super) struct Args {
     pub(super) object: super::ObjectArgs,
 }
 
+/// The health of a Writer, for the console.
+#[derive(Debug, Serialize)]
+pub(crate) struct WriterReport {
+    /// The JSON output of `pyramid replica list`.
+    pub(crate) replicas: Value,
+    /// The problems that follow its table.
+    pub(crate) notes: Vec<String>,
+    pub(crate) store: Option<String>,
+    /// Why the object store fails. It is empty if it works, and `None` if that is unknown.
+    pub(crate) store_error: Option<String>,
+}
+
 pub(super) async fn run(target: &WriterTarget, output: &mut Output) -> anyhow::Result<()> {
+    let (replicas, notes, _) = fetch(target).await?;
+    let heading = ["ID", "ADDRESS", "ROLE", "TERM", "MATCHED", "LAG", "CONTACT", "PID"];
+    let has_pids = replicas.iter().any(|replica| replica.pid.is_some());
+    let heading: Vec<_> = heading.into_iter().filter(|name| has_pids || *name != "PID").collect();
+    let rows: Vec<_> = replicas.iter().map(ReplicaStatus::cells).collect();
+    output.print_all(format_table(3, &heading, &rows).into_iter().chain(notes), &replicas)
+}
+
+pub(crate) async fn report(target: &WriterTarget) -> anyhow::Result<WriterReport> {
+    let (replicas, mut notes, leader) = fetch(target).await?;
+    if leader.is_none() && notes.is_empty() {
+        notes.push("there is no leader".to_owned());
+    }
+    if leader.as_ref().is_some_and(|it| it.drain_state() != pb::DrainState::Unspecified) {
+        notes.push("it is drained, and refuses appends; see `pyramid drain --help`".to_owned());
+    }
+    let (store, store_error) = (target.object_store(), leader.map(|it| it.shipping_error));
+    Ok(WriterReport { replicas: json!(replicas), notes, store, store_error })
+}
+
+/// Returns the members, the problems, and the leader's own report.
+async fn fetch(
+    target: &WriterTarget,
+) -> anyhow::Result<(Vec<ReplicaStatus>, Vec<String>, Option<pb::GetInfoResponse>)> {
     let (clients, _) = target.replica_clients().await?;
     let infos = clients.fetch_statuses().await;
     let newest = infos.iter().flatten().max_by_key(|it| (it.leader, it.config_index)).cloned();
@@ -80,11 +117,8 @@ pub(super) async fn run(target: &WriterTarget, output: &mut Output) -> anyhow::R
             replica.problems.iter().map(|problem| format!("replica {}: {problem}", replica.id)),
         );
     }
-    let heading = ["ID", "ADDRESS", "ROLE", "TERM", "MATCHED", "LAG", "CONTACT", "PID"];
-    let has_pids = replicas.iter().any(|replica| replica.pid.is_some());
-    let heading: Vec<_> = heading.into_iter().filter(|name| has_pids || *name != "PID").collect();
-    let rows: Vec<_> = replicas.iter().map(ReplicaStatus::cells).collect();
-    output.print_all(format_table(3, &heading, &rows).into_iter().chain(notes), &replicas)
+    let leader = members.into_iter().filter(|info| info.leader).max_by_key(|info| info.term);
+    Ok((replicas, notes, leader))
 }
 
 /// One line of `pyramid replica list`. Scripts depend on the field names.

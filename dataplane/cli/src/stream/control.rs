@@ -175,7 +175,7 @@ impl ErrorList {
 }
 
 /// Fetches a stream, and fails with a hint if it does not exist.
-pub(super) async fn get_stream(
+pub(crate) async fn get_stream(
     client: &Client,
     name: &StreamName,
     access: AccessMethod,
@@ -446,7 +446,7 @@ fn to_text(info: &pb::StreamInfo) -> Vec<String> {
     rows.iter().map(|(name, value)| format!("{name:<14}{value}")).collect()
 }
 
-pub(super) fn to_json(info: &pb::StreamInfo) -> Value {
+pub(crate) fn to_json(info: &pb::StreamInfo) -> Value {
     let settings = info.settings.unwrap_or_default();
     json!({
         "name": info.name,
@@ -560,7 +560,7 @@ pub(super) async fn set_retention(
 }
 
 /// Formats the retention limits, for example as `1w, at most 10.0 GiB`.
-fn retention_text(settings: &pb::StreamSettings) -> String {
+pub(crate) fn retention_text(settings: &pb::StreamSettings) -> String {
     match (settings.retention_ms, settings.retention_bytes) {
         (0, 0) => "unlimited".to_owned(),
         (ms, 0) => age_text(ms),

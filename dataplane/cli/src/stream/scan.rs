@@ -37,6 +37,8 @@ pub(super) struct Scanner {
     notices: ConnectionReporter,
     /// The number of records that were read since one was printed.
     silent_records: u64,
+    /// Whether a record was printed as several lines.
+    has_split_record: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -52,7 +54,16 @@ impl Scanner {
         let follow = options.follow;
         let notices =
             ConnectionReporter { client: client.clone(), follow, printed_reasons: Vec::new() };
-        Self { client, options, access, bounds: None, start: None, notices, silent_records: 0 }
+        Self {
+            client,
+            options,
+            access,
+            bounds: None,
+            start: None,
+            notices,
+            silent_records: 0,
+            has_split_record: false,
+        }
     }
 
     pub(super) fn is_following(&self) -> bool {
@@ -184,6 +195,13 @@ impl Scanner {
                 before_print();
                 print_record(self.start, offset, batch.append_time_ms, &record, output)?;
                 self.silent_records = 0;
+                if !self.has_split_record && output.splits(&record.value) {
+                    self.has_split_record = true;
+                    print_notice(&format!(
+                        "the record at offset {offset} contains a newline, so it looks like several; \
+                         use --output json, which `pyramid stream append --import` reads"
+                    ));
+                }
             }
         }
         self.options.start = Start::Offset(batch.next_offset());

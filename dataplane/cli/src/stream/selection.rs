@@ -7,7 +7,7 @@ use pyramid_protocol::pb::v1 as pb;
 
 /// A condition on the headers of a record: `NAME` or `NAME=VALUE`.
 #[derive(Clone, Debug)]
-pub(super) struct HeaderFilter {
+pub(crate) struct HeaderFilter {
     name: String,
     value: Option<String>,
 }
@@ -36,42 +36,42 @@ impl HeaderFilter {
 
 /// The records that a read selects, and how far it has got. The default selects all records.
 #[derive(Debug, Default)]
-pub(super) struct Selection {
+pub(crate) struct Selection {
     /// The conditions that a record must all meet.
-    pub(super) headers: Vec<HeaderFilter>,
+    pub(crate) headers: Vec<HeaderFilter>,
     /// The inclusive start. The Writer starts a read at its end if this time is in the future.
-    pub(super) start_time_ms: Option<u64>,
+    pub(crate) start_time_ms: Option<u64>,
     /// The exclusive end.
-    pub(super) end_time_ms: Option<u64>,
+    pub(crate) end_time_ms: Option<u64>,
     /// The exclusive end.
-    pub(super) end_offset: Option<Offset>,
+    pub(crate) end_offset: Option<Offset>,
     /// The number of matching records to leave out before the first one is selected.
-    pub(super) records_to_skip: u64,
+    pub(crate) records_to_skip: u64,
     /// The limit on `selected`.
-    pub(super) records_max: Option<u64>,
+    pub(crate) records_max: Option<u64>,
     /// The number of records selected so far.
-    pub(super) selected: u64,
-    pub(super) first_selected: Option<Offset>,
+    pub(crate) selected: u64,
+    pub(crate) first_selected: Option<Offset>,
 }
 
 impl Selection {
     /// Returns whether the last selected records can differ from the last records of the stream.
-    pub(super) fn has_filter_or_end(&self) -> bool {
+    pub(crate) fn has_filter_or_end(&self) -> bool {
         !self.headers.is_empty() || self.end_time_ms.is_some() || self.end_offset.is_some()
     }
 
     /// Moves the end to `offset`, unless it is already earlier.
-    pub(super) fn end_before(&mut self, offset: Offset) {
+    pub(crate) fn end_before(&mut self, offset: Offset) {
         self.end_offset = Some(self.end_offset.map_or(offset, |end| end.min(offset)));
     }
 
     /// Returns whether no record from `next` on can be selected.
-    pub(super) fn is_complete_at(&self, next: Offset) -> bool {
+    pub(crate) fn is_complete_at(&self, next: Offset) -> bool {
         self.records_max == Some(self.selected) || self.end_offset.is_some_and(|end| next >= end)
     }
 
     /// Returns how many of the records from `next` to `stream_end` may have to be read.
-    pub(super) fn records_left(&self, next: Offset, stream_end: Offset) -> u64 {
+    pub(crate) fn records_left(&self, next: Offset, stream_end: Offset) -> u64 {
         let end = self.end_offset.map_or(stream_end, |end| end.min(stream_end));
         let left = end.get().saturating_sub(next.get());
         match self.records_max.map(|max| max - self.selected) {
@@ -81,7 +81,7 @@ impl Selection {
     }
 
     /// Counts the next record of the stream, and returns whether it is selected.
-    pub(super) fn admit(&mut self, offset: Offset, time_ms: u64, record: &pb::Record) -> bool {
+    pub(crate) fn admit(&mut self, offset: Offset, time_ms: u64, record: &pb::Record) -> bool {
         // Append times never decrease, so all later records are after the end too.
         if self.end_time_ms.is_some_and(|end_ms| time_ms >= end_ms) {
             self.end_before(offset);

@@ -37,12 +37,24 @@ pub(super) async fn list(
     all_namespaces: bool,
     streams_max: u32,
 ) -> anyhow::Result<Vec<Subscription>> {
-    let client = cluster.client.clone();
-    let (api, namespace, scope): (Api<Object>, _, _) = if all_namespaces {
-        (Api::all(client), ALL_NAMESPACES, "any namespace".to_owned())
-    } else {
-        let namespace = cluster.namespace.as_str();
-        (Api::namespaced(client, namespace), namespace, format!("namespace {namespace}"))
+    let namespace = if all_namespaces { ALL_NAMESPACES } else { &cluster.namespace };
+    let found = list_quietly(cluster, namespace, streams_max).await?;
+    if found.is_empty() {
+        let scope =
+            if all_namespaces { "any namespace".into() } else { format!("namespace {namespace}") };
+        print_notice(&format!("no subscriptions found in {scope}"));
+    }
+    Ok(found)
+}
+
+pub(super) async fn list_quietly(
+    cluster: &Cluster,
+    namespace: &str,
+    streams_max: u32,
+) -> anyhow::Result<Vec<Subscription>> {
+    let api: Api<Object> = match namespace {
+        ALL_NAMESPACES => Api::all(cluster.client.clone()),
+        namespace => Api::namespaced(cluster.client.clone(), namespace),
     };
     let found = match api.list(&ListParams::default()).await {
         Ok(found) => found.items,
@@ -50,9 +62,6 @@ pub(super) async fn list(
             return Err(explain_api_error(cluster, &error, &ChartRole::VIEW, namespace).await);
         }
     };
-    if found.is_empty() {
-        print_notice(&format!("no subscriptions found in {scope}"));
-    }
     found.iter().map(|object| to_subscription(object, streams_max)).collect()
 }
 

@@ -6,10 +6,14 @@ use serde_json::{Value, json};
 use super::client::SubscriptionClient;
 use super::model::{Skip, StreamProgress, Subscription, Summary, token};
 use crate::backend::BackendArgs;
+use crate::cluster::Cluster;
+use crate::connection::WriterTarget;
 use crate::output::{Output, escape_for_terminal, format_table, pluralize};
 
 /// The largest number of rows that a Writer returns for one subscription.
 pub(super) const STREAM_ROWS_MAX: u32 = 1000;
+
+const CONSOLE_ROWS_MAX: u32 = 50;
 
 const UNKNOWN: &str = "unknown";
 
@@ -100,6 +104,22 @@ pub(super) async fn status(
     };
     let blocks: Vec<_> = all.iter().map(status_lines).collect();
     output.print_all(blocks.join(&String::new()), all.iter().map(status_json))
+}
+
+/// Returns the JSON output of `pyramid sub status`, for the console.
+pub(crate) async fn statuses_of_writer(target: &WriterTarget) -> anyhow::Result<Vec<Value>> {
+    let all = super::writer::list(&mut target.admin().await?, "", CONSOLE_ROWS_MAX).await?;
+    Ok(all.iter().map(status_json).collect())
+}
+
+/// Does the same for the namespace of a cluster.
+pub(crate) async fn statuses_of_cluster(cluster: &Cluster) -> anyhow::Result<Vec<Value>> {
+    #[cfg(feature = "kubernetes")]
+    return super::objects::list_quietly(cluster, &cluster.namespace, CONSOLE_ROWS_MAX)
+        .await
+        .map(|all| all.iter().map(status_json).collect());
+    #[cfg(not(feature = "kubernetes"))]
+    match *cluster {}
 }
 
 fn summary_json(summary: &Summary) -> Value {

@@ -23,6 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) enum Failure {
     /// The application violated the rule.
     Broken(String),
+    /// The application did not accept the ordinary pushes that prepare the rule.
+    Unprepared(String),
     /// No rule can be checked.
     Fatal(anyhow::Error),
 }
@@ -53,7 +55,7 @@ pub(super) struct Probe {
     samples: Vec<pb::Record>,
     stream_prefix: String,
     stream_count: usize,
-    /// The value of `{n}` in the first record. It fits a 32-bit column.
+    /// The value of `{i}` in the first record. It fits a 32-bit column.
     first_number: usize,
     record_count: usize,
     pub(super) timeout: Duration,
@@ -103,9 +105,14 @@ impl Probe {
     pub(super) async fn started_stream(&mut self, records: u64) -> Result<TestStream, Failure> {
         let mut stream = self.new_stream();
         let first = self.empty(&stream, None, stream.at);
-        self.expect("the first push", &first, Reply::Accepted(first.next)).await?;
-        self.advance(&mut stream, records).await?;
-        Ok(stream)
+        let prepared = async {
+            self.expect("the first push", &first, Reply::Accepted(first.next)).await?;
+            self.advance(&mut stream, records).await
+        };
+        match prepared.await {
+            Err(Failure::Broken(detail)) => Err(Failure::Unprepared(detail)),
+            other => other.map(|()| stream),
+        }
     }
 
     /// Returns a push without records.
@@ -121,7 +128,7 @@ impl Probe {
             base,
             batches: Vec::new(),
             next: Some(next),
-            stream_next_offset: next.offset,
+            stream_next_offset: next.offset + 1_000,
         }
     }
 
@@ -143,12 +150,39 @@ impl Probe {
         Ok(push)
     }
 
+    /// Pushes a sample and then `bad`. Returns whether the application rejected `bad`.
+    pub(super) async fn push_bad(
+        &mut self,
+        stream: &mut TestStream,
+        bad: &str,
+    ) -> Result<bool, Failure> {
+        let bad_offset = stream.at.offset + 1;
+        let mut push = self.records(stream, stream.at, 1)?;
+        let bad = Records::from_values([bad]).map_err(anyhow::Error::from)?;
+        push.batches
+            .push(Batch::new(Offset::new(bad_offset), SystemClock.wall_ms(), &bad).encode());
+        push.next = Some(pb::Position { offset: bad_offset + 1, ..stream.at });
+        match self.client.push(push, self.timeout).await.map(|it| it.result) {
+            Ok(Some(PushResult::Rejected(it))) if it.offset == bad_offset => Ok(true),
+            Ok(Some(PushResult::Rejected(pb::Rejected { offset, .. }))) => Err(Failure::Broken(
+                format!("offset {offset} was rejected instead of {bad_offset}"),
+            )),
+            Ok(Some(PushResult::Accepted(pb::Accepted { next: Some(at) }))) => {
+                self.accepted_records += at.offset.saturating_sub(stream.at.offset);
+                stream.at = at;
+                Ok(false)
+            }
+            // An error is allowed too, but must have no effect either.
+            Ok(_) | Err(_) => Ok(true),
+        }
+    }
+
     fn sample(&mut self) -> pb::Record {
         let sample = self.samples.iter().cycle().nth(self.record_count);
         let mut record = sample.cloned().unwrap_or_default();
         let number = (self.first_number + self.record_count).to_string();
         if let Ok(text) = str::from_utf8(&record.value) {
-            record.value = text.replace("{n}", &number).into();
+            record.value = text.replace("{i}", &number).into();
         }
         self.record_count += 1;
         record
@@ -241,7 +275,7 @@ impl Probe {
                     return Err(anyhow!("the application is not ready").into());
                 }
                 Ok(Some(PushResult::Rejected(pb::Rejected { reason, .. }))) => {
-                    let advice = "pass samples that it accepts, with {n} in unique keys";
+                    let advice = "pass samples that it accepts, with {i} in unique keys";
                     return Err(
                         anyhow!("the application rejected a sample: {reason}; {advice}").into()
                     );
@@ -259,8 +293,15 @@ impl Probe {
     pub(super) async fn wait_until_reachable(&mut self) -> anyhow::Result<()> {
         let stream = self.new_stream();
         let push = self.empty(&stream, Some(stream.at), stream.at);
-        match self.send_until("", &push, |error| matches!(error, Error::Unreachable { .. })).await {
-            Ok(_) | Err(Failure::Broken(_)) => Ok(()),
+        match self
+            .send_until("a position check in an unknown stream", &push, |error| {
+                matches!(error, Error::Unreachable { .. })
+            })
+            .await
+        {
+            Ok(_) => Ok(()),
+            // Every rule would fail for the same reason, such as a wrong path.
+            Err(Failure::Broken(detail) | Failure::Unprepared(detail)) => Err(anyhow!(detail)),
             Err(Failure::Fatal(error)) => Err(error),
         }
     }

@@ -1,5 +1,6 @@
 //! The rules of `docs/push-protocol.md`. Each one uses new streams, so that they fail separately.
 
+use std::cell::Cell;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -10,10 +11,13 @@ use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_pusher::application::Error;
 
 use super::probe::{Failure, Probe, Reply, TestStream, position};
-use super::shell;
+use super::{Args, shell};
 
 /// The number of times that pushes of records race each other. First pushes race half as often.
 const RACES: usize = 40;
+
+/// The size of a pusher's first push of records. Later ones are larger.
+const LARGE_PUSH_RECORDS: u64 = 256;
 
 /// Pushes are cancelled after these times, which cover the duration of a usual transaction.
 const CANCEL_AFTER_MS: [u64; 12] = [0, 0, 1, 1, 1, 2, 2, 3, 5, 8, 15, 30];
@@ -30,8 +34,7 @@ type Checked = Result<Verdict, Failure>;
 pub(super) struct Rule {
     pub(super) name: &'static str,
     pub(super) fix: &'static str,
-    /// Checks the rule. The second argument is the command of `--restart`.
-    pub(super) check: for<'a> fn(&'a mut Probe, Option<&'a str>) -> LocalBoxFuture<'a, Checked>,
+    pub(super) check: for<'a> fn(&'a mut Probe, &'a Args) -> LocalBoxFuture<'a, Checked>,
 }
 
 const COMPARE: &str = "Unless the stored position equals `base`, change nothing and return the \
@@ -40,7 +43,7 @@ const LOCK: &str = "Compare the position inside the transaction that applies the
                     it: UPDATE … WHERE position = base, and INSERT … ON CONFLICT DO NOTHING for the \
                     first push.";
 
-pub(super) const RULES: [Rule; 12] = [
+pub(super) const RULES: [Rule; 13] = [
     Rule {
         name: "The first push stores a position, once",
         fix: "Without `base`, store `next` only if the stream has no position yet. With `base` and \
@@ -48,9 +51,14 @@ pub(super) const RULES: [Rule; 12] = [
         check: |probe, _| Box::pin(first_push(probe)),
     },
     Rule {
+        name: "Each stream has its own position",
+        fix: "Use the stream's name as the key of the position.",
+        check: |probe, _| Box::pin(two_streams(probe)),
+    },
+    Rule {
         name: "Records are accepted",
         fix: "Apply the records, store `next` in the same transaction, and return it. If a key must \
-              be unique, put {n} into the samples.",
+              be unique, put {i} into the samples.",
         check: |probe, _| Box::pin(records(probe)),
     },
     Rule {
@@ -79,14 +87,14 @@ pub(super) const RULES: [Rule; 12] = [
         check: |probe, _| Box::pin(skip(probe)),
     },
     Rule {
-        name: "Each stream has its own position",
-        fix: "Use the stream's name as the key of the position.",
-        check: |probe, _| Box::pin(two_streams(probe)),
-    },
-    Rule {
         name: "Large offsets are exact",
         fix: "Use 64-bit integers for offsets, or text for the position.",
         check: |probe, _| Box::pin(large_offsets(probe)),
+    },
+    Rule {
+        name: "A push that fails has no effect",
+        fix: "Roll back the transaction before you reject a record or return an error.",
+        check: |probe, args| Box::pin(rejection(probe, args.bad_record.as_deref())),
     },
     Rule {
         name: "Of concurrent pushes, only one takes effect",
@@ -101,7 +109,7 @@ pub(super) const RULES: [Rule; 12] = [
     Rule {
         name: "The position survives a restart",
         fix: "Keep the position in the database, and commit before you respond.",
-        check: |probe, command| Box::pin(restart(probe, command)),
+        check: |probe, args| Box::pin(restart(probe, args.restart.as_deref())),
     },
 ];
 
@@ -119,7 +127,7 @@ async fn first_push(probe: &mut Probe) -> Checked {
 
 async fn records(probe: &mut Probe) -> Checked {
     let mut stream = probe.started_stream(1).await?;
-    probe.advance(&mut stream, 9).await?;
+    probe.advance(&mut stream, LARGE_PUSH_RECORDS).await?;
     probe.expect_position(&stream).await?;
     Ok(Verdict::Pass)
 }
@@ -170,7 +178,7 @@ async fn move_to(
 }
 
 async fn two_streams(probe: &mut Probe) -> Checked {
-    for stream in [probe.started_stream(1).await?, probe.started_stream(2).await?] {
+    for stream in [probe.started_stream(0).await?, probe.started_stream(0).await?] {
         probe.expect_position(&stream).await?;
     }
     Ok(Verdict::Pass)
@@ -179,6 +187,17 @@ async fn two_streams(probe: &mut Probe) -> Checked {
 async fn large_offsets(probe: &mut Probe) -> Checked {
     let mut stream = probe.started_stream(0).await?;
     move_to(probe, "a move to offset 2^40", &mut stream, position(1 << 40)).await
+}
+
+async fn rejection(probe: &mut Probe, bad: Option<&str>) -> Checked {
+    let Some(bad) = bad else {
+        return Ok(Verdict::NotSeen("pass --bad-record and --count to check this".to_owned()));
+    };
+    let mut stream = probe.started_stream(1).await?;
+    let has_failed = probe.push_bad(&mut stream, bad).await?;
+    probe.expect_position(&stream).await?;
+    let unseen = "the application accepted records of the push with --bad-record";
+    Ok(if has_failed { Verdict::Pass } else { Verdict::NotSeen(unseen.to_owned()) })
 }
 
 /// Sends the pushes at the same time, and fails if several are accepted. Errors are allowed,
@@ -247,12 +266,26 @@ async fn restart(probe: &mut Probe, command: Option<&str>) -> Checked {
     let push = probe.records(&stream, stream.at, 1)?;
     // The new process must not inherit this command's output, or a pipe would never close.
     let restarted = shell(command).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    let interrupted = probe.rivals.iter().take(1).map(|it| it.push(push.clone(), probe.timeout));
-    let status = tokio::join!(restarted, join_all(interrupted)).0.context("run --restart")?;
+    let (interrupted, has_restarted) =
+        (probe.rivals.first().context("no client")?, Cell::new(false));
+    let restarted = async { (restarted.await, has_restarted.set(true)).0 };
+    // The push is repeated until it fails, which shows that the command has stopped the application.
+    let outage = async {
+        loop {
+            let is_last = has_restarted.get();
+            let result = interrupted.push(push.clone(), probe.timeout).await;
+            if result.is_err() || is_last {
+                return result.is_err();
+            }
+        }
+    };
+    let (status, has_seen_outage) = tokio::join!(restarted, outage);
+    let status = status.context("run --restart")?;
     if !status.success() {
         return Err(anyhow!("the command of --restart failed with {status}").into());
     }
     settle(probe, &mut stream, &push).await?;
     probe.expect_position(&stream).await?;
-    Ok(Verdict::Pass)
+    let unseen = "the application never stopped responding; check the command of --restart";
+    Ok(if has_seen_outage { Verdict::Pass } else { Verdict::NotSeen(unseen.to_owned()) })
 }

@@ -256,6 +256,18 @@ impl Consumer for RecordingApplication {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn grpc_handler_without_a_position_fails_test_app() {
+    let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let port = accept.local_address().unwrap().port().to_string();
+    let service = ConsumerServer::new(RecordingApplication(Arc::default()));
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(net::server().add_service(service).serve_with_incoming(net::incoming(accept)));
+    let report = run(command().args(["test-app", &port, "--record", "tea"]));
+    assert_eq!(report.code, Some(1), "{report:?}");
+    assert!(report.stdout.contains("FAIL      A repeated push has no effect\n"), "{report:?}");
+}
+
 #[tokio::test]
 async fn subscribed_streams_are_created_and_pushed() {
     let mut tasks = tokio::task::JoinSet::new();

@@ -144,6 +144,11 @@ impl ExampleSandbox {
     }
 
     fn try_example(&self, line: &str) {
+        if line.starts_with("pyramid console") {
+            let line = line.replace("--no-open --port 7420", "") + " --no-open";
+            assert_eq!(self.run_and_interrupt(&line), Some(0), "{line}");
+            return;
+        }
         if line.starts_with("pyramid dev") || line.ends_with(" -f") {
             assert_eq!(self.run_and_interrupt(line), Some(0), "{line}");
             return;

@@ -47,7 +47,7 @@ fn records_round_trip() {
 
 #[test]
 fn export_is_imported_faithfully_and_only_once() {
-    let dev = DevProcess::start().with_orders(&["two\nlines\r", ""]);
+    let dev = DevProcess::start().with_orders(&["two\r\nlines", ""]);
     dev.run_with_input(["stream", "append", "orders", "--binary", "--header=a=b"], b"\0\xff").ok();
     dev.run(["stream", "create", "copy"]).ok();
     let export = |stream| dev.run(["stream", "read", stream, "--output", "json"]);
@@ -59,6 +59,8 @@ fn export_is_imported_faithfully_and_only_once() {
         dev.run_with_input(import, input.as_bytes()).ok();
     }
     assert_eq!(strip_timestamps(export("copy").json()), strip_timestamps(export("orders").json()));
+    let as_text = dev.command(["stream", "read", "copy"]).output().unwrap().stderr;
+    assert!(as_text.starts_with(b"the record at offset 0 contains a newline"));
     let error = dev.run_with_input(import, b"{\"item\":\"tea\"}\n").expect_failure(1);
     assert!(error.contains("line 1 is not a record as "), "{error}");
 }

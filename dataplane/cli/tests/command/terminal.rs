@@ -56,8 +56,8 @@ fn records_are_escaped_only_on_a_terminal() {
 
     let json = ["stream", "read", "orders", "--output", "json"];
     let (_, shown) = run_on_terminal(dev.command(json), OnTerminal::Stdout);
-    // The text is in the value, and in the name and the value of the header.
-    assert_eq!(shown.matches(ESCAPED).count(), 3, "{shown:?}");
+    // The text is in the name of the header. Values with control characters are Base64.
+    assert_eq!(shown.matches(ESCAPED).count(), 1, "{shown:?}");
     let parsed: Vec<Value> = shown.lines().map(|it| serde_json::from_str(it).unwrap()).collect();
     assert_eq!(parsed, dev.run(json).json());
 }

@@ -275,6 +275,16 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         serde_saphyr::from_str(&yaml).unwrap()
     }
 
+    #[test]
+    fn route_has_the_path_and_the_limits() {
+        let yaml = "metadata: {name: s}
+spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2, maxPushBytes: 3}}";
+        let writer = WriterName { namespace: "a".into(), name: "w".into() };
+        let limits = PushLimits { push_records_max: Some(2), push_bytes_max: Some(3) };
+        let expected = SubscriptionRoute { http_path: Some("/a".into()), limits, ..route_at(1) };
+        assert_eq!(route(&serde_saphyr::from_str(yaml).unwrap(), &writer), Some(expected));
+    }
+
     const ISSUER: IssuerLocation<'_> = IssuerLocation {
         trust_domain: "td",
         namespace: "pyramid-system",

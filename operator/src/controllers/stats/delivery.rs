@@ -348,7 +348,8 @@ pub(super) mod tests {
     fn halt_stays_visible_while_the_spec_changes() {
         let summary = DeliverySummary::new(&halted());
         assert_eq!(summary.delivering.2, "Stream shop/orders in pod p: m");
-        assert_eq!(summary.clone().outdated(), summary);
+        let expected = DeliverySummary { lag_records: None, lag_seconds: None, ..summary.clone() };
+        assert_eq!(summary.outdated(), expected);
     }
 
     #[test]

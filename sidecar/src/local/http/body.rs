@@ -4,6 +4,7 @@
 //! value, `datacontenttype` is the header `content-type`, and other attributes are `ce-` headers.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
@@ -14,7 +15,7 @@ use pyramid_protocol::json::{self, JsonRecord};
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Records, records};
-use serde::de::IgnoredAny;
+use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::problem::Problem;
@@ -26,6 +27,9 @@ const HEADER_PREFIX: &str = "pyramid-header-";
 const ATTRIBUTE_PREFIX: &str = "ce-";
 /// The content type that `curl --data` sends for any body. It is not stored.
 const CURL_DEFAULT_TYPE: &str = "application/x-www-form-urlencoded";
+
+/// The number of attributes or headers above which they are not even parsed.
+const MEMBERS_MAX: usize = 1_000;
 
 type ParsedRecord = Result<pb::Record, String>;
 
@@ -57,7 +61,10 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Records, Problem
             collect("line", lines(&body).map(|(number, line)| (number, value(line))), &shared)
         }
         "application/vnd.pyramid.records+jsonl" if !has_attributes => {
-            let record = |line| JsonRecord::parse(line).map_err(|error| error.to_string());
+            let record = |line| {
+                check_member_count(line)?;
+                JsonRecord::parse(line).map_err(|error| error.to_string())
+            };
             collect("line", lines(&body).map(|(number, line)| (number, record(line))), &shared)
         }
         media_type => {
@@ -153,8 +160,38 @@ fn event_batch(body: &[u8]) -> Result<Vec<&RawValue>, Problem> {
     serde_json::from_slice(body).map_err(invalid)
 }
 
+/// Refuses an object with far more attributes or headers than a record can have, before they take
+/// twenty times the memory of their text.
+fn check_member_count(json: &[u8]) -> Result<(), String> {
+    struct MemberCounter;
+
+    impl<'de> Visitor<'de> for MemberCounter {
+        type Value = usize;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("an object")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<usize, A::Error> {
+            let mut count = 0;
+            while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
+                let items = (name == "headers").then(|| serde_json::from_str(value.get()).ok());
+                count += items.flatten().map_or(1, |items: Vec<IgnoredAny>| items.len());
+            }
+            Ok(count)
+        }
+    }
+
+    let count = serde_json::Deserializer::from_slice(json).deserialize_map(MemberCounter);
+    match count.map_err(|error| error.to_string())? {
+        0..=MEMBERS_MAX => Ok(()),
+        _ => Err(format!("it has more than {MEMBERS_MAX} attributes or headers")),
+    }
+}
+
 /// Parses the JSON event format of CloudEvents 1.0. JSON data keeps its exact bytes.
 fn structured_event(json: &[u8]) -> ParsedRecord {
+    check_member_count(json)?;
     let mut fields: BTreeMap<String, &RawValue> =
         serde_json::from_slice(json).map_err(|error| error.to_string())?;
     let data = fields.remove("data");
@@ -296,6 +333,17 @@ mod tests {
             let record = parsed(&[EVENT], &format!("{{{REQUIRED},{fields}}}")).ok();
             let start = record.as_ref().and_then(|it| it[0].split("ce-id").next());
             assert_eq!(start, expected, "{fields}");
+        }
+    }
+
+    #[test]
+    fn members_are_counted_before_they_are_parsed() {
+        for (extra, is_allowed) in [(MEMBERS_MAX - 1, true), (MEMBERS_MAX, false)] {
+            let attributes = format!("{{{}\"a\":1}}", "\"a\":1,".repeat(extra));
+            let headers = format!("{{\"headers\":[{}1]}}", "1,".repeat(extra));
+            for json in [attributes, headers] {
+                assert_eq!(check_member_count(json.as_bytes()).is_ok(), is_allowed);
+            }
         }
     }
 

@@ -98,7 +98,7 @@ fn status(refusal: &Refusal) -> StatusCode {
         Reason::NotFound | Reason::UnknownProducer => StatusCode::NOT_FOUND,
         Reason::Trimmed => StatusCode::GONE,
         Reason::BeyondNext => StatusCode::RANGE_NOT_SATISFIABLE,
-        Reason::WrongOffset | Reason::StreamRecreated | Reason::EpochChanged => {
+        Reason::WrongOffset | Reason::StreamRecreated | Reason::EpochChanged | Reason::Foreign => {
             StatusCode::PRECONDITION_FAILED
         }
         Reason::Closed
@@ -106,8 +106,7 @@ fn status(refusal: &Refusal) -> StatusCode {
         | Reason::OutOfOrder
         | Reason::Recovered
         | Reason::TooManyProducers
-        | Reason::AlreadyExists
-        | Reason::Foreign => StatusCode::CONFLICT,
+        | Reason::AlreadyExists => StatusCode::CONFLICT,
         Reason::ResourceExhausted | Reason::WalFull => StatusCode::TOO_MANY_REQUESTS,
         Reason::NotLeader
         | Reason::Unavailable

@@ -1,6 +1,8 @@
 //! Checks `pyramid sub` against Subscription objects. The test writes their status, as the operator
 //! would.
 
+use std::process::{Command, Stdio};
+
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
@@ -10,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::data_path::create;
 use super::{TIMEOUT, TestCluster};
-use crate::harness::{CommandOutput, run};
+use crate::harness::{ChildGuard, CommandOutput, OutputLines, run};
 
 /// Runs `pyramid sub` with arguments that are separated by spaces.
 fn sub(cluster: &TestCluster, arguments: &str) -> CommandOutput {
@@ -32,6 +34,7 @@ pub(super) async fn check(cluster: &TestCluster) {
     let info = cluster.run(&["stream", "info", "orders", "--output", "json"]).json().remove(0);
     let (id, epoch) = (info["stream_id"].as_u64().unwrap(), info["epoch"].as_u64().unwrap());
     check_status(cluster, id, epoch).await;
+    check_console(cluster).await;
     check_changes(cluster).await;
     check_permissions(cluster, id, epoch).await;
     check_skips(cluster, id, epoch).await;
@@ -87,6 +90,29 @@ shop/projector      HALTED           3        1        2     1m30s
     assert!(text.contains("no such item") && !text.contains('\x1b'), "{text:?}");
     let text = sub(cluster, "status pyramid-system/new").ok();
     assert!(text.ends_with("the operator has not reconciled the Subscription yet\n"), "{text}");
+}
+
+/// The console shows what the user may see, and names the missing role for the rest.
+async fn check_console(cluster: &TestCluster) {
+    let responses = |flags: &[&str]| {
+        let mut console = cluster.command(&["console", "--no-open", "--output", "json"]);
+        let mut console =
+            console.args(flags).stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap();
+        let ready = OutputLines::new(console.0.stdout.take().unwrap()).next();
+        let ready: Value = serde_json::from_str(&ready).unwrap();
+        ["status", "streams", "records?stream=shop/orders&last=1"].map(|path| {
+            let url = format!("{}api/{path}", ready["url"].as_str().unwrap());
+            run(Command::new("curl").args(["-sS", "--noproxy", "*", &url])).json().remove(0)
+        })
+    };
+    let [status, streams, records] = responses(&[]);
+    assert_eq!(status["subscriptions"][0]["state"], "HALTED", "{status}");
+    assert_eq!(streams["streams"][0]["info"]["name"], "shop/orders", "{streams}");
+    assert_eq!(records["records"][0]["value"], "milk", "{records}");
+    let [status, streams, records] = responses(&[&cluster.user_flag("carol").await]);
+    for part in [&status["writer"], &status["subscriptions"], &streams, &records] {
+        assert!(part["error"].as_str().unwrap().contains("kubectl create "), "{part}");
+    }
 }
 
 async fn check_changes(cluster: &TestCluster) {

@@ -1,0 +1,203 @@
+// The router, and the pages about the Writer, the list of streams and the subscriptions.
+//
+// The part of the address after `#` names the page and holds all of its state, so each view has a link.
+
+import { streamPage } from "./stream.js";
+import {
+  address, ago, api, badge, bytes, command, count, duration, h, link, live, number, quote, rate, ratio,
+  recordBody, status, table, tile, time, tone, unavailable, visible,
+} from "./view.js";
+
+/** The number of subscriptions that a page shows in detail. */
+const CARDS_MAX = 30;
+/** The age of the oldest unread record, and of the recovery point, from which they are problems. */
+const LAG_SECONDS_MAX = 60;
+const RECOVERY_POINT_SECONDS_MAX = 60;
+
+const fullName = (it) => (it.namespace ? `${it.namespace}/${it.name}` : it.name);
+const isFailing = (row) => /^(HALTED|RETRYING)/.test(row.state);
+
+/** Returns what is wrong with a subscription, or nothing. */
+function problem(it) {
+  const lag = `${count(it.lag_records, "record")} behind`;
+  const texts = {
+    HALTED: "is halted",
+    NOT_READY: "is not ready",
+    PAUSED: "is paused",
+    RETRYING: "is failing",
+    NO_PUSHER: it.lag_records !== 0 && "has no consumer",
+    UNKNOWN: "has an unknown lag",
+    DELIVERING: it.lag_seconds > LAG_SECONDS_MAX && `is ${lag}`,
+  };
+  return texts[it.state];
+}
+
+const severity = (it) => (tone(it.state) === "bad" ? 2 : problem(it) ? 1 : 0);
+const worstFirst = (all) => all.toSorted((a, b) => severity(b) - severity(a) || b.lag_records - a.lag_records);
+
+/** Explains a failing stream. The commands are built here, because a message can quote a record. */
+function failure(subscription, row) {
+  const [name, offset] = [quote(fullName(subscription)), row.accepted_offset];
+  if (row.state !== "HALTED_REJECTED") return h("p", h("strong", `${row.stream}: `), visible(row.message));
+  const reason = row.message.replace(/^the application rejected the record at offset \d+: /, "").replace(/; fix the cause and run `pyramid sub retry [^]*$/, "");
+  return [
+    h("p", "The application rejected ", link(`record ${offset} of ${row.stream}`, "stream", { name: row.stream, record: offset }), ": ", h("strong", visible(reason))),
+    h("p.muted", "Fix the cause and deliver it again, or continue without it:"),
+    command(`pyramid sub retry ${name}`),
+    command(`pyramid sub skip ${name} --stream ${quote(row.stream)} --offset ${offset} --reason TEXT`),
+  ];
+}
+
+function advice(it) {
+  const name = quote(fullName(it));
+  const failing = it.streams.find(isFailing);
+  if (failing?.state === "HALTED_REJECTED") return failure(it, failing);
+  if (it.state === "PAUSED") return command(`pyramid sub resume ${name}`);
+  const text = it.state === "NO_PUSHER" ? "No pusher is attached. Start the application." : it.message;
+  return [failing ? failure(it, failing) : h("p", text), command(`pyramid sub status ${name}`)];
+}
+
+function overview(_, signal) {
+  return [h("h1", "Overview"), live(signal, async () => {
+    const [{ writer, subscriptions }, streams] = await Promise.all([status(signal), api("streams", { totals: true }, signal)]);
+    const all = subscriptions.error ? [] : worstFirst(subscriptions);
+    const archiveSeconds = streams.recovery_point_ms ? (Date.now() - streams.recovery_point_ms) / 1000 : 0;
+    const card = (kind, title, ...content) => h(`section.card.${kind}`, h("h2", title), content);
+    const problems = [
+      writer.notes?.length && card("bad", "The Writer needs attention", writer.notes.map((it) => h("p", it)), command("pyramid replica list")),
+      writer.store_error && card("bad", "The object store is failing", h("p", writer.store_error), h("p", "Appends stop when the log is full. Check the credentials and the network of the Writer.")),
+      archiveSeconds > RECOVERY_POINT_SECONDS_MAX && card("warn", "The archive is behind", h("p", `A loss of all volumes would lose the last ${duration(archiveSeconds)}. Check the Writer's log.`)),
+      all.filter(problem).slice(0, CARDS_MAX).map((it) =>
+        card(severity(it) > 1 ? "bad" : "warn", [link(it.name, "subscriptions", { name: it.name }), ` ${problem(it)}`], advice(it))),
+      writer.error && unavailable("The replicas", writer.error),
+      subscriptions.error && unavailable("The subscriptions", subscriptions.error),
+      streams.error && unavailable("The streams", streams.error),
+    ].flat().filter(Boolean);
+    const known = (value) => (streams.error ? "unknown" : value);
+    const storeState = writer.store_error == null ? ["unknown", ""] : writer.store_error ? ["failing", ".bad"] : ["healthy", ".good"];
+    return [
+      problems.length ? problems : card("good", "Everything is well", h("p.muted", "The replicas are healthy, and no subscription needs attention.")),
+      h("div.tiles",
+        tile("Records appended", known(rate(streams.rate)), "in all streams"),
+        tile("Streams", known(link(number(streams.count), "streams")), known(`${bytes(streams.bytes ?? 0)} stored`)),
+        tile("Recovery point", known(duration(archiveSeconds)), "is not in the bucket yet"),
+        tile("Object store", storeState[0], writer.store, `div.card${storeState[1]}`)),
+      writer.replicas && h("section.card", h("h2", "Replicas"), table(["Replica", "Role", "Address", ">Log entries behind"],
+        writer.replicas.map((it) => [it.id, badge(it.role), it.address ?? it.pod, number(it.lag)]))),
+      all.length > 0 && h("section.card", h("h2", "Subscriptions"), subscriptionTable(all.slice(0, 10)),
+        all.length > 10 && h("p", link(`All ${number(all.length)}`, "subscriptions"))),
+    ];
+  })];
+}
+
+function subscriptionTable(all) {
+  const row = (it) => [link(it.name, "subscriptions", { name: it.name }), badge(it.state), number(it.pushers), number(it.lag_records), duration(it.lag_seconds)];
+  return table(["Name", "State", ">Pushers", ">Records behind", ">Oldest unread"], all.map(row));
+}
+
+function streams(query, signal) {
+  const page = Number(query.page ?? 0);
+  const oninput = ({ target }) => {
+    query = { ...query, search: target.value, page: null };
+    history.replaceState(null, "", address("streams", query));
+    typing.abort();
+    typing = new AbortController();
+    shown.replaceChildren(list(AbortSignal.any([signal, typing.signal]), 0));
+  };
+  const sorted = (label, sort) => Object.assign(link(label, "streams", { ...query, sort, page: null }), { ariaCurrent: (query.sort ?? "name") === sort || null });
+  const row = ({ info, ...it }) => [
+    [link(visible(info.name), "stream", { name: info.name }), info.closed && " (closed)"], rate(it.rate), number(info.next_offset - info.first_offset),
+    bytes(it.bytes), ratio(it.compression), ago(info.last_time_ms), it.retention,
+  ];
+  const list = (signal, page) => live(signal, async () => {
+    const found = await api("streams", { search: query.search, sort: query.sort, page }, signal);
+    if (found.error) return unavailable("The streams", found.error);
+    const notes = found.notes.map((it) => h("p.muted", it));
+    if (!found.count) return h("section.card", h("p", "There is no stream that you may see. Create one:"), command("pyramid stream create orders"), notes);
+    if (!found.matches) return h("section.card", h("p", `None of the ${count(found.count, "stream")} has this in its name.`));
+    const [first, last] = [page * found.page_len, page * found.page_len + found.streams.length];
+    const numbers = [["Rate", "rate"], ["Records", "records"], ["Size", "size"]].map((it) => ({ number: sorted(...it) }));
+    return h("section.card",
+      table([sorted("Name", "name"), ...numbers, ">Compression", { number: sorted("Last append", "recent") }, "Retention"], found.streams.map(row)),
+      h("div.row", h("span.muted", `${number(first + 1)} to ${number(last)} of ${number(found.matches)}`),
+        page > 0 && link("Previous", "streams", { ...query, page: page - 1 }),
+        last < found.matches && link("Next", "streams", { ...query, page: page + 1 })),
+      notes);
+  });
+  let typing = new AbortController();
+  const shown = h("div", list(AbortSignal.any([signal, typing.signal]), page));
+  const search = h("input", { type: "search", placeholder: "Search by name (press /)", ariaLabel: "Search by name", value: query.search ?? "", oninput });
+  return [h("h1", "Streams"), h("div.row", search), shown];
+}
+
+/** Draws the lag. An unknown one leaves a gap. */
+function chart(points) {
+  const [start, end] = [points[0][0], points.at(-1)[0]];
+  const peak = Math.max(0, ...points.map(([, lag]) => lag));
+  const runs = [[]];
+  for (const [ms, lag] of points) {
+    if (lag == null) runs.push([]);
+    else runs.at(-1).push([(1000 * (ms - start)) / (end - start || 1), 99 - (95 * lag) / (peak || 1)]);
+  }
+  const [svg, path] = ["svg", "path"].map((tag) => document.createElementNS("http://www.w3.org/2000/svg", tag));
+  path.setAttribute("d", runs.filter((it) => it.length).map((it) => `M${it[0][0]},110 L${it.join(" ")} V110`).join(" "));
+  const attributes = { class: "chart", viewBox: "2 0 996 100", preserveAspectRatio: "none", role: "img", "aria-label": "Lag over time" };
+  Object.entries(attributes).forEach(([name, value]) => svg.setAttribute(name, value));
+  svg.append(path);
+  const isKnown = points.some(([, lag]) => lag != null);
+  return [svg, h("div.spread.muted", h("span", time(start)), h("span", isKnown ? `Lag, at most ${count(peak, "record")}` : "The lag is unknown"), h("span", "now"))];
+}
+
+async function subscriptionCard(it, signal) {
+  const failing = it.streams.filter(isFailing).slice(0, 3).map(async (row) => {
+    if (row.state !== "HALTED_REJECTED") return failure(it, row);
+    const from = `${row.stream_id}:${row.epoch}:${row.accepted_offset}`;
+    const { records, error } = await api("records", { stream: row.stream, from, limit: 1 }, signal);
+    const [cause, ...commands] = failure(it, row);
+    return [cause, error ? h("p.muted", `The record cannot be shown: ${error}`) : records.map(recordBody), commands];
+  });
+  const row = (row) => [link(row.stream, "stream", { name: row.stream }), row.pod ?? "none", row.state && badge(row.state), number(row.accepted_offset), number(row.lag_records), duration(row.lag_seconds)];
+  return h(["section.card", "section.card.warn", "section.card.bad"][severity(it)],
+    h("h2", link(it.name, "subscriptions", { name: it.name }), " ", badge(it.state)),
+    h("p.muted", it.lag_records ? `${count(it.lag_records, "record")} behind, the oldest for ${duration(it.lag_seconds)}` : it.lag_records === 0 && "No record is waiting",
+      it.park_to && ` · parks in ${it.park_to}`, it.skips.length > 0 && ` · ${count(it.skips.length, "skip")}`),
+    failing.length ? await Promise.all(failing) : problem(it) && advice(it),
+    chart(it.history),
+    table(["Stream", "Pusher", "State", ">At offset", ">Records behind", ">Oldest unread"], it.streams.map(row)),
+    it.streams_omitted > 0 && h("p.muted", `${count(it.streams_omitted, "more row")} with less lag`));
+}
+
+function subscriptions({ name }, signal) {
+  return [h("h1", "Subscriptions"), live(signal, async () => {
+    const { subscriptions } = await status(signal);
+    if (subscriptions.error) return unavailable("The subscriptions", subscriptions.error);
+    const all = worstFirst(subscriptions).filter((it) => name == null || it.name === name);
+    if (!all.length) return h("section.card", h("p", name ? `There is no subscription named ${name}.` : "There is no subscription yet. Create a Subscription, or start `pyramid dev` with --subscribe."));
+    const cards = await Promise.all(all.slice(0, CARDS_MAX).map((it) => subscriptionCard(it, signal)));
+    return [cards, all.length > CARDS_MAX && h("section.card", subscriptionTable(all.slice(CARDS_MAX)))];
+  })];
+}
+
+const PAGES = new Map(Object.entries({ overview, streams, stream: streamPage, subscriptions }));
+let leaving = new AbortController();
+
+function show() {
+  leaving.abort();
+  leaving = new AbortController();
+  const [wanted, search] = location.hash.slice(1).split("?");
+  const page = PAGES.has(wanted) ? wanted : "overview";
+  const main = document.querySelector("main");
+  main.replaceChildren(...PAGES.get(page)(Object.fromEntries(new URLSearchParams(search)), leaving.signal));
+  main.focus({ preventScroll: true });
+  document.title = `${main.firstChild.textContent} · Pyramid`;
+  for (const tab of document.querySelectorAll("nav a")) tab.ariaCurrent = tab.hash.startsWith(`#${page}`) ? "page" : null;
+  status(leaving.signal).catch(() => {});
+}
+
+addEventListener("hashchange", show);
+addEventListener("keydown", (event) => {
+  if (event.key !== "/" || event.target.matches("input")) return;
+  event.preventDefault();
+  document.querySelector("input[type=search]")?.focus();
+});
+show();

@@ -1,0 +1,237 @@
+//! Reads one page of a stream per request. To search or to follow, the page asks again from `next`.
+
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use futures::StreamExt;
+use parking_lot::Mutex;
+use prost::Message as _;
+use pyramid_client::read::{Error, Options, ReadEvent, Start};
+use pyramid_client::{Client, Reader};
+use pyramid_protocol::json::JsonRecord;
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::read_response::Item;
+use pyramid_protocol::{Batch, Offset, Position, PositionToken, StreamName};
+use pyramid_storage::Fetcher;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout};
+
+use super::monitor::Monitor;
+use crate::connection::{AccessMethod, ChunkArgs, WriterTarget, explain_refusal};
+use crate::stream::control::get_stream;
+use crate::stream::selection::{HeaderFilter, Selection};
+
+/// The limits of one page. The last record may exceed the size.
+const PAGE_RECORDS_MAX: u64 = 50;
+const PAGE_BYTES_MAX: usize = 1 << 20;
+/// A search returns after this time, so that the page can show its progress.
+const SCAN_TIME: Duration = Duration::from_millis(500);
+/// A read fails after this time without a response. The page then asks again.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
+/// The age at which a connection is replaced, so that it gets a renewed certificate.
+const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// A connection through which one stream is read.
+pub(super) struct StreamAccess {
+    name: StreamName,
+    writers: Vec<String>,
+    client: Client,
+    fetcher: Fetcher,
+    access: AccessMethod,
+    opened_at: Instant,
+    /// The compression of the chunk that ends at this offset.
+    compression: Mutex<Option<(u64, f64)>>,
+}
+
+impl StreamAccess {
+    pub(super) async fn open(
+        target: &WriterTarget,
+        name: StreamName,
+        chunks: ChunkArgs,
+    ) -> anyhow::Result<Self> {
+        Ok(Self {
+            name,
+            writers: target.writers().to_vec(),
+            client: target.client().await?,
+            fetcher: target.fetcher(chunks)?,
+            access: target.access(),
+            opened_at: Instant::now(),
+            compression: Mutex::new(None),
+        })
+    }
+
+    pub(super) fn is_recent(&self) -> bool {
+        self.opened_at.elapsed() < CONNECTION_AGE_MAX
+    }
+
+    pub(super) fn can_serve(&self, target: &WriterTarget) -> bool {
+        self.is_recent() && self.writers == target.writers()
+    }
+
+    /// Shares the connection with another stream of the same Writer.
+    pub(super) fn for_stream(&self, name: StreamName) -> Self {
+        let (writers, client) = (self.writers.clone(), self.client.clone());
+        let (fetcher, compression) = (self.fetcher.clone(), Mutex::new(None));
+        Self { name, writers, client, fetcher, compression, ..*self }
+    }
+
+    /// Returns how many times smaller the newest chunk is than its records. No chunk is fetched.
+    pub(super) async fn compression(&self, info: &pb::StreamInfo) -> anyhow::Result<f64> {
+        if let Some((_, ratio)) = self.compression.lock().filter(|it| it.0 == info.shipped_offset) {
+            return Ok(ratio);
+        }
+        // This call also makes the client find the leader.
+        get_stream(&self.client, &self.name, self.access).await?;
+        let request = pb::ReadRequest {
+            stream: self.name.to_string(),
+            start: Some(pb::read_request::Start::Offset(info.shipped_offset.saturating_sub(1))),
+            want_locations: true,
+            max_records: 1,
+            ..Default::default()
+        };
+        let mut items = self.client.writer().grpc_client().read(request).await?.into_inner();
+        while let Some(response) = items.message().await? {
+            if let Some(Item::Chunk(chunk)) = response.item {
+                let ratio = chunk.plain_bytes as f64 / chunk.total_len as f64;
+                *self.compression.lock() = Some((info.shipped_offset, ratio));
+                return Ok(ratio);
+            }
+        }
+        bail!("the Writer returned no chunk")
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct StreamQuery {
+    stream: String,
+}
+
+pub(super) async fn describe(monitor: &Monitor, query: &StreamQuery) -> anyhow::Result<Value> {
+    let stream = monitor.open(&query.stream.parse()?).await?;
+    let info = get_stream(&stream.client, &stream.name, stream.access).await?;
+    Ok(monitor.row(&info, None).await)
+}
+
+/// The start is the first of `from`, `offset`, `time_ms` and `last` that is set, or the oldest record.
+#[derive(Deserialize)]
+pub(super) struct RecordsQuery {
+    stream: String,
+    from: Option<PositionToken>,
+    offset: Option<u64>,
+    time_ms: Option<u64>,
+    last: Option<u64>,
+    limit: Option<u64>,
+    /// `NAME` or `NAME=VALUE`.
+    header: Option<String>,
+    /// A part of the value, in any case of ASCII letters.
+    #[serde(default)]
+    text: String,
+}
+
+/// The records that were selected so far, and where the read continues.
+struct RecordPage<'a> {
+    selection: Selection,
+    text: &'a str,
+    records: Vec<JsonRecord>,
+    bytes: usize,
+    next: Position,
+}
+
+impl RecordPage<'_> {
+    fn is_full(&self) -> bool {
+        self.bytes >= PAGE_BYTES_MAX || self.selection.is_complete_at(self.next.offset)
+    }
+
+    fn add(&mut self, batch: &Batch) -> anyhow::Result<()> {
+        for record in batch.iter() {
+            if self.is_full() {
+                break;
+            }
+            let ((offset, record), time_ms) = (record?, batch.append_time_ms);
+            if contains(&record.value, self.text) && self.selection.admit(offset, time_ms, &record)
+            {
+                self.bytes += record.encoded_len();
+                self.records.push(JsonRecord::new(Some(self.next), offset, time_ms, &record));
+            }
+            self.next.offset = Offset::new(offset.get().saturating_add(1));
+        }
+        Ok(())
+    }
+}
+
+/// `text` must be in lower case.
+fn contains(value: &[u8], text: &str) -> bool {
+    text.is_empty() || String::from_utf8_lossy(&value.to_ascii_lowercase()).contains(text)
+}
+
+pub(super) async fn read(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Value> {
+    let header = query.header.as_deref().map(str::parse::<HeaderFilter>).transpose();
+    let headers = Vec::from_iter(header.map_err(|error| anyhow!(error))?);
+    let stream = monitor.open(&query.stream.parse()?).await?;
+    let mut reader = Reader::new(stream.client.clone(), read_options(&stream, query));
+    let Some(ReadEvent::Started { position, first_offset, next_offset, .. }) =
+        next_event(&mut reader, &stream).await?
+    else {
+        bail!("the Writer did not start the read");
+    };
+    let records_max = Some(query.limit.unwrap_or(u64::MAX).min(PAGE_RECORDS_MAX));
+    let end_offset = Some(next_offset);
+    let selection = Selection { headers, records_max, end_offset, ..Selection::default() };
+    let text = query.text.to_ascii_lowercase();
+    let mut page =
+        RecordPage { selection, text: &text, records: Vec::new(), bytes: 0, next: position };
+    let deadline = Instant::now() + SCAN_TIME;
+    while !page.is_full() && Instant::now() < deadline {
+        match next_event(&mut reader, &stream).await? {
+            Some(ReadEvent::Batches(it)) => {
+                it.batches.iter().try_for_each(|batch| page.add(batch))?;
+            }
+            // After a reconnect, the epoch may differ. The next request checks that.
+            Some(_) | None => break,
+        }
+    }
+    Ok(json!({
+        "records": page.records,
+        "start_offset": position.offset.get(),
+        "next": PositionToken(page.next),
+        "next_offset": page.next.offset.get(),
+        "first_offset": first_offset.get(),
+        "end_offset": next_offset.get(),
+    }))
+}
+
+fn read_options(stream: &StreamAccess, query: &RecordsQuery) -> Options {
+    let from = query.from.map(|token| token.0);
+    let offset = from.map(|from| from.offset).or(query.offset.map(Offset::new));
+    let start = offset.map(Start::Offset).or(query.time_ms.map(Start::TimeMs));
+    let start = start.unwrap_or(Start::LastRecords(query.last.unwrap_or(u64::MAX)));
+    Options {
+        stream_id: from.map(|from| from.stream_id),
+        epoch: from.map(|from| from.epoch),
+        fetcher: Some(stream.fetcher.clone()),
+        falls_back: true,
+        ..Options::new(stream.name.clone(), start)
+    }
+}
+
+/// Returns the next event other than an interruption.
+async fn next_event(
+    reader: &mut Reader,
+    stream: &StreamAccess,
+) -> anyhow::Result<Option<ReadEvent>> {
+    let mut cause = "no response from the Writer".to_owned();
+    let event = async {
+        loop {
+            match reader.next().await.transpose() {
+                Ok(Some(ReadEvent::Interrupted(reason))) => cause = reason,
+                other => return other,
+            }
+        }
+    };
+    let event = timeout(READ_TIMEOUT, event).await.ok();
+    event.context(cause)?.map_err(|error| match error {
+        Error::Refused(refusal) => explain_refusal(&stream.name, stream.access, &refusal),
+        Error::NoAnswer { .. } => error.into(),
+    })
+}

@@ -1,0 +1,141 @@
+// The page of one stream: its ranges, its consumers and its records.
+
+import {
+  address, ago, api, badge, bytes, command, count, h, link, live, number, pause, preview, quote, ratio,
+  recordBody, run, status, tile, time, tone, unavailable, visible,
+} from "./view.js";
+
+/** The number of records on a page, and the most that are kept while following. */
+const PAGE_LEN = 50;
+const FOLLOW_MS = 500;
+
+/** Shows the trimmed, shipped and live offsets, and below them how far each consumer has come. */
+function ranges(info, subscriptions) {
+  const shipped = Math.max(info.first_offset, info.shipped_offset);
+  const parts = [
+    ["trimmed", info.first_offset, "trimmed"],
+    ["shipped", shipped - info.first_offset, "in the object store"],
+    ["live", info.next_offset - shipped, "live in the log"],
+  ];
+  const sized = (selector, records) => {
+    const element = h(selector);
+    element.style.width = `${(100 * Math.min(records, info.next_offset)) / (info.next_offset || 1)}%`;
+    return element;
+  };
+  const consumer = (it) => it.streams.filter((row) => row.stream === info.name && row.state !== "STANDBY").map((row) => [
+    sized(`div.reader.${tone(row.state ?? it.state)}`, row.accepted_offset ?? 0),
+    h("div", link(it.name, "subscriptions", { name: it.name }), " ", badge(row.state ?? it.state),
+      h("span.muted", ` ${row.pod ?? "no pusher"}, at offset ${number(row.accepted_offset)}, lag ${number(row.lag_records)}`)),
+  ]);
+  const consumers = subscriptions.error ? [] : subscriptions.flatMap(consumer);
+  const isPartial = !subscriptions.error && subscriptions.some((it) => it.streams_omitted > 0);
+  return h("section.card",
+    h("div.spread.muted", h("span", "offset 0"), h("span", number(info.next_offset))),
+    h("div.bar", parts.map(([kind, records]) => records > 0 && sized(`span.${kind}`, records))),
+    h("div.row", parts.map(([kind, records, label]) => h("span", h(`span.swatch.${kind}`), `${number(records)} ${label}`))),
+    consumers,
+    subscriptions.error && h("p.muted", `The consumers cannot be shown: ${subscriptions.error}`),
+    isPartial ? h("p.muted", "Subscriptions with many streams appear only if this one is among their worst.")
+      : !subscriptions.error && !consumers.length && h("p.muted", "No subscription delivers this stream."));
+}
+
+function recordRow(name, record, open) {
+  const stamp = `${time(record.time_ms)}.${String(record.time_ms % 1000).padStart(3, "0")}`;
+  const element = h("details", h("summary", h("span", record.offset), h("time.muted", stamp), h("span", preview(record, 200))));
+  const body = () => h("div", recordBody(record), h("p", link("Link to this record", "stream", { name, record: record.offset })));
+  element.ontoggle = () => element.childElementCount === 1 && element.append(body());
+  element.open = open;
+  return element;
+}
+
+/** Returns where the records start. Without a start, a search covers the whole stream. */
+function startOf({ record, start, follow, header, text }) {
+  if (follow) return { last: header || text ? 0 : PAGE_LEN };
+  if (record ?? /^\d+$/.test(start)) return { offset: record ?? start };
+  if (!start) return header || text ? {} : { last: PAGE_LEN };
+  const [, amount, unit] = /^(\d+) ?([smhd])$/.exec(start) ?? [];
+  const time_ms = unit ? Date.now() - amount * { s: 1e3, m: 6e4, h: 36e5, d: 864e5 }[unit] : Date.parse(start);
+  return Number.isNaN(time_ms) ? null : { time_ms: Math.max(0, time_ms) };
+}
+
+/** Fills one page, with as many requests as a search needs. */
+async function browse(query, { rows, state }, signal) {
+  const { name, header, text } = query;
+  const cancelled = new AbortController();
+  const progress = h("progress");
+  const note = h("span.muted", "Reading…");
+  state.replaceChildren(progress, note, h("button", { onclick: () => cancelled.abort() }, "Cancel"));
+  let [start, first, page] = [startOf(query), null, null];
+  if (!start) return state.replaceChildren("Start at an offset, an age such as 15m, or a time such as 2026-11-24 18:30.");
+  try {
+    do {
+      const limit = PAGE_LEN - rows.childElementCount;
+      page = await api("records", { stream: name, header, text, limit, ...start }, AbortSignal.any([signal, cancelled.signal]));
+      if (page.error) return state.replaceChildren(page.error, link("Show the newest records", "stream", { name }));
+      [start, first] = [{ from: page.next }, first ?? page.start_offset];
+      rows.append(...page.records.map((it) => recordRow(name, it, `${it.offset}` === query.record)));
+      Object.assign(progress, { value: page.next_offset - first, max: page.end_offset - first || 1 });
+      note.textContent = `Searched ${number(page.next_offset - first)} of ${number(page.end_offset - first)} records`;
+    } while (rows.childElementCount < PAGE_LEN && page.next_offset < page.end_offset);
+  } catch (error) {
+    if (!cancelled.signal.aborted) throw error;
+    if (!page) return state.replaceChildren("Cancelled.");
+  }
+  const go = (label, start) => link(label, "stream", { name, header, text, start });
+  const [isFiltered, searched] = [header || text, count(page.next_offset - first, "record")];
+  const found = isFiltered ? `${number(rows.childElementCount)} found in ${searched}` : searched;
+  state.replaceChildren(h("div.row",
+    h("span.muted", cancelled.signal.aborted && "Cancelled. ", found),
+    !isFiltered && first > page.first_offset && [go("Oldest", page.first_offset), go("Earlier", Math.max(page.first_offset, first - PAGE_LEN))],
+    page.next_offset < page.end_offset && [go(isFiltered ? "Continue" : "Later", page.next_offset), link("Newest", "stream", { name })]));
+  if (page.end_offset === 0) rows.append(h("p", "The stream has no records yet. Append one:"), command(`pyramid stream append ${quote(name)} hello`));
+}
+
+/** Shows the newest records first. On a busy stream it jumps ahead, unless it filters. */
+async function follow(query, { rows, state }, signal) {
+  const { name, header, text } = query;
+  for (let start = startOf(query); ; ) {
+    const page = await api("records", { stream: name, header, text, ...start }, signal);
+    const behind = page.end_offset - page.next_offset;
+    state.replaceChildren(page.error ? `Retrying: ${page.error}` : h("span", h("span.badge.good", "following"), behind > PAGE_LEN && " The stream is faster than this page."));
+    if (!page.error) {
+      rows.prepend(...page.records.reverse().map((it) => recordRow(name, it, false)));
+      // A record that the user has opened stays.
+      [...rows.children].slice(PAGE_LEN).filter((it) => !it.open).forEach((it) => it.remove());
+      start = behind > PAGE_LEN && !header && !text ? { last: PAGE_LEN } : { from: page.next };
+    }
+    await pause(behind > 0 && start.from ? 0 : FOLLOW_MS, signal);
+  }
+}
+
+function filters(query) {
+  const field = (label, name, placeholder, type = "text") => h("label", label, h("input", { name, placeholder, type, value: query[name] ?? "" }));
+  const onsubmit = (event) => {
+    event.preventDefault();
+    const target = address("stream", { name: query.name, ...Object.fromEntries(new FormData(event.target, event.submitter)) });
+    if (location.hash === target) dispatchEvent(new Event("hashchange"));
+    location.hash = target;
+  };
+  return h("form.row", { onsubmit },
+    field("Start at", "start", "offset, 15m or a date"), field("Header", "header", "name=value"), field("Value contains", "text", "text", "search"),
+    h("button", "Show"), h("button", query.follow ? {} : { name: "follow", value: "1" }, query.follow ? "Stop following" : "Follow live"));
+}
+
+export function streamPage(query, signal) {
+  const summary = live(signal, async () => {
+    const [stream, { subscriptions }] = await Promise.all([api("stream", { stream: query.name }, signal), status(signal)]);
+    if (stream.error) return unavailable("The stream", stream.error);
+    const { info } = stream;
+    return [
+      h("div.tiles",
+        tile("Records", number(info.next_offset - info.first_offset), info.closed ? "closed for appends" : `last append ${ago(info.last_time_ms)}`),
+        tile("Size", bytes(stream.bytes), count(info.chunk_count, "chunk")),
+        tile("Compression", ratio(stream.compression), "of the newest chunk"),
+        tile("Retention", stream.retention)),
+      ranges(info, subscriptions),
+    ];
+  });
+  const parts = { rows: h("div"), state: h("div.row", { role: "status" }) };
+  run(() => (query.follow ? follow : browse)(query, parts, signal));
+  return [h("h1", visible(query.name ?? "")), summary, h("section.card", h("h2", "Records"), filters(query), parts.state, parts.rows)];
+}

@@ -1,0 +1,166 @@
+// The parts that all pages share.
+//
+// Names, records and messages are hostile. They reach the document only as text nodes, and the
+// content security policy forbids every way to parse a string as markup.
+
+const POLL_MS = 2000;
+/** The number of characters or bytes of a value that are shown. */
+const VALUE_LEN_MAX = 65536;
+
+/** Builds an element, such as `h("a.muted", {href}, "text")`. Empty children are left out. */
+export function h(selector, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const element = document.createElement(tag);
+  element.classList.add(...classes);
+  if (children[0]?.constructor === Object) Object.assign(element, children.shift());
+  element.append(...children.flat(Infinity).filter((child) => child || child === 0));
+  return element;
+}
+
+const parameters = (values) =>
+  new URLSearchParams(Object.entries(values).filter(([, value]) => value != null && value !== ""));
+export const address = (page, query = {}) => `#${page}?${parameters(query)}`;
+export const link = (text, page, query) => h("a", { href: address(page, query) }, text);
+
+/** Returns the response, or `{error}`. */
+export async function api(path, query, signal) {
+  try {
+    const response = await fetch(`api/${path}?${parameters(query)}`, { signal });
+    if (!response.ok) return { error: "This address has expired. Open the one that the console printed." };
+    return await response.json();
+  } catch {
+    signal.throwIfAborted();
+    return { error: "The console has stopped. Run `pyramid console` again." };
+  }
+}
+
+export const status = (signal) => api("status", {}, signal).then((it) => {
+  document.getElementById("source").textContent = it.source ?? "";
+  return it.error ? { writer: it, subscriptions: it } : it;
+});
+
+export async function pause(ms, signal) {
+  do await new Promise((resolve) => setTimeout(resolve, ms));
+  while (document.hidden && !signal.aborted);
+  signal.throwIfAborted();
+}
+
+/** Runs a task, which ends silently when its page is left. */
+export const run = (task) => task().catch((error) => {
+  if (error.name !== "AbortError") throw error;
+});
+
+/** Returns an element that is rendered again and again until the page is left. */
+export function live(signal, render) {
+  const element = h("div", h("p.muted", "Loading…"));
+  run(async () => {
+    for (;;) {
+      patch(element, h("div", await render()));
+      await pause(POLL_MS, signal);
+    }
+  });
+  return element;
+}
+
+/** Changes only the nodes that differ, so that the focus, the selection and the scrolling survive. */
+function patch(shown, next) {
+  const [before, after] = [[...shown.childNodes], [...next.childNodes]];
+  before.slice(after.length).forEach((node) => node.remove());
+  after.forEach((node, index) => {
+    const old = before[index];
+    if (!old) shown.append(node);
+    else if (node.hasChildNodes() && old.cloneNode().isEqualNode(node.cloneNode())) patch(old, node);
+    else if (!old.isEqualNode(node)) old.replaceWith(node);
+  });
+}
+
+export const number = (value) => (value == null ? "unknown" : value.toLocaleString("en-US"));
+export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
+export const rate = (value) => (value == null ? "…" : `${number(+value.toFixed(value < 10 ? 1 : 0))}/s`);
+export const ratio = (value) => (value == null ? "–" : `${value.toFixed(1)}×`);
+export const ago = (ms) => (ms ? `${duration((Date.now() - ms) / 1000)} ago` : "never");
+export const time = (ms) => new Date(ms).toLocaleString("sv-SE");
+
+export function bytes(value) {
+  const power = Math.min(5, Math.floor(Math.log2(value || 1) / 10));
+  return `${(value / 1024 ** power).toFixed(power && 1)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB"][power]}`;
+}
+
+export function duration(seconds) {
+  if (seconds == null) return "unknown";
+  const [unit, length] = [["d", 86400], ["h", 3600], ["min", 60]].find(([, it]) => seconds >= 2 * it) ?? ["s", 1];
+  return `${Math.max(0, Math.floor(seconds / length))} ${unit}`;
+}
+
+export function tone(state) {
+  if (/^(HALTED|NOT_READY|fenced|leaderless)/.test(state)) return "bad";
+  if (/^(CAUGHT_UP|DELIVERING|WAITING|PUSHING|leader|follower)/.test(state)) return "good";
+  return /^(STANDBY|ASKING)/.test(state) ? "plain" : "warn";
+}
+
+export const badge = (state) => h(`span.badge.${tone(state)}`, state.toLowerCase().replaceAll("_", " "));
+export const tile = (label, value, note, kind = "div.card") => h(kind, h("small", label), h("strong", value), h("small", note));
+export const unavailable = (what, error) => h("section.card.warn", h("h2", `${what} cannot be shown`), h("p", error));
+
+/** A heading that starts with `>`, or is `{number: element}`, has numbers. */
+export function table(headings, rows) {
+  const isNumber = headings.map((it) => Boolean(it.number ?? it.startsWith?.(">")));
+  const cell = (tag) => (content, index) => h(isNumber[index] ? `${tag}.number` : tag, content);
+  const labels = headings.map((it) => it.number ?? it.replace?.(">", "") ?? it);
+  const body = h("tbody", rows.map((row) => h("tr", row.map(cell("td")))));
+  return h("div.scroll", h("table", h("thead", h("tr", labels.map(cell("th")))), body));
+}
+
+export const quote = (word) => (/^[\w./:@+,][\w./:@+,-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+
+export function command(text) {
+  const onclick = async ({ target }) => {
+    await navigator.clipboard.writeText(target.previousSibling.textContent);
+    target.textContent = "Copied";
+  };
+  return h("div.command", h("pre", text), h("button", { onclick }, "Copy"));
+}
+
+/** Makes characters visible that would reorder the text around them. */
+export const visible = (text) =>
+  text.replace(/[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g, (it) => `\\u${it.charCodeAt(0).toString(16).padStart(4, "0")}`);
+
+const hex = (binary) => [...binary].map((it) => it.charCodeAt(0).toString(16).padStart(2, "0")).join(" ");
+
+/** Returns the start of a value or a header, on one line. */
+export const preview = ({ value, value_base64 }, length) =>
+  value == null ? `hex ${hex(atob(value_base64).slice(0, length / 3))}` : visible(value.slice(0, length));
+
+function hexDump(binary) {
+  const line = (part, index) =>
+    `${(index * 16).toString(16).padStart(6, "0")}  ${hex(part).padEnd(47)}  ${part.replace(/[^ -~]/g, ".")}`;
+  return binary.match(/[^]{1,16}/g).map(line).join("\n");
+}
+
+/** Indents JSON without converting it, because that would round large numbers. */
+function indent(text) {
+  try {
+    JSON.parse(text);
+  } catch {
+    return text;
+  }
+  let depth = 0;
+  const newline = (change) => `\n${"  ".repeat(Math.min((depth += change), 40))}`;
+  const layout = { "{": 1, "[": 1, ",": 0 };
+  return text.replace(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+    if (token in layout) return token + newline(layout[token]);
+    return token === "}" || token === "]" ? newline(-1) + token : token === ":" ? ": " : token.trim();
+  });
+}
+
+/** Shows the headers and the value of a record. */
+export function recordBody(record) {
+  const whole = record.value ?? atob(record.value_base64);
+  const shown = whole.slice(0, VALUE_LEN_MAX);
+  const header = (it) => h("p", h("code.muted", `${visible(it.name)}: `), h("code", preview(it, 3 * VALUE_LEN_MAX)));
+  return [
+    record.headers.map(header),
+    whole ? h("pre", { tabIndex: 0 }, record.value == null ? hexDump(shown) : visible(indent(shown))) : h("p.muted", "The value is empty."),
+    shown !== whole && h("p.muted", "Only the first 64 KiB are shown. `pyramid stream read` prints the whole value."),
+  ];
+}
