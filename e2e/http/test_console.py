@@ -58,18 +58,20 @@ class Console(TestCase):
         self.pyramid("stream", "seal", "orders", "--wait")
         self.pyramid("stream", "append", "orders", input=f"{POISON}\n" + "\n".join(ORDERS.splitlines()[:900]))
         self.shows("dev-orders is halted")
-        self.shows("pyramid sub skip dev-orders --stream orders --offset 4000")
+        self.shows("pyramid sub skip dev-orders --stream=orders --offset=4000")
         self.screenshot("overview")
         self.click("record 4000 of orders")
         self.shows('"order": 12345678901234567890,')
-        self.shows("4,000 in the object store")
+        self.shows("4,000 shipped to the object store")
         self.shows(re.compile(r"Compression\d+\.\d×"))
         self.screenshot("stream")
 
         self.page.keyboard.press("/")
-        self.page.keyboard.type('"ORDER":3999,')
+        self.page.keyboard.type('"ORDER": 3999,')
         self.page.keyboard.press("Enter")
         self.shows("1 found in 4,901 records")
+        expect(self.page.get_by_label("Value contains")).to_be_focused()
+        self.check_filters()
         self.click("Subscriptions")
         self.shows('"total_cents": "free"')
         self.screenshot("subscriptions")
@@ -93,6 +95,23 @@ class Console(TestCase):
         self.pyramid("stream", "append", "orders", input=ORDERS * 5 + "newest")
         expect(rows.first).to_contain_text("newest")
         expect(rows).to_have_count(50)
+        self.pyramid("stream", "rm", "orders", "--yes")
+        self.pyramid("stream", "create", "orders")
+        self.pyramid("stream", "append", "orders", "recreated")
+        expect(rows.first).to_contain_text("recreated")
+
+    def check_filters(self):
+        for start, header, expected in [("3990", "source=shop", "10 found in 911 records"), ("1h", "source", "50 found in 50 ")]:
+            for label, value in [("Start at", start), ("Header", header), ("Value contains", "")]:
+                self.page.get_by_label(label).fill(value)
+            self.click("Show", "button")
+            self.shows(expected)
+        # The requests of this search get no response.
+        self.page.route("**/api/records?*", lambda _: None)
+        self.click("Continue")
+        self.click("Cancel", "button")
+        self.shows("Cancelled.")
+        self.page.unroute("**/api/records?*")
 
     def test_hostile_records_are_only_text(self):
         self.start("orders", "--database=orders.db", f"--reject={HOSTILE}")
@@ -110,9 +129,10 @@ class Console(TestCase):
         self.page.emulate_media(color_scheme="dark")
         for page in ["Overview", "Subscriptions", "Streams"]:
             self.click(page)
+            expect(self.main.locator("h1")).to_have_text(page)
             self.shows(HOSTILE)
             self.assertFalse(self.page.evaluate("document.documentElement.scrollWidth > innerWidth"), page)
-        self.click("script")
+        self.click("onerror")
         expect(self.main.locator("summary")).to_have_count(3)
         for row in self.main.locator("summary").all():
             row.press("Enter")

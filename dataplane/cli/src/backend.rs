@@ -41,6 +41,12 @@ impl BackendArgs {
         Ok(Backend::Writer(Box::new(self.writer.target()?)))
     }
 
+    /// Returns the flags with which another command selects the same system.
+    pub(crate) fn to_flags(&self) -> Vec<String> {
+        let flags = self.writer.flags().into_iter().chain(self.cluster.flags());
+        flags.filter_map(|(name, value)| Some(format!("--{name}={}", value?))).collect()
+    }
+
     /// Returns the value of `-n` if it is a number. Namespaces can have such names, so the long
     /// form of the flag is not reported.
     pub(crate) fn numeric_short_namespace(&self) -> Option<u64> {

@@ -95,6 +95,15 @@ impl Args {
         kubeconfig.is_some() || names.into_iter().any(Option::is_some)
     }
 
+    pub(crate) fn flags(&self) -> Vec<(&'static str, Option<String>)> {
+        vec![
+            ("kubeconfig", self.kubeconfig.as_ref().map(|it| it.display().to_string())),
+            ("context", self.context.clone()),
+            ("namespace", self.namespace.clone()),
+            ("service-account", self.service_account.clone()),
+        ]
+    }
+
     /// Returns the value of `--namespace`.
     pub(crate) fn namespace_flag(&self) -> Option<&str> {
         self.namespace.as_deref()

@@ -160,6 +160,16 @@ impl Args {
         !self.writer.is_empty()
     }
 
+    pub(crate) fn flags(&self) -> Vec<(&'static str, Option<String>)> {
+        let path = |path: &Option<PathBuf>| path.as_ref().map(|it| it.display().to_string());
+        vec![
+            ("writer", self.has_writer_flag().then(|| self.writer.join(","))),
+            ("admin", self.admin.as_ref().map(|it| it.join(","))),
+            ("tls", path(&self.tls)),
+            ("data-dir", path(&self.data_dir)),
+        ]
+    }
+
     pub(crate) fn data_dir(&self) -> &Path {
         self.data_dir.as_deref().unwrap_or(Path::new(DATA_DIR))
     }

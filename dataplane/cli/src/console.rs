@@ -1,8 +1,8 @@
 //! `pyramid console`: a read-only web page about a Writer or a cluster.
 //!
 //! The page (`console/app.js`) polls a small JSON API. The [`monitor`] gathers the status as the
-//! other commands do, and [`records`] reads one page of a stream per request. No request outlives a
-//! few seconds, so a change of leader or a cancelled search needs no cleanup.
+//! other commands do, and [`records`] reads one page of a stream per request. No request keeps any
+//! state, so a change of leader or a cancelled search needs no cleanup.
 //!
 //! Every path starts with a random token, because other users and web pages can reach loopback.
 
@@ -67,6 +67,11 @@ pub(crate) struct Args {
     #[command(flatten)]
     backend: BackendArgs,
 
+    /// On Kubernetes, the Writer whose replicas are shown, as NAME or NAMESPACE/NAME. Default: the
+    /// one that the namespace has or uses.
+    #[arg(value_name = "WRITER")]
+    writer_name: Option<String>,
+
     /// Port on 127.0.0.1. Default: a free one.
     #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
     port: u16,
@@ -80,9 +85,12 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
+    let flags = args.backend.to_flags();
     let source = match args.backend.resolve()? {
         Backend::Writer(target) => Source::Writer(target),
-        Backend::Cluster(cluster) => Source::Cluster(Box::new(cluster.open().await?)),
+        Backend::Cluster(cluster) => {
+            Source::Cluster(Box::new(cluster.open().await?), args.writer_name)
+        }
     };
     let console = Console::bind(args.port).await?;
     let (url, interrupt) = (console.url(), ShutdownSignal::listen()?);
@@ -91,7 +99,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     if !args.no_open {
         open_browser(&url);
     }
-    let monitor = Monitor::new(source, args.chunks);
+    let monitor = Monitor::new(source, flags, args.chunks);
     monitor.start();
     tokio::select! {
         () = interrupt.wait() => Ok(()),
@@ -127,8 +135,12 @@ impl Console {
     }
 
     /// Serves forever, and contacts `source` only once the page has been opened.
-    pub(crate) async fn serve_on_demand(self, source: Source) -> anyhow::Result<()> {
-        self.serve(Monitor::new(source, ChunkArgs::default())).await
+    pub(crate) async fn serve_on_demand(
+        self,
+        source: Source,
+        flags: Vec<String>,
+    ) -> anyhow::Result<()> {
+        self.serve(Monitor::new(source, flags, ChunkArgs::default())).await
     }
 
     async fn serve(self, monitor: Monitor) -> anyhow::Result<()> {

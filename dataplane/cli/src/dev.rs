@@ -470,7 +470,7 @@ impl StartupContext<'_> {
                 running.tls.display()
             ));
         }
-        let url = serve_console(args.console_port, &running, tasks, stop).await?;
+        let url = serve_console(args, &running, tasks, stop).await?;
         let banner = banner(&running, &url, dir, &plan, &provisioned);
         match output.print_all(banner.lines(), [StartupInfo { running: &running, console: &url }]) {
             // Keep running even if the parent process has closed standard output.
@@ -516,15 +516,20 @@ struct StartupInfo<'a> {
 
 /// Starts the console, and returns its address.
 async fn serve_console(
-    port: u16,
+    args: &Args,
     running: &DevInfo,
     tasks: &mut JoinSet<anyhow::Result<()>>,
     stop: &CancellationToken,
 ) -> anyhow::Result<String> {
-    let console = Console::bind(port).await.context("--console-port").map_err(hint_port_in_use)?;
+    let console = Console::bind(args.console_port)
+        .await
+        .context("--console-port")
+        .map_err(hint_port_in_use)?;
     let (url, stop) = (console.url(), stop.clone());
     let source = Source::Writer(Box::new(WriterTarget::for_dev(running.clone())));
-    let serving = Box::pin(console.serve_on_demand(source));
+    let data_dir = Some(&args.data_dir).filter(|it| *it != Path::new(DATA_DIR));
+    let flags = Vec::from_iter(data_dir.map(|it| format!("--data-dir={}", it.display())));
+    let serving = Box::pin(console.serve_on_demand(source, flags));
     tasks.spawn(async move { stop.run_until_cancelled(serving).await.unwrap_or(Ok(())) });
     Ok(url)
 }

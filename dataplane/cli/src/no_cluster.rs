@@ -19,6 +19,10 @@ impl Args {
         false
     }
 
+    pub(crate) fn flags(&self) -> Vec<(&'static str, Option<String>)> {
+        Vec::new()
+    }
+
     pub(crate) fn namespace_flag(&self) -> Option<&str> {
         None
     }
@@ -44,7 +48,7 @@ impl Cluster {
         match *self {}
     }
 
-    pub(crate) async fn replica_report(&self) -> anyhow::Result<WriterReport> {
+    pub(crate) async fn replica_report(&self, _: Option<&str>) -> anyhow::Result<WriterReport> {
         match *self {}
     }
 

@@ -39,7 +39,9 @@ pub fn shell_quote(word: &str) -> Cow<'_, str> {
     if !word.is_empty() && word.chars().all(is_plain) {
         return Cow::Borrowed(word);
     }
-    Cow::Owned(format!("'{}'", word.replace('\'', "'\\''")))
+    // fish reads a backslash inside of single quotes as an escape, so it goes outside of them too.
+    let parts: Vec<_> = word.split('\\').map(|part| part.replace('\'', r"'\''")).collect();
+    Cow::Owned(format!("'{}'", parts.join(r"'\\'")))
 }
 
 /// Matches C0, DEL and C1, the Unicode line and paragraph separators, and the bidirectional
@@ -87,6 +89,7 @@ mod tests {
             (".pyramid/a-b_1", ".pyramid/a-b_1"),
             ("my data", "'my data'"),
             ("it's", "'it'\\''s'"),
+            (r"a\'b", r"'a'\\''\''b'"),
             ("", "''"),
         ] {
             assert_eq!(shell_quote(word), expected);

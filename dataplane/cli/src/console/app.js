@@ -4,18 +4,22 @@
 
 import { streamPage } from "./stream.js";
 import {
-  address, ago, api, badge, bytes, command, count, duration, h, link, live, number, quote, rate, ratio,
-  recordBody, status, table, tile, time, tone, unavailable, visible,
+  address, ago, api, badge, bytes, command, count, duration, h, link, live, number, rate, ratio,
+  recordBody, rememberFocus, restoreFocus, status, table, tile, time, tone, unavailable,
 } from "./view.js";
 
 /** The number of subscriptions that a page shows in detail. */
 const CARDS_MAX = 30;
-/** The age of the oldest unread record, and of the recovery point, from which they are problems. */
+/** The age from which the oldest unread record is a problem. */
 const LAG_SECONDS_MAX = 60;
-const RECOVERY_POINT_SECONDS_MAX = 60;
+/** The longest interval at which a Writer can be set to archive its log, and a minute more. */
+const RECOVERY_POINT_SECONDS_MAX = 660;
+/** The age from which a list of streams has no current rate. */
+const LIST_AGE_MS_MAX = 30000;
 
 const fullName = (it) => (it.namespace ? `${it.namespace}/${it.name}` : it.name);
 const isFailing = (row) => /^(HALTED|RETRYING)/.test(row.state);
+const expiring = (it) => it.streams.reduce((sum, row) => Math.max(sum, row.expiring_records), 0);
 
 /** Returns what is wrong with a subscription, or nothing. */
 function problem(it) {
@@ -24,63 +28,69 @@ function problem(it) {
     HALTED: "is halted",
     NOT_READY: "is not ready",
     PAUSED: "is paused",
-    RETRYING: "is failing",
+    RETRYING: "is retrying",
     NO_PUSHER: it.lag_records !== 0 && "has no consumer",
     UNKNOWN: "has an unknown lag",
     DELIVERING: it.lag_seconds > LAG_SECONDS_MAX && `is ${lag}`,
   };
-  return texts[it.state];
+  return texts[it.state] || (expiring(it) > 0 && "is about to lose records");
 }
 
-const severity = (it) => (tone(it.state) === "bad" ? 2 : problem(it) ? 1 : 0);
+const severity = (it) => (tone(it.state) === "bad" || expiring(it) ? 2 : problem(it) ? 1 : 0);
 const worstFirst = (all) => all.toSorted((a, b) => severity(b) - severity(a) || b.lag_records - a.lag_records);
 
 /** Explains a failing stream. The commands are built here, because a message can quote a record. */
 function failure(subscription, row) {
-  const [name, offset] = [quote(fullName(subscription)), row.accepted_offset];
-  if (row.state !== "HALTED_REJECTED") return h("p", h("strong", `${row.stream}: `), visible(row.message));
+  const [name, offset] = [[fullName(subscription)], row.accepted_offset];
+  if (row.state !== "HALTED_REJECTED") return h("p", h("strong", row.stream, row.retrying_seconds != null && `, for ${duration(row.retrying_seconds)}`, ": "), row.message);
   const reason = row.message.replace(/^the application rejected the record at offset \d+: /, "").replace(/; fix the cause and run `pyramid sub retry [^]*$/, "");
   return [
-    h("p", "The application rejected ", link(`record ${offset} of ${row.stream}`, "stream", { name: row.stream, record: offset }), ": ", h("strong", visible(reason))),
+    h("p", "The application rejected ", link(`record ${offset} of ${row.stream}`, "stream", { name: row.stream, record: offset }), ": ", h("strong", reason)),
     h("p.muted", "Fix the cause and deliver it again, or continue without it:"),
-    command(`pyramid sub retry ${name}`),
-    command(`pyramid sub skip ${name} --stream ${quote(row.stream)} --offset ${offset} --reason TEXT`),
+    command("sub retry", name),
+    command("sub skip", name, { stream: row.stream, offset, reason: "TEXT" }),
   ];
 }
 
 function advice(it) {
-  const name = quote(fullName(it));
-  const failing = it.streams.find(isFailing);
-  if (failing?.state === "HALTED_REJECTED") return failure(it, failing);
-  if (it.state === "PAUSED") return command(`pyramid sub resume ${name}`);
+  const [name, failing] = [[fullName(it)], it.streams.find(isFailing)];
+  const loss = expiring(it) > 0 && h("p", h("strong", `Retention has removed or will soon remove ${count(expiring(it), "unread record")}.`), " Raise it first.");
+  if (failing?.state === "HALTED_REJECTED") return [loss, failure(it, failing)];
+  if (it.state === "PAUSED") return [loss, command("sub resume", name)];
   const text = it.state === "NO_PUSHER" ? "No pusher is attached. Start the application." : it.message;
-  return [failing ? failure(it, failing) : h("p", text), command(`pyramid sub status ${name}`)];
+  return [loss, failing ? failure(it, failing) : h("p", text), command("sub status", name)];
 }
 
 function overview(_, signal) {
+  // A long list of streams must not hold back the news about everything else.
+  const totals = () => Promise.race([
+    api("streams", { totals: true }, signal),
+    new Promise((resolve) => setTimeout(resolve, 3000, { error: "They are still being listed." })),
+  ]);
   return [h("h1", "Overview"), live(signal, async () => {
-    const [{ writer, subscriptions }, streams] = await Promise.all([status(signal), api("streams", { totals: true }, signal)]);
+    const [{ writer, subscriptions }, streams] = await Promise.all([status(signal), totals()]);
     const all = subscriptions.error ? [] : worstFirst(subscriptions);
     const archiveSeconds = streams.recovery_point_ms ? (Date.now() - streams.recovery_point_ms) / 1000 : 0;
     const card = (kind, title, ...content) => h(`section.card.${kind}`, h("h2", title), content);
     const problems = [
-      writer.notes?.length && card("bad", "The Writer needs attention", writer.notes.map((it) => h("p", it)), command("pyramid replica list")),
+      writer.notes?.length && card("bad", "The Writer needs attention", writer.notes.map((it) => h("p", it)), command("replica list")),
       writer.store_error && card("bad", "The object store is failing", h("p", writer.store_error), h("p", "Appends stop when the log is full. Check the credentials and the network of the Writer.")),
       archiveSeconds > RECOVERY_POINT_SECONDS_MAX && card("warn", "The archive is behind", h("p", `A loss of all volumes would lose the last ${duration(archiveSeconds)}. Check the Writer's log.`)),
       all.filter(problem).slice(0, CARDS_MAX).map((it) =>
         card(severity(it) > 1 ? "bad" : "warn", [link(it.name, "subscriptions", { name: it.name }), ` ${problem(it)}`], advice(it))),
+      streams.notes?.length && card("warn", "Some streams are not shown", streams.notes.map((it) => h("p", it))),
       writer.error && unavailable("The replicas", writer.error),
       subscriptions.error && unavailable("The subscriptions", subscriptions.error),
       streams.error && unavailable("The streams", streams.error),
     ].flat().filter(Boolean);
-    const known = (value) => (streams.error ? "unknown" : value);
+    const known = (value) => (streams.error || streams.age_ms > LIST_AGE_MS_MAX || (!streams.count && streams.notes.length) ? "unknown" : value);
     const storeState = writer.store_error == null ? ["unknown", ""] : writer.store_error ? ["failing", ".bad"] : ["healthy", ".good"];
     return [
       problems.length ? problems : card("good", "Everything is well", h("p.muted", "The replicas are healthy, and no subscription needs attention.")),
       h("div.tiles",
         tile("Records appended", known(rate(streams.rate)), "in all streams"),
         tile("Streams", known(link(number(streams.count), "streams")), known(`${bytes(streams.bytes ?? 0)} stored`)),
-        tile("Recovery point", known(duration(archiveSeconds)), "is not in the bucket yet"),
+        tile("Recovery point", known(duration(archiveSeconds)), known(archiveSeconds ? "of appends are not archived yet" : "everything is archived")),
         tile("Object store", storeState[0], writer.store, `div.card${storeState[1]}`)),
       writer.replicas && h("section.card", h("h2", "Replicas"), table(["Replica", "Role", "Address", ">Log entries behind"],
         writer.replicas.map((it) => [it.id, badge(it.role), it.address ?? it.pod, number(it.lag)]))),
@@ -106,15 +116,16 @@ function streams(query, signal) {
   };
   const sorted = (label, sort) => Object.assign(link(label, "streams", { ...query, sort, page: null }), { ariaCurrent: (query.sort ?? "name") === sort || null });
   const row = ({ info, ...it }) => [
-    [link(visible(info.name), "stream", { name: info.name }), info.closed && " (closed)"], rate(it.rate), number(info.next_offset - info.first_offset),
+    [link(info.name, "stream", { name: info.name }), info.closed && " (closed)"], rate(it.rate), number(info.next_offset - info.first_offset),
     bytes(it.bytes), ratio(it.compression), ago(info.last_time_ms), it.retention,
   ];
   const list = (signal, page) => live(signal, async () => {
     const found = await api("streams", { search: query.search, sort: query.sort, page }, signal);
     if (found.error) return unavailable("The streams", found.error);
     const notes = found.notes.map((it) => h("p.muted", it));
-    if (!found.count) return h("section.card", h("p", "There is no stream that you may see. Create one:"), command("pyramid stream create orders"), notes);
+    if (!found.count) return h("section.card", h("p", "There is no stream that you may see. Create one:"), command("stream create", ["orders"]), notes);
     if (!found.matches) return h("section.card", h("p", `None of the ${count(found.count, "stream")} has this in its name.`));
+    if (!found.streams.length) return h("section.card", link("Back to the first page", "streams", { ...query, page: null }));
     const [first, last] = [page * found.page_len, page * found.page_len + found.streams.length];
     const numbers = [["Rate", "rate"], ["Records", "records"], ["Size", "size"]].map((it) => ({ number: sorted(...it) }));
     return h("section.card",
@@ -137,7 +148,7 @@ function chart(points) {
   const runs = [[]];
   for (const [ms, lag] of points) {
     if (lag == null) runs.push([]);
-    else runs.at(-1).push([(1000 * (ms - start)) / (end - start || 1), 99 - (95 * lag) / (peak || 1)]);
+    else runs.at(-1).push([(1000 * (ms - start)) / (end - start || 1), 96 - (80 * lag) / (peak || 1)]);
   }
   const [svg, path] = ["svg", "path"].map((tag) => document.createElementNS("http://www.w3.org/2000/svg", tag));
   path.setAttribute("d", runs.filter((it) => it.length).map((it) => `M${it[0][0]},110 L${it.join(" ")} V110`).join(" "));
@@ -145,7 +156,8 @@ function chart(points) {
   Object.entries(attributes).forEach(([name, value]) => svg.setAttribute(name, value));
   svg.append(path);
   const isKnown = points.some(([, lag]) => lag != null);
-  return [svg, h("div.spread.muted", h("span", time(start)), h("span", isKnown ? `Lag, at most ${count(peak, "record")}` : "The lag is unknown"), h("span", "now"))];
+  const title = h("p.muted", isKnown ? `Lag over time, at most ${count(peak, "record")}` : "The lag is unknown");
+  return [title, svg, h("div.spread.muted", h("span", time(start)), h("span", "now"))];
 }
 
 async function subscriptionCard(it, signal) {
@@ -156,7 +168,7 @@ async function subscriptionCard(it, signal) {
     const [cause, ...commands] = failure(it, row);
     return [cause, error ? h("p.muted", `The record cannot be shown: ${error}`) : records.map(recordBody), commands];
   });
-  const row = (row) => [link(row.stream, "stream", { name: row.stream }), row.pod ?? "none", row.state && badge(row.state), number(row.accepted_offset), number(row.lag_records), duration(row.lag_seconds)];
+  const row = (row) => [link(row.stream, "stream", { name: row.stream }), row.pod ?? "none", row.state && badge(row.state), row.accepted_offset ?? "unknown", number(row.lag_records), duration(row.lag_seconds)];
   return h(["section.card", "section.card.warn", "section.card.bad"][severity(it)],
     h("h2", link(it.name, "subscriptions", { name: it.name }), " ", badge(it.state)),
     h("p.muted", it.lag_records ? `${count(it.lag_records, "record")} behind, the oldest for ${duration(it.lag_seconds)}` : it.lag_records === 0 && "No record is waiting",
@@ -179,7 +191,7 @@ function subscriptions({ name }, signal) {
 }
 
 const PAGES = new Map(Object.entries({ overview, streams, stream: streamPage, subscriptions }));
-let leaving = new AbortController();
+let [leaving, shownPage] = [new AbortController(), null];
 
 function show() {
   leaving.abort();
@@ -187,8 +199,11 @@ function show() {
   const [wanted, search] = location.hash.slice(1).split("?");
   const page = PAGES.has(wanted) ? wanted : "overview";
   const main = document.querySelector("main");
+  rememberFocus(page === shownPage);
+  shownPage = page;
   main.replaceChildren(...PAGES.get(page)(Object.fromEntries(new URLSearchParams(search)), leaving.signal));
   main.focus({ preventScroll: true });
+  restoreFocus();
   document.title = `${main.firstChild.textContent} · Pyramid`;
   for (const tab of document.querySelectorAll("nav a")) tab.ariaCurrent = tab.hash.startsWith(`#${page}`) ? "page" : null;
   status(leaving.signal).catch(() => {});

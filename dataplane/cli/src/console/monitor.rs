@@ -10,7 +10,7 @@ use anyhow::{Context, anyhow};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Clock, StreamName, SystemClock};
+use pyramid_protocol::{Clock, StreamName, SystemClock, millis};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
@@ -23,7 +23,7 @@ use crate::connection::{ChunkArgs, WriterTarget};
 use crate::stream::control::{retention_text, to_json};
 use crate::{replica, sub};
 
-/// The pause between two samples. It is at least twice as long as the last one took.
+/// The pause between two samples. It grows to twice the time of a slow one, up to 10 s.
 const INTERVAL: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(120);
@@ -38,11 +38,14 @@ const OPEN_STREAMS_MAX: usize = 4 * PAGE_LEN;
 /// The system that a console shows.
 pub(crate) enum Source {
     Writer(Box<WriterTarget>),
-    Cluster(Box<Cluster>),
+    /// A namespace, and the name of its Writer if there are several.
+    Cluster(Box<Cluster>, Option<String>),
 }
 
 pub(super) struct Monitor {
     source: Source,
+    /// The flags that suggested commands need to reach the source.
+    flags: Vec<String>,
     chunks: ChunkArgs,
     /// Wake the samplers. Streams are listed only while a page asks, because there may be many.
     status_wanted: Notify,
@@ -116,28 +119,28 @@ impl Source {
     fn label(&self) -> String {
         match self {
             Self::Writer(target) => format!("Writer {}", target.writers().join(", ")),
-            Self::Cluster(cluster) => cluster.label(),
+            Self::Cluster(cluster, _) => cluster.label(),
         }
     }
 
     async fn writer(&self) -> anyhow::Result<Value> {
         Ok(json!(match self {
             Self::Writer(target) => replica::list::report(target).await?,
-            Self::Cluster(cluster) => cluster.replica_report().await?,
+            Self::Cluster(cluster, name) => cluster.replica_report(name.as_deref()).await?,
         }))
     }
 
     async fn subscriptions(&self) -> anyhow::Result<Vec<Value>> {
         match self {
             Self::Writer(target) => sub::statuses_of_writer(target).await,
-            Self::Cluster(cluster) => sub::statuses_of_cluster(cluster).await,
+            Self::Cluster(cluster, _) => sub::statuses_of_cluster(cluster).await,
         }
     }
 
     async fn streams(&self) -> anyhow::Result<(Vec<pb::StreamInfo>, Vec<String>)> {
         match self {
             Self::Writer(target) => Ok((target.list_streams("").await?, Vec::new())),
-            Self::Cluster(cluster) => cluster.visible_streams().await,
+            Self::Cluster(cluster, _) => cluster.visible_streams().await,
         }
     }
 }
@@ -155,9 +158,10 @@ async fn pause_after(start: Instant) {
 }
 
 impl Monitor {
-    pub(super) fn new(source: Source, chunks: ChunkArgs) -> Self {
+    pub(super) fn new(source: Source, flags: Vec<String>, chunks: ChunkArgs) -> Self {
         Self {
             source,
+            flags,
             chunks,
             status_wanted: Notify::new(),
             streams_wanted: Notify::new(),
@@ -189,6 +193,7 @@ impl Monitor {
             add_histories(&mut histories, subscriptions.as_deref_mut().ok(), SystemClock.wall_ms());
             self.status.send_replace(Some(json!({
                 "source": self.source.label(),
+                "flags": self.flags,
                 "writer": or_error(writer),
                 "subscriptions": or_error(subscriptions.map(Value::Array)),
             })));
@@ -231,6 +236,7 @@ impl Monitor {
             "streams": rows,
             "matches": found.len(),
             "page_len": PAGE_LEN,
+            "age_ms": millis(list.listed_at.elapsed()),
             "count": list.streams.len(),
             "rate": list.streams.iter().map(|(_, rate)| *rate).sum::<Option<f64>>(),
             "bytes": infos().map(size).fold(0, u64::saturating_add),
@@ -262,7 +268,7 @@ impl Monitor {
         }
         let (target, full_name) = match &self.source {
             Source::Writer(target) => ((**target).clone(), name.clone()),
-            Source::Cluster(cluster) => Box::pin(cluster.resolve_stream(name)).await?,
+            Source::Cluster(cluster, _) => Box::pin(cluster.resolve_stream(name)).await?,
         };
         let neighbour = self.open_streams.lock().values().find(|it| it.can_serve(&target)).cloned();
         let access = match neighbour {
@@ -317,8 +323,8 @@ impl StreamList {
             let Self { streams, listed_at: before, .. } = previous?;
             let index = streams.binary_search_by(|(old, _)| old.name.cmp(&info.name)).ok();
             let old = index.and_then(|index| streams.get(index)).map(|(old, _)| old);
-            let old = old.filter(|old| old.stream_id == info.stream_id);
-            let appended = info.next_offset.saturating_sub(old.map_or(0, |old| old.next_offset));
+            let old = old.filter(|old| old.stream_id == info.stream_id)?;
+            let appended = info.next_offset.saturating_sub(old.next_offset);
             Some(appended as f64 / (listed_at - *before).as_secs_f64())
         };
         let streams = infos.into_iter().map(|info| (rate(&info), info));

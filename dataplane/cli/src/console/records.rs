@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -124,7 +124,7 @@ pub(super) struct RecordsQuery {
     limit: Option<u64>,
     /// `NAME` or `NAME=VALUE`.
     header: Option<String>,
-    /// A part of the value, in any case of ASCII letters.
+    /// A part of the value. Case and whitespace are ignored, because the page indents JSON.
     #[serde(default)]
     text: String,
 }
@@ -160,17 +160,36 @@ impl RecordPage<'_> {
     }
 }
 
-/// `text` must be in lower case.
-fn contains(value: &[u8], text: &str) -> bool {
-    text.is_empty() || String::from_utf8_lossy(&value.to_ascii_lowercase()).contains(text)
+fn normalize(text: &str) -> String {
+    text.to_lowercase().split_whitespace().collect()
 }
 
+/// `text` must be normalized.
+fn contains(value: &[u8], text: &str) -> bool {
+    text.is_empty() || normalize(&String::from_utf8_lossy(value)).contains(text)
+}
+
+/// The same request cannot succeed later.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Refused(String);
+
+/// Returns a page, or an error that is marked if a retry cannot help.
 pub(super) async fn read(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Value> {
+    match read_page(monitor, query).await {
+        Err(error) if error.is::<Refused>() => {
+            Ok(json!({ "error": error.to_string(), "refused": true }))
+        }
+        other => other,
+    }
+}
+
+async fn read_page(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Value> {
     let header = query.header.as_deref().map(str::parse::<HeaderFilter>).transpose();
-    let headers = Vec::from_iter(header.map_err(|error| anyhow!(error))?);
+    let headers = Vec::from_iter(header.map_err(|error| Refused(error.to_owned()))?);
     let stream = monitor.open(&query.stream.parse()?).await?;
     let mut reader = Reader::new(stream.client.clone(), read_options(&stream, query));
-    let Some(ReadEvent::Started { position, first_offset, next_offset, .. }) =
+    let Some(ReadEvent::Started { position, first_offset, next_offset, is_stale }) =
         next_event(&mut reader, &stream).await?
     else {
         bail!("the Writer did not start the read");
@@ -178,7 +197,7 @@ pub(super) async fn read(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Res
     let records_max = Some(query.limit.unwrap_or(u64::MAX).min(PAGE_RECORDS_MAX));
     let end_offset = Some(next_offset);
     let selection = Selection { headers, records_max, end_offset, ..Selection::default() };
-    let text = query.text.to_ascii_lowercase();
+    let text = normalize(&query.text);
     let mut page =
         RecordPage { selection, text: &text, records: Vec::new(), bytes: 0, next: position };
     let deadline = Instant::now() + SCAN_TIME;
@@ -197,6 +216,7 @@ pub(super) async fn read(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Res
         "next": PositionToken(page.next),
         "next_offset": page.next.offset.get(),
         "first_offset": first_offset.get(),
+        "is_stale": is_stale,
         "end_offset": next_offset.get(),
     }))
 }
@@ -231,7 +251,9 @@ async fn next_event(
     };
     let event = timeout(READ_TIMEOUT, event).await.ok();
     event.context(cause)?.map_err(|error| match error {
-        Error::Refused(refusal) => explain_refusal(&stream.name, stream.access, &refusal),
+        Error::Refused(refusal) => {
+            Refused(format!("{:#}", explain_refusal(&stream.name, stream.access, &refusal))).into()
+        }
         Error::NoAnswer { .. } => error.into(),
     })
 }

@@ -1,20 +1,22 @@
 // The page of one stream: its ranges, its consumers and its records.
 
 import {
-  address, ago, api, badge, bytes, command, count, h, link, live, number, pause, preview, quote, ratio,
-  recordBody, run, status, tile, time, tone, unavailable, visible,
+  address, ago, api, badge, bytes, command, count, h, link, live, number, pause, preview, ratio,
+  recordBody, restoreFocus, run, status, tile, time, tone, unavailable,
 } from "./view.js";
 
 /** The number of records on a page, and the most that are kept while following. */
 const PAGE_LEN = 50;
 const FOLLOW_MS = 500;
+const RETRY_MS = 2000;
+const NO_LEADER = "The Writer has no leader, so newer records may exist.";
 
 /** Shows the trimmed, shipped and live offsets, and below them how far each consumer has come. */
 function ranges(info, subscriptions) {
   const shipped = Math.max(info.first_offset, info.shipped_offset);
   const parts = [
     ["trimmed", info.first_offset, "trimmed"],
-    ["shipped", shipped - info.first_offset, "in the object store"],
+    ["shipped", shipped - info.first_offset, "shipped to the object store"],
     ["live", info.next_offset - shipped, "live in the log"],
   ];
   const sized = (selector, records) => {
@@ -25,12 +27,13 @@ function ranges(info, subscriptions) {
   const consumer = (it) => it.streams.filter((row) => row.stream === info.name && row.state !== "STANDBY").map((row) => [
     sized(`div.reader.${tone(row.state ?? it.state)}`, row.accepted_offset ?? 0),
     h("div", link(it.name, "subscriptions", { name: it.name }), " ", badge(row.state ?? it.state),
-      h("span.muted", ` ${row.pod ?? "no pusher"}, at offset ${number(row.accepted_offset)}, lag ${number(row.lag_records)}`)),
+      h("span.muted", ` at offset ${row.accepted_offset ?? "unknown"}, ${row.pod ? `pusher ${row.pod}` : "no pusher"}`),
+      row.accepted_offset != null && row.accepted_offset < info.first_offset && h("span.badge.bad", `${number(info.first_offset - row.accepted_offset)} unread records were trimmed`)),
   ]);
   const consumers = subscriptions.error ? [] : subscriptions.flatMap(consumer);
   const isPartial = !subscriptions.error && subscriptions.some((it) => it.streams_omitted > 0);
   return h("section.card",
-    h("div.spread.muted", h("span", "offset 0"), h("span", number(info.next_offset))),
+    h("div.spread.muted", h("span", "offset 0"), h("span", info.next_offset)),
     h("div.bar", parts.map(([kind, records]) => records > 0 && sized(`span.${kind}`, records))),
     h("div.row", parts.map(([kind, records, label]) => h("span", h(`span.swatch.${kind}`), `${number(records)} ${label}`))),
     consumers,
@@ -54,7 +57,7 @@ function startOf({ record, start, follow, header, text }) {
   if (record ?? /^\d+$/.test(start)) return { offset: record ?? start };
   if (!start) return header || text ? {} : { last: PAGE_LEN };
   const [, amount, unit] = /^(\d+) ?([smhd])$/.exec(start) ?? [];
-  const time_ms = unit ? Date.now() - amount * { s: 1e3, m: 6e4, h: 36e5, d: 864e5 }[unit] : Date.parse(start);
+  const time_ms = unit ? Date.now() - amount * { s: 1e3, m: 6e4, h: 36e5, d: 864e5 }[unit] : Date.parse(start.length === 10 ? `${start} 00:00` : start);
   return Number.isNaN(time_ms) ? null : { time_ms: Math.max(0, time_ms) };
 }
 
@@ -70,13 +73,20 @@ async function browse(query, { rows, state }, signal) {
   try {
     do {
       const limit = PAGE_LEN - rows.childElementCount;
-      page = await api("records", { stream: name, header, text, limit, ...start }, AbortSignal.any([signal, cancelled.signal]));
-      if (page.error) return state.replaceChildren(page.error, link("Show the newest records", "stream", { name }));
+      const either = AbortSignal.any([signal, cancelled.signal]);
+      const response = await api("records", { stream: name, header, text, limit, ...start }, either);
+      if (response.refused) return state.replaceChildren(h("span", response.error), link("Show the newest records", "stream", { name }));
+      if (response.error) {
+        note.replaceChildren(h("span", `Retrying: ${response.error}`));
+        await pause(RETRY_MS, either);
+        continue;
+      }
+      page = response;
       [start, first] = [{ from: page.next }, first ?? page.start_offset];
       rows.append(...page.records.map((it) => recordRow(name, it, `${it.offset}` === query.record)));
       Object.assign(progress, { value: page.next_offset - first, max: page.end_offset - first || 1 });
       note.textContent = `Searched ${number(page.next_offset - first)} of ${number(page.end_offset - first)} records`;
-    } while (rows.childElementCount < PAGE_LEN && page.next_offset < page.end_offset);
+    } while (!page || (rows.childElementCount < PAGE_LEN && page.next_offset < page.end_offset));
   } catch (error) {
     if (!cancelled.signal.aborted) throw error;
     if (!page) return state.replaceChildren("Cancelled.");
@@ -86,25 +96,41 @@ async function browse(query, { rows, state }, signal) {
   const found = isFiltered ? `${number(rows.childElementCount)} found in ${searched}` : searched;
   state.replaceChildren(h("div.row",
     h("span.muted", cancelled.signal.aborted && "Cancelled. ", found),
+    page.is_stale && NO_LEADER,
     !isFiltered && first > page.first_offset && [go("Oldest", page.first_offset), go("Earlier", Math.max(page.first_offset, first - PAGE_LEN))],
-    page.next_offset < page.end_offset && [go(isFiltered ? "Continue" : "Later", page.next_offset), link("Newest", "stream", { name })]));
-  if (page.end_offset === 0) rows.append(h("p", "The stream has no records yet. Append one:"), command(`pyramid stream append ${quote(name)} hello`));
+    page.next_offset < page.end_offset && go(isFiltered ? "Continue" : "Later", page.next_offset),
+    (isFiltered || page.next_offset < page.end_offset) && link(isFiltered ? "Clear filter" : "Newest", "stream", { name })));
+  restoreFocus();
+  if (page.end_offset === 0) rows.append(h("p", "The stream has no records yet. Append one:"), command("stream append", [name, "hello"]));
 }
 
 /** Shows the newest records first. On a busy stream it jumps ahead, unless it filters. */
 async function follow(query, { rows, state }, signal) {
   const { name, header, text } = query;
-  for (let start = startOf(query); ; ) {
+  let [start, isPaused, seen, gap] = [startOf(query), false, 0, null];
+  const onclick = ({ target }) => (target.textContent = (isPaused = !isPaused) ? "Resume" : "Pause");
+  const note = h("span");
+  state.replaceChildren(h("button", { onclick }, "Pause"), note);
+  for (;;) {
     const page = await api("records", { stream: name, header, text, ...start }, signal);
     const behind = page.end_offset - page.next_offset;
-    state.replaceChildren(page.error ? `Retrying: ${page.error}` : h("span", h("span.badge.good", "following"), behind > PAGE_LEN && " The stream is faster than this page."));
-    if (!page.error) {
+    const problem = page.error ? `Retrying: ${page.error}` : page.is_stale && NO_LEADER;
+    if (page.refused && start.from) {
+      [start, gap] = [startOf(query), page.error];
+      rows.replaceChildren();
+    } else if (!page.error) {
+      seen += page.records.length;
       rows.prepend(...page.records.reverse().map((it) => recordRow(name, it, false)));
       // A record that the user has opened stays.
       [...rows.children].slice(PAGE_LEN).filter((it) => !it.open).forEach((it) => it.remove());
       start = behind > PAGE_LEN && !header && !text ? { last: PAGE_LEN } : { from: page.next };
     }
+    note.replaceChildren(h("span.muted", problem || [h("span.badge.good", "following"), " Newest first. ",
+      (header || text) && `${number(seen)} found, and the newest ${PAGE_LEN} are kept. `,
+      behind > PAGE_LEN && "The stream is faster than this page. ", gap && `It started again, because ${gap}.`]));
     await pause(behind > 0 && start.from ? 0 : FOLLOW_MS, signal);
+    if (isPaused) note.replaceChildren(h("span.badge.warn", "paused"));
+    while (isPaused) await pause(FOLLOW_MS, signal);
   }
 }
 
@@ -117,8 +143,8 @@ function filters(query) {
     location.hash = target;
   };
   return h("form.row", { onsubmit },
-    field("Start at", "start", "offset, 15m or a date"), field("Header", "header", "name=value"), field("Value contains", "text", "text", "search"),
-    h("button", "Show"), h("button", query.follow ? {} : { name: "follow", value: "1" }, query.follow ? "Stop following" : "Follow live"));
+    field("Start at", "start", "offset, 15m or local time"), field("Header", "header", "name=value"), field("Value contains", "text", "text", "search"),
+    h("button", "Show"), h("button", { name: "follow", value: "1" }, "Follow live"));
 }
 
 export function streamPage(query, signal) {
@@ -131,11 +157,11 @@ export function streamPage(query, signal) {
         tile("Records", number(info.next_offset - info.first_offset), info.closed ? "closed for appends" : `last append ${ago(info.last_time_ms)}`),
         tile("Size", bytes(stream.bytes), count(info.chunk_count, "chunk")),
         tile("Compression", ratio(stream.compression), "of the newest chunk"),
-        tile("Retention", stream.retention)),
-      ranges(info, subscriptions),
+        tile("Retention", ...stream.retention.split(", "))),
+      info.next_offset > 0 && ranges(info, subscriptions),
     ];
   });
   const parts = { rows: h("div"), state: h("div.row", { role: "status" }) };
   run(() => (query.follow ? follow : browse)(query, parts, signal));
-  return [h("h1", visible(query.name ?? "")), summary, h("section.card", h("h2", "Records"), filters(query), parts.state, parts.rows)];
+  return [h("h1", query.name), summary, h("section.card", h("h2", "Records"), filters(query), parts.state, parts.rows)];
 }

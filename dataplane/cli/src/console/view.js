@@ -4,6 +4,8 @@
 // content security policy forbids every way to parse a string as markup.
 
 const POLL_MS = 2000;
+/** The time after which a frozen console is reported. It is longer than its own timeouts. */
+const TIMEOUT_MS = 17000;
 /** The number of characters or bytes of a value that are shown. */
 const VALUE_LEN_MAX = 65536;
 
@@ -13,7 +15,8 @@ export function h(selector, ...children) {
   const element = document.createElement(tag);
   element.classList.add(...classes);
   if (children[0]?.constructor === Object) Object.assign(element, children.shift());
-  element.append(...children.flat(Infinity).filter((child) => child || child === 0));
+  const shown = children.flat(Infinity).filter((child) => child || child === 0);
+  element.append(...shown.map((child) => (typeof child === "string" ? visible(child) : child)));
   return element;
 }
 
@@ -25,17 +28,22 @@ export const link = (text, page, query) => h("a", { href: address(page, query) }
 /** Returns the response, or `{error}`. */
 export async function api(path, query, signal) {
   try {
-    const response = await fetch(`api/${path}?${parameters(query)}`, { signal });
+    const response = await fetch(`api/${path}?${parameters(query)}`, { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) });
     if (!response.ok) return { error: "This address has expired. Open the one that the console printed." };
     return await response.json();
-  } catch {
+  } catch (error) {
     signal.throwIfAborted();
+    if (error.name === "TimeoutError") return { error: `The console has not responded for ${TIMEOUT_MS / 1000} s.` };
     return { error: "The console has stopped. Run `pyramid console` again." };
   }
 }
 
+/** The flags with which a command reaches the system that the console shows. */
+let connectionFlags = [];
+
 export const status = (signal) => api("status", {}, signal).then((it) => {
   document.getElementById("source").textContent = it.source ?? "";
+  connectionFlags = it.flags ?? connectionFlags;
   return it.error ? { writer: it, subscriptions: it } : it;
 });
 
@@ -56,10 +64,24 @@ export function live(signal, render) {
   run(async () => {
     for (;;) {
       patch(element, h("div", await render()));
+      restoreFocus();
       await pause(POLL_MS, signal);
     }
   });
   return element;
+}
+
+let focusedLabel = null;
+const label = (element) => element.name || element.textContent;
+
+/** Remembers the focused control, because a change of the address builds the page again. */
+export function rememberFocus(isSamePage) {
+  focusedLabel = isSamePage && document.activeElement.matches("main *") ? label(document.activeElement) : null;
+}
+
+export function restoreFocus() {
+  if (!focusedLabel || !document.activeElement.matches("main")) return;
+  [...document.querySelectorAll("main :is(a, input, button)")].find((it) => label(it) === focusedLabel)?.focus();
 }
 
 /** Changes only the nodes that differ, so that the focus, the selection and the scrolling survive. */
@@ -98,9 +120,11 @@ export function tone(state) {
   return /^(STANDBY|ASKING)/.test(state) ? "plain" : "warn";
 }
 
-export const badge = (state) => h(`span.badge.${tone(state)}`, state.toLowerCase().replaceAll("_", " "));
+const STATE_NAMES = { WAITING: "caught up", PUSHING: "delivering" };
+export const badge = (state) =>
+  h(`span.badge.${tone(state)}`, STATE_NAMES[state] ?? state.toLowerCase().replace("halted_", "halted: ").replaceAll("_", " "));
 export const tile = (label, value, note, kind = "div.card") => h(kind, h("small", label), h("strong", value), h("small", note));
-export const unavailable = (what, error) => h("section.card.warn", h("h2", `${what} cannot be shown`), h("p", error));
+export const unavailable = (what, error) => h(error.includes("kubectl create") ? "section.card.warn" : "section.card.bad", h("h2", `${what} cannot be shown`), h("p", error));
 
 /** A heading that starts with `>`, or is `{number: element}`, has numbers. */
 export function table(headings, rows) {
@@ -111,25 +135,30 @@ export function table(headings, rows) {
   return h("div.scroll", h("table", h("thead", h("tr", labels.map(cell("th")))), body));
 }
 
-export const quote = (word) => (/^[\w./:@+,][\w./:@+,-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+/** Quotes a word for sh and for fish, which treats a backslash in single quotes as an escape. */
+const quote = (word) => (/^[\w./:@+,=-]+$/.test(word) ? word : `'${word.replace(/['\\]/g, "'\\$&'")}'`);
 
-export function command(text) {
+/** Shows a `pyramid` command with its arguments and flags, and a button that copies it. */
+export function command(name, values = [], flags = {}) {
+  const options = [...Object.entries(flags).map(([flag, value]) => `--${flag}=${value}`), ...connectionFlags];
+  const rest = values.some((it) => it.startsWith("-")) ? [...options, "--", ...values] : [...values, ...options];
+  const words = ["pyramid", name, ...rest.map(quote)];
   const onclick = async ({ target }) => {
-    await navigator.clipboard.writeText(target.previousSibling.textContent);
+    await navigator.clipboard.writeText(target.value);
     target.textContent = "Copied";
   };
-  return h("div.command", h("pre", text), h("button", { onclick }, "Copy"));
+  return h("div.command", h("pre", words.map((it, index) => [index > 0 && " ", h("span", it)])), h("button", { onclick, value: words.join(" ") }, "Copy"));
 }
 
 /** Makes characters visible that would reorder the text around them. */
-export const visible = (text) =>
+const visible = (text) =>
   text.replace(/[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g, (it) => `\\u${it.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
 const hex = (binary) => [...binary].map((it) => it.charCodeAt(0).toString(16).padStart(2, "0")).join(" ");
 
 /** Returns the start of a value or a header, on one line. */
 export const preview = ({ value, value_base64 }, length) =>
-  value == null ? `hex ${hex(atob(value_base64).slice(0, length / 3))}` : visible(value.slice(0, length));
+  value == null ? `hex ${hex(atob(value_base64).slice(0, length / 3))}` : value.slice(0, length);
 
 function hexDump(binary) {
   const line = (part, index) =>
@@ -157,10 +186,10 @@ function indent(text) {
 export function recordBody(record) {
   const whole = record.value ?? atob(record.value_base64);
   const shown = whole.slice(0, VALUE_LEN_MAX);
-  const header = (it) => h("p", h("code.muted", `${visible(it.name)}: `), h("code", preview(it, 3 * VALUE_LEN_MAX)));
+  const header = (it) => h("p", h("code.muted", `${it.name}: `), h("code", preview(it, 3 * VALUE_LEN_MAX)));
   return [
     record.headers.map(header),
-    whole ? h("pre", { tabIndex: 0 }, record.value == null ? hexDump(shown) : visible(indent(shown))) : h("p.muted", "The value is empty."),
+    whole ? h("pre", { tabIndex: 0 }, record.value == null ? hexDump(shown) : indent(shown)) : h("p.muted", "The value is empty."),
     shown !== whole && h("p.muted", "Only the first 64 KiB are shown. `pyramid stream read` prints the whole value."),
   ];
 }

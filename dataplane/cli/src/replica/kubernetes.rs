@@ -57,8 +57,8 @@ impl Cluster {
         output.print_all(table.into_iter().chain(notes), status.members.iter().map(member_json))
     }
 
-    pub(crate) async fn replica_report(&self) -> anyhow::Result<WriterReport> {
-        let writer = self.select_writer(None).await?;
+    pub(crate) async fn replica_report(&self, name: Option<&str>) -> anyhow::Result<WriterReport> {
+        let writer = self.select_writer(name).await?;
         let status = writer.status.unwrap_or_default();
         let store = find(&status.conditions, types::OBJECT_STORAGE_READY);
         let store = store.filter(|it| it.status != "Unknown");
