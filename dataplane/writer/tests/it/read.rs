@@ -11,7 +11,9 @@ use pyramid_storage::chunk::{ChunkReader, StartPosition as ChunkStart};
 use tokio::time::timeout;
 use tonic::Streaming;
 
-use crate::harness::{DEADLINE, Writer, append, new_cluster, offsets, read, values, with_stream_a};
+use crate::harness::{
+    CLUSTER, DEADLINE, TestDir, Writer, append, new_cluster, offsets, read, values,
+};
 use crate::machine::Machine;
 
 /// The test data: nine records in four batches.
@@ -276,7 +278,13 @@ async fn read_waits_for_min_next_offset() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_returns_16_usable_locations_then_moved() {
-    let (dir, mut writer) = with_stream_a().await;
+    let dir = TestDir::new();
+    let mut config = dir.config(&[]);
+    // The compactor would merge the first 16 chunks into one at its next round.
+    config.chunks.index.merge_chunks = usize::MAX;
+    let mut writer = dir.try_start_with(config, |_| {}).await.unwrap();
+    writer.bootstrap(CLUSTER).await.unwrap();
+    writer.put_stream("a").await;
     for offset in 0..18 {
         writer.append("a", &[&offset.to_string()]).await;
         writer.seal("a").await;
