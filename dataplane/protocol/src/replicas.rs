@@ -132,6 +132,10 @@ impl MemberChange {
                     }
                     Err(status) => {
                         let refusal = Refusal::from_status(&status);
+                        if refusal.reason() == Reason::Unavailable && refusal.retry_after_ms > 0 {
+                            // The leader waits for something that ends by itself.
+                            fine_at = Instant::now();
+                        }
                         if !refusal.retry || fine_at.elapsed() >= PROBLEM_TIMEOUT {
                             return Err(status);
                         }

@@ -18,6 +18,10 @@ use self::rules::{ClusterView, wait};
 use crate::log::raft::{ChangeError, Members, PeerStatus};
 use crate::member::Member;
 use crate::member::refusals::bad_request;
+use crate::objects::ownership;
+
+/// How long a caller should wait while the leader waits for the end of a challenge.
+const CHALLENGE_RETRY_AFTER_MS: u32 = 1_000;
 
 impl Member {
     /// Starts replicating to an adopted replica.
@@ -148,10 +152,15 @@ impl Member {
         }
         let period = self.shipper.period().ok_or_else(|| self.not_leader())?;
         period.bucket.claim().await.map_err(|error| {
-            wait(format!(
-                "the last replica must first use the object store: {}",
-                error_chain(&error)
-            ))
+            let causes = error_chain(&error);
+            let refusal =
+                wait(format!("the last replica must first use the object store: {causes}"));
+            // A challenge ends by itself, so the caller should not count it as a problem.
+            if matches!(error, ownership::Error::Challenged) {
+                refusal.with_retry_after_ms(CHALLENGE_RETRY_AFTER_MS)
+            } else {
+                refusal
+            }
         })
     }
 

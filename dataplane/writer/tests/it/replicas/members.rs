@@ -5,7 +5,7 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1::{self as pb, DataState, Reason};
 use pyramid_protocol::replicas::plan::Step;
 use pyramid_protocol::replicas::{self, NewReplica};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::objects::SHORT_AGES;
 use super::{ALL_REPLICAS, Cluster, raft_address, writer_address};
@@ -86,6 +86,21 @@ async fn former_follower_that_is_left_alone_restarts_without_a_raft_port() {
     let (mut alone, _) = cluster.machines[2].try_start(cluster.configs[2].clone()).await.unwrap();
     alone.ship("a", "1").await;
     assert_eq!(alone.values("a", 0).await.len(), 2);
+}
+
+/// The new leader cannot know that the old one has stopped, so it waits out a challenge.
+#[tokio::test(start_paused = true)]
+async fn shrinking_to_one_waits_for_the_claim_after_a_power_cut() {
+    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    cluster.ship_and_publish(0, "0").await;
+    for replica in ALL_REPLICAS {
+        cluster.power_off(replica).await;
+    }
+    cluster.start(1).await;
+    cluster.start(2).await;
+    let started = Instant::now();
+    assert_eq!(cluster.change(&[], &[1, 2]).await.unwrap(), [3]);
+    assert!(started.elapsed() > replicas::PROBLEM_TIMEOUT, "there was no challenge");
 }
 
 #[tokio::test(start_paused = true)]
