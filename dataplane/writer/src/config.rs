@@ -11,16 +11,12 @@ use pyramid_storage::object_store::{SettingsError, StoreOptions, StoreSettings};
 use pyramid_storage::{ClusterId, ObjectNames};
 use pyramid_telemetry::logs;
 
-use crate::log::admission;
 use crate::log::raft::RaftTiming;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
 use crate::objects::archive;
 use crate::objects::checkpointer::CHECKPOINT_BYTES;
 use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY_FACTOR, IndexLimits, ShipperSettings};
 use crate::state::entry;
-
-/// The maximum bytes in flight per stream.
-const STREAM_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 
 /// The minimum WAL budget. A smaller log would be full before the first stream is created.
 const WAL_BYTES_MIN: u64 = 1 << 20;
@@ -343,8 +339,6 @@ pub struct Config {
     pub checkpoint_bytes: u64,
     /// The size of the entry cache that serves readers.
     pub cache_bytes_max: u64,
-    /// The limits on bytes in flight, per process and per stream.
-    pub admission: admission::AdmissionLimits,
     /// The division of the memory limit.
     pub memory: MemoryShares,
     /// The Raft heartbeat interval and election timeouts.
@@ -404,7 +398,6 @@ impl ReplicaArgs {
         let memory = limits.memory()?;
         let LimitArgs { chunk_bytes, chunk_age_ms, wal_bytes_max, segment_bytes, .. } = limits;
         let (object_store, object_prefix) = objects.into_settings(&object_store)?;
-        let process_bytes_max = usize::try_from(memory.in_flight).unwrap_or(usize::MAX);
         Ok(Config {
             data_dir,
             object_store,
@@ -432,10 +425,6 @@ impl ReplicaArgs {
             segment_bytes,
             checkpoint_bytes: CHECKPOINT_BYTES,
             cache_bytes_max: memory.cache,
-            admission: admission::AdmissionLimits {
-                process_bytes_max,
-                stream_bytes_max: process_bytes_max.min(STREAM_IN_FLIGHT_BYTES_MAX),
-            },
             memory,
             timing: RaftTiming::new(Duration::from_millis(raft.election_timeout_ms)),
             raft_listen: raft.raft_listen,

@@ -21,7 +21,7 @@
 //!
 //! - `api::append` reads the request from its session, validates it once, and reserves its bytes
 //!   from [`log::admission`].
-//! - [`log::appender`] packs it with other appends into one [entry](state::entry).
+//! - [`log::appender`] lets it wait for its turn, and packs it with other appends into one [entry](state::entry).
 //! - [`log::raft`] orders the entry, and [`log::wal`] makes it durable.
 //! - [`state`] applies the entry and decides the outcome, and [`state::view`] wakes readers.
 //! - The appender returns the outcome to the session, which responds in request order.

@@ -35,8 +35,11 @@ const MEMORY_BYTES: u64 = 512 << 20;
 const WAL_BYTES: u64 = 256 << 20;
 
 /// The overload lasts until the Writer has accepted this many appends, which fill its cache and
-/// half of its WAL, and has refused one per connection.
+/// half of its WAL, and has been congested.
 const FLOOD_APPENDS: u64 = WAL_BYTES / 2 / APPEND_BYTES as u64;
+
+/// The Writer is congested while more than this fraction of its in-flight limit is used.
+const CONGESTED_DIVISOR: u64 = 4;
 
 /// The number of records from well-behaved appenders that must be acknowledged during the overload.
 const REGULAR_RECORDS: u64 = 100;
@@ -93,7 +96,8 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
     application.pause().await?;
     let mut peaks = ResourcePeaks::default();
     peaks.sample(ops).await?;
-    let appends = OVERLOAD_FACTOR * peaks.max("in_flight")? / APPEND_BYTES as u64 / CONNECTIONS;
+    let in_flight_max = peaks.get("in_flight")?.max;
+    let appends = OVERLOAD_FACTOR * in_flight_max / APPEND_BYTES as u64 / CONNECTIONS;
     let (mut flood, responses) = (JoinSet::new(), Arc::<ResponseCounts>::default());
     for _ in 0..CONNECTIONS {
         let (endpoint, responses) = (run.env.writer_endpoint(), Arc::clone(&responses));
@@ -113,7 +117,7 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
             run.load.record_permits.add_permits(100);
         }
         Ok(responses.accepted.load(Ordering::Relaxed) >= FLOOD_APPENDS
-            && responses.refused.load(Ordering::Relaxed) >= CONNECTIONS
+            && peaks.get("in_flight")?.used > in_flight_max / CONGESTED_DIVISOR
             && *run.load.acknowledged.borrow() >= regular)
     })
     .await?;
@@ -283,8 +287,8 @@ impl ResourcePeaks {
         peak.used = peak.used.max(used);
     }
 
-    fn max(&self, name: &str) -> anyhow::Result<u64> {
-        Ok(self.0.get(name).context("unknown limit")?.max)
+    fn get(&self, name: &str) -> anyhow::Result<PeakUsage> {
+        self.0.get(name).copied().context("unknown limit")
     }
 
     fn check(&self) -> anyhow::Result<()> {

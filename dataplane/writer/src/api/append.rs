@@ -18,7 +18,7 @@ use tonic::Status;
 
 use crate::api::limits::{MessageStream, RawRequest};
 use crate::api::streams::{deleted_refusal, existing_stream, parse_name};
-use crate::log::admission::Permit;
+use crate::log::admission::{Permit, Tenant};
 use crate::log::appender::{
     AppendReply, AppendResult, AppenderFailure, AppenderRequest, Leadership, SessionStream,
 };
@@ -31,6 +31,10 @@ use crate::state::{AppendOutcome, AppendRefusal, Stream as StoredStream, is_ende
 
 /// The maximum bytes in flight per session. A single larger append is accepted on its own.
 const SESSION_BYTES_MAX: usize = 16 << 20;
+
+/// The same limit while the Writer is congested. The rest waits in the producers, so that the budget
+/// suffices for many sessions.
+const CONGESTED_SESSION_BYTES_MAX: usize = 128 << 10;
 
 /// The maximum number of appends in flight per session.
 const SESSION_APPENDS_MAX: usize = 4096;
@@ -46,8 +50,8 @@ const SESSION_STREAMS_MAX: usize = 10_000;
 const SESSION_REFUSED_STREAMS_MAX: usize = 256;
 
 /// One `Append` call. It reads requests and yields responses in request order, without a task of
-/// its own. It stops reading at [`SESSION_BYTES_MAX`] or [`SESSION_APPENDS_MAX`] in flight, and
-/// HTTP/2 flow control then blocks the producer.
+/// its own. It stops reading at [`SESSION_BYTES_MAX`] or [`SESSION_APPENDS_MAX`] in flight, or at
+/// [`CONGESTED_SESSION_BYTES_MAX`], and HTTP/2 flow control then blocks the producer.
 ///
 /// After a refusal, no later append of the session is written to the same stream. Appends are only
 /// pipelined if the refusal of one implies the refusal of its successors. Otherwise (see
@@ -59,6 +63,7 @@ const SESSION_REFUSED_STREAMS_MAX: usize = 256;
 pub(super) struct Session {
     member: Arc<Member>,
     caller: Caller,
+    tenant: Tenant,
     account: MemoryAccount,
     leadership: Leadership,
     /// Completes when the session must close. It is not polled once `is_closing` is set.
@@ -143,6 +148,7 @@ impl Session {
             interrupted: Box::pin(member.interrupted(&leadership)),
             leadership,
             member,
+            tenant: caller.tenant(),
             caller,
             account,
             configuration,
@@ -178,6 +184,8 @@ impl Session {
             let can_read = !self.is_closing
                 && self.responses.len() < SESSION_APPENDS_MAX
                 && self.in_flight_bytes < SESSION_BYTES_MAX
+                && (self.in_flight_bytes < CONGESTED_SESSION_BYTES_MAX
+                    || !self.member.admission.is_congested())
                 && self.held_bytes < SESSION_HELD_BYTES_MAX;
             if self.responses.is_empty() && !can_read {
                 return self.final_status.take().map(Err);
@@ -309,7 +317,8 @@ impl Session {
             }
             check_open(stored, caller, producer_id)
         })?;
-        let (permit, record_count) = (reserve(member, stream_id, bytes)?, records.count());
+        let (permit, record_count) =
+            (reserve(member, &self.tenant, stream_id, bytes)?, records.count());
 
         let (reply, result) = AppendReply::new(state.shared.clone(), permit);
         let append = Append { stream_id, stream_revision, expectation, producer, records };
@@ -457,15 +466,17 @@ fn too_many_streams() -> Refusal {
 }
 
 /// Reserves the bytes of an append, unless the log is full or too many bytes are in flight.
-fn reserve(member: &Member, stream_id: StreamId, bytes: usize) -> Result<Permit, Refusal> {
+fn reserve(
+    member: &Member,
+    tenant: &Tenant,
+    stream_id: StreamId,
+    bytes: usize,
+) -> Result<Permit, Refusal> {
     let usage = member.usage();
     if usage.refuses_appends() {
         return Err(member.wal_full(usage));
     }
-    member
-        .admission
-        .admit(stream_id, bytes, usage.admitted_permille())
-        .map_err(refusals::resource_exhausted)
+    member.admission.admit(tenant, stream_id, bytes).map_err(refusals::resource_exhausted)
 }
 
 /// Validates the encoded records. This is the only place on the append path that parses them.

@@ -41,6 +41,9 @@ const CALL_BYTES: usize = 8 << 10;
 /// Requests up to this size are covered by the reservation of their call.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
 
+/// A partial request uses at most this multiple of the bytes that have arrived.
+const PARTIAL_REQUEST_FACTOR: usize = 8;
+
 /// The amount of data that HTTP/2 buffers for a session while the service is not reading. It is
 /// reserved from the first request on, because a client that does not consume its responses stops
 /// the service from reading.
@@ -352,14 +355,15 @@ impl RequestReader {
         Err(Refusal::new(Reason::Invalid, text))
     }
 
-    /// Grows the message buffer by doubling, so that a partial request uses at most twice the
-    /// memory of the bytes received.
+    /// Grows the message buffer by doubling, and to its full length once that is at most
+    /// [`PARTIAL_REQUEST_FACTOR`] times the bytes received. Each step copies the message so far.
     fn grow_buffer(&mut self, part_len: usize, missing: usize) -> Result<(), MemoryExhausted> {
         let len = self.message.len();
         if len + part_len <= self.message.capacity() {
             return Ok(());
         }
-        let more = missing.min(part_len.max(len));
+        let is_near = len + missing <= (len + part_len) * PARTIAL_REQUEST_FACTOR;
+        let more = if is_near { missing } else { part_len.max(len) };
         let counted = (len + more).saturating_sub(SMALL_REQUEST_BYTES);
         if let Some(memory) = &mut self.message_memory {
             memory.grow(counted)?;

@@ -3,7 +3,7 @@
 //! A single task packs queued work into entries, stamps and proposes them, and delivers the results
 //! in order. It makes no decisions about outcomes. At most two entries are proposed but not yet
 //! flushed locally. The queue fills while they are in flight, and the next entry drains it. This is
-//! the group commit; it uses no timer.
+//! the group commit; it uses no timer. The [`Backlog`] decides the order of the work that waits.
 //!
 //! Entries are numbered within a term, and the state machine accepts only the next number. An entry
 //! that Raft dropped therefore cannot be overtaken by its successor. In that case the appender
@@ -15,7 +15,11 @@
 //! When leadership ends, the entries in flight may still commit, or may stay undecided for as long
 //! as a majority is unreachable. Their waiters learn at once that the outcome is unknown.
 
+mod backlog;
+mod fair_queue;
+
 use std::collections::VecDeque;
+use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -23,13 +27,14 @@ use std::time::Duration;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{Bootstrap, SetTime};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use self::backlog::Backlog;
 use crate::log::admission::Permit;
 use crate::log::log_time::{LogTime, RESYNC_INTERVAL};
 use crate::log::raft::{Consensus, Proposal, ProposeError, RaftStatus};
-use crate::log::wal;
+use crate::log::wal::{self, WalUsage};
 use crate::state::entry::{self, Append, Entry, LogId, Stamp};
 use crate::state::view::View;
 use crate::state::{AppendOutcome, ApplyResult};
@@ -266,7 +271,8 @@ pub struct Appender {
     term: Option<LeaderTerm>,
     /// The proposed entries that have no result yet, oldest first.
     in_flight: VecDeque<InFlightEntry>,
-    /// Work that was dequeued but has not been added to an entry yet.
+    backlog: Backlog,
+    /// Work that has left the backlog but has not been added to an entry yet.
     carried_over: Option<AppenderRequest>,
 }
 
@@ -336,20 +342,23 @@ impl Appender {
             leadership,
             term: None,
             in_flight: VecDeque::new(),
+            backlog: Backlog::new(),
             carried_over: None,
         };
         (appender, handle)
     }
 
-    /// Runs until `shutdown`, then refuses queued work and waits for in-flight entries.
-    pub async fn run(mut self, shutdown: CancellationToken) {
+    /// Runs until `shutdown`, then refuses queued work and waits for in-flight entries. `usage`
+    /// tells how full the log is on a majority.
+    pub async fn run(mut self, usage: impl Fn() -> WalUsage + Sync, shutdown: CancellationToken) {
         self.follow_leadership();
         let mut fences = self.consensus.watch_fences();
         let mut tick = interval(RESYNC_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            self.propose_queued().await;
+            self.propose_queued(&usage).await;
             let accepts = self.accepts_work();
+            let throttled_until = self.backlog.ready_at().filter(|_| accepts);
             let is_elected = self.term.is_none() && self.consensus.leader_term().is_some();
             tokio::select! {
                 biased;
@@ -373,17 +382,18 @@ impl Appender {
                     // The caller may have stopped waiting.
                     reply.send(result).ok();
                 }
-                work = self.queue.recv(), if accepts => match work {
-                    Some(work) => self.carried_over = Some(work),
+                work = self.queue.recv(), if accepts && self.backlog.has_space() => match work {
+                    Some(work) => self.backlog.push(work),
                     None => break,
                 },
+                () = sleep_until_some(throttled_until) => {}
                 _ = tick.tick() => {
                     self.save_time(SAVE_TIME_AFTER);
                 }
             }
         }
         if self.save_time(SAVE_TIME_AT_STOP_AFTER) {
-            self.propose_queued().await;
+            self.propose_queued(&usage).await;
         }
         self.time.send_replace(None);
         self.queue.close();
@@ -476,7 +486,7 @@ impl Appender {
 
     /// Proposes entries until the queue is empty or the next entry must wait. An entry holds as many
     /// queued appends as fit, or a single command.
-    async fn propose_queued(&mut self) {
+    async fn propose_queued(&mut self, usage: &(impl Fn() -> WalUsage + Sync)) {
         if self.term.is_none() {
             self.refuse_queued();
         }
@@ -484,13 +494,21 @@ impl Appender {
             && let Some(stamp) = self.next_stamp(&term)
         {
             let mut command = (!term.is_bootstrapped).then(|| self.bootstrap());
+            if command.is_none() && !self.has_work() {
+                return;
+            }
+            let usage = usage();
             let (mut appends, mut replies, mut data_len) = (Vec::new(), Vec::new(), 0);
             while command.is_none()
-                && let Some(work) = self.next_work()
+                && let Some(work) = self.next_work(appends.is_empty(), usage)
             {
                 match (self.fits(&work, appends.len(), data_len), work) {
                     (_, AppenderRequest::Append(_, reply)) if reply.session.is_broken() => {
                         reply.send(Err(AppenderFailure::SessionBroken));
+                    }
+                    // The log has filled while the append waited.
+                    (_, AppenderRequest::Append(_, reply)) if usage.is_over_budget() => {
+                        reply.send(Err(AppenderFailure::LogFull));
                     }
                     (CapacityCheck::Fits, AppenderRequest::Append(append, reply)) => {
                         data_len += append.records.bytes().len();
@@ -569,12 +587,23 @@ impl Appender {
         is_due
     }
 
-    fn next_work(&mut self) -> Option<AppenderRequest> {
-        self.carried_over.take().or_else(|| self.queue.try_recv().ok())
+    fn has_work(&self) -> bool {
+        self.carried_over.is_some() || !self.backlog.is_empty() || !self.queue.is_empty()
+    }
+
+    fn next_work(&mut self, is_entry_empty: bool, usage: WalUsage) -> Option<AppenderRequest> {
+        while self.backlog.has_space()
+            && let Ok(work) = self.queue.try_recv()
+        {
+            self.backlog.push(work);
+        }
+        self.carried_over.take().or_else(|| self.backlog.pop(is_entry_empty, usage))
     }
 
     fn refuse_queued(&mut self) {
-        while let Some(work) = self.next_work() {
+        let waiting = iter::from_fn(|| self.backlog.pop_any());
+        let queued = iter::from_fn(|| self.queue.try_recv().ok());
+        for work in self.carried_over.take().into_iter().chain(waiting).chain(queued) {
             work.refuse(AppenderFailure::NotLeader);
         }
     }
@@ -635,6 +664,14 @@ async fn oldest_result(in_flight: &mut VecDeque<InFlightEntry>) -> EntryResult {
     match in_flight.front_mut().map(|entry| &mut entry.proposal) {
         Some(Ok(proposal)) => proposal.applied().await,
         Some(Err(error)) => Err(error.clone()),
+        None => std::future::pending().await,
+    }
+}
+
+/// Never completes without a deadline.
+async fn sleep_until_some(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }

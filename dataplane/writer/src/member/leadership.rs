@@ -144,6 +144,9 @@ impl Member {
             AppenderFailure::Unknown if knows_more => {
                 refusals::with_unknown_effect(self.not_leader())
             }
+            AppenderFailure::LogFull if self.usage().is_over_budget() => {
+                self.wal_full(self.usage())
+            }
             AppenderFailure::NotLeader
             | AppenderFailure::Unknown
             | AppenderFailure::SessionBroken

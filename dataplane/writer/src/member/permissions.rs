@@ -20,6 +20,7 @@ use pyramid_protocol::{Grantee, OperatorTerm, SpiffeId};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
+use crate::log::admission::Tenant;
 use crate::state::{State, Stream};
 
 /// The owner of producers that are created without TLS. It is not a valid SPIFFE id, so it cannot
@@ -89,6 +90,15 @@ impl Caller {
             Self::Local => LOCAL_IDENTITY,
             Self::Authenticated { identity, .. } => identity.as_str(),
         }
+    }
+
+    /// Returns the party whose share of the Writer this caller uses.
+    pub(crate) fn tenant(&self) -> Tenant {
+        let namespace = match self {
+            Self::Local => None,
+            Self::Authenticated { identity, .. } => identity.service_accounts_prefix(),
+        };
+        namespace.unwrap_or_else(|| self.identity()).into()
     }
 
     /// Checks one permission on a stream.

@@ -35,6 +35,9 @@ pub const OBJECT_BYTES_MAX: u64 = 64 << 20;
 /// The memory that an entry or an append takes besides its bytes while an object is built.
 const ITEM_BYTES: usize = 160;
 
+/// An append of this size fills most of its entry, so copying it would save little memory.
+const SHARED_BYTES_MIN: usize = entry::ENTRY_BYTES_MAX / 4 * 3;
+
 /// Identifies an entry within its history: its stamp has the leader's clocks in milliseconds.
 pub(super) type EntryDigest = [u8; 32];
 
@@ -63,8 +66,11 @@ impl ArchiveBuilder {
         let mut stream_ids = Vec::new();
         if let Entry::Batch { ops, data, .. } = Entry::decode_up_to(payload, u32::MAX)? {
             for (position, op) in (0..).zip(ops) {
-                // A slice would keep the whole entry in memory after its other appends are omitted.
-                let records = Bytes::copy_from_slice(&op.records(&data)?);
+                // A slice keeps the whole entry in memory, even after its other appends are omitted.
+                let mut records = op.records(&data)?;
+                if records.len() < SHARED_BYTES_MIN {
+                    records = Bytes::copy_from_slice(&records);
+                }
                 self.len_bytes += ITEM_BYTES + records.len();
                 let stream = self.streams.entry(op.stream_id).or_default();
                 stream.kept.push_back(((id.index, position), op, records));

@@ -23,7 +23,7 @@ use crate::log::data_dir::{self, WalIdentity};
 use crate::log::disk::Disk;
 use crate::log::handover::LeadershipMonitor;
 use crate::log::raft::{self, Consensus, InstallRequest, RaftParts, RaftPort, RaftThread};
-use crate::log::wal::{self, Wal};
+use crate::log::wal::{self, Wal, WalUsage};
 use crate::member::attachments::Attachments;
 use crate::member::lag::recorder;
 use crate::member::{Member, free_bytes};
@@ -226,6 +226,12 @@ fn claimant(parts: &MemberParts, identity: WalIdentity, opened_at: Option<u64>) 
     }
 }
 
+/// Returns a function that tells how full the log is on a majority.
+fn usage_of(shipper: &ShipperHandle, wal: &Wal) -> impl Fn() -> WalUsage + use<> {
+    let (shipper, wal) = (shipper.clone(), wal.clone());
+    move || shipper.usage(&wal)
+}
+
 /// A cluster member with its background tasks.
 pub(super) struct RunningMember {
     pub(super) member: Arc<Member>,
@@ -261,7 +267,6 @@ impl RunningMember {
         drop(raft_thread.spawn(heartbeat.run_heartbeat()));
         let (appender, handle) =
             Appender::new(identity.cluster_id, consensus.clone(), Arc::clone(&view), wal.space());
-        let appender = raft_thread.spawn(appender.run(shutdown.clone()));
 
         let bucket_parts = BucketParts {
             view: Arc::clone(&view),
@@ -273,6 +278,8 @@ impl RunningMember {
             claimant: claimant(parts, identity, data.opened.opened_at),
             findings: StoreFindings::default(),
         };
+        let shipper = ShipperHandle::new(bucket_parts, config.chunks);
+        let appender = raft_thread.spawn(appender.run(usage_of(&shipper, &wal), shutdown.clone()));
         let member = Arc::new(Member {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
@@ -285,8 +292,8 @@ impl RunningMember {
             free_disk: free_bytes(&**disk).into(),
             wal,
             chunks,
-            shipper: ShipperHandle::new(bucket_parts, config.chunks),
-            admission: Admission::new(config.admission),
+            shipper,
+            admission: Admission::new(config.memory.in_flight),
             memory: parts.memory.clone(),
             attachments: Attachments::default(),
             metrics: Arc::clone(metrics),

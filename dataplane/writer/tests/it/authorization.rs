@@ -24,7 +24,7 @@ use crate::harness::{
 use crate::machine::Machine;
 
 pub(crate) const TENANT_A: &str = "spiffe://td/ns/a/sa/app";
-const TENANT_B: &str = "spiffe://td/ns/b/sa/app";
+pub(crate) const TENANT_B: &str = "spiffe://td/ns/b/sa/app";
 
 pub(crate) fn permissions(
     appenders: &[&str],

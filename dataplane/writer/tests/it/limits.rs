@@ -10,14 +10,14 @@ use pyramid_protocol::pb::v1::{Effect, GetInfoRequest, Reason, Refusal};
 use pyramid_storage::ObjectStore;
 use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_writer::config::Config;
-use pyramid_writer::log::admission::AdmissionLimits;
 use pyramid_writer::log::disk::{Disk, File, Lock, Volume};
-use tokio::time::{sleep, timeout};
+use pyramid_writer::memory::MemoryShares;
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::authorization::{TENANT_A, permissions};
+use crate::authorization::{TENANT_A, TENANT_B, permissions};
 use crate::harness::{
-    BINARY_SEGMENT_FLAGS, CLUSTER, DEADLINE, Session, TestDir, Writer, append, declaration,
-    kind_of, read, refusal, subscription, wait_until,
+    BINARY_SEGMENT_FLAGS, CLUSTER, DEADLINE, Session, TenantConnector, TestDir, Writer, append,
+    declaration, kind_of, read, refusal, subscription, wait_until,
 };
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
@@ -58,35 +58,62 @@ fn assert_throttled(refusal: &Refusal) {
     assert!(refusal.retry_after_ms > 0, "{refusal:?}");
 }
 
-/// Starts a Writer with these limits on bytes in flight, per process and per stream.
-async fn start_with_limits(
-    machine: &Machine,
-    flags: &[&str],
-    process: usize,
-    stream: usize,
-) -> Writer {
-    let limits = AdmissionLimits { process_bytes_max: process, stream_bytes_max: stream };
-    let config = Config { admission: limits, ..machine.dir.config(flags) };
-    let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
-    writer.put_stream("a").await;
-    writer
+/// Starts a Writer with this limit on bytes in flight, and a stream for both tenants.
+async fn start_with_limit(machine: &Machine, in_flight: u64) -> (Writer, TenantConnector) {
+    let config = machine.dir.config(&[]);
+    let config = Config { memory: MemoryShares { in_flight, ..config.memory }, ..config };
+    let (mut writer, tenants) = machine.bootstrap_with_tenants(config).await;
+    writer.put_permissions("a", permissions(&[TENANT_A, TENANT_B], &[], &[])).await;
+    (writer, tenants)
 }
 
 #[tokio::test(start_paused = true)]
 async fn excess_bytes_in_flight_are_refused_then_accepted() {
-    for (process, stream, text) in
-        [(3_000, 100_000, "the Writer is at"), (100_000, 3_000, "the stream is at")]
-    {
-        let machine = Machine::new();
-        let mut writer = start_with_limits(&machine, &[], process, stream).await;
-        let refusal = pipeline_until_refused(&mut writer, &"x".repeat(1_000), text).await;
-        assert_throttled(&refusal);
-        let next = writer.info("a").await.next_offset;
-        // A lone append is accepted even if it exceeds the limit.
-        let appended = writer.append("a", &[&"x".repeat(200_000)]).await;
-        assert!(appended.first_offset.unwrap() >= next);
-        writer.stop().await;
+    let machine = Machine::new();
+    let (mut writer, _) = start_with_limit(&machine, 3_000).await;
+    let refusal = pipeline_until_refused(&mut writer, &"x".repeat(1_000), "the Writer is at").await;
+    assert_throttled(&refusal);
+    let next = writer.info("a").await.next_offset;
+    // A lone append is accepted even if it exceeds the limit.
+    let appended = writer.append("a", &[&"x".repeat(200_000)]).await;
+    assert!(appended.first_offset.unwrap() >= next);
+    writer.stop().await;
+}
+
+/// The loud tenant sends twice the limit while the disk stalls.
+#[tokio::test(start_paused = true)]
+async fn overload_waits_without_refusals_and_a_quiet_tenant_goes_first() {
+    const SESSIONS: usize = 8;
+    const APPENDS: usize = 8;
+    let machine = Machine::new();
+    let (writer, tenants) = start_with_limit(&machine, 8_000_000).await;
+    let large = append("a", &[&"x".repeat(250_000)]);
+    machine.disk.set_stalled(true);
+    let mut loud = Vec::new();
+    for _ in 0..SESSIONS {
+        let mut pod = tenants.tenant(TENANT_A);
+        let mut session = Session::open(&mut pod.calls).await;
+        for _ in 0..APPENDS {
+            session.send(large.clone()).await;
+        }
+        loud.push((pod, session));
     }
+    sleep(Duration::from_millis(100)).await;
+    let mut pod = tenants.tenant(TENANT_B);
+    let mut quiet = Session::open(&mut pod.calls).await;
+    quiet.send(append("a", &["x"])).await;
+    sleep(Duration::from_millis(100)).await;
+    machine.disk.set_stalled(false);
+
+    // Only the two entries that were proposed before the stall are ahead of it.
+    let offset = quiet.response().await.unwrap().first_offset.unwrap();
+    assert!(offset <= 8, "{offset} appends went first");
+    for (_, session) in &mut loud {
+        for _ in 0..APPENDS {
+            session.response().await.unwrap();
+        }
+    }
+    writer.stop().await;
 }
 
 /// A pusher reads each of its streams with a separate call.
@@ -126,19 +153,23 @@ async fn wal_percent(writer: &mut Writer) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn filling_log_throttles_before_it_refuses() {
-    let machine = Machine::new();
-    let flags = ["--wal-bytes-max", "4000000", "--segment-bytes", "16777216"];
-    // Two appends fit in the full limit, but only one fits once the limit is throttled.
-    let mut writer = start_with_limits(&machine, &flags, 12_000, 100_000).await;
+    let flags = ["--wal-bytes-max", "30000000", "--segment-bytes", "16777216"];
+    let (machine, mut writer) = Machine::with_stream_a(&flags).await;
     // Block shipping, which would free log space.
     machine.store.fail_at_random(STORE_DOWN, 1);
-    while wal_percent(&mut writer).await < 78 {
-        writer.append("a", &[&"x".repeat(100_000)]).await;
-    }
-    let refusal = pipeline_until_refused(&mut writer, &"x".repeat(5_000), "filling up").await;
-    assert_throttled(&refusal);
-    assert!(wal_percent(&mut writer).await < 90);
-    assert!(writer.append("a", &["a single append still works"]).await.first_offset.is_some());
+    let large = append("a", &[&"x".repeat(500_000)]);
+    let (mut session, mut waits) = (writer.session().await, Vec::new());
+    let refusal = loop {
+        let start = Instant::now();
+        match session.append(large.clone()).await {
+            Ok(_) => waits.push(start.elapsed()),
+            Err(refusal) => break refusal,
+        }
+    };
+    assert_wal_full(&refusal);
+    assert!(wal_percent(&mut writer).await >= 90);
+    let (early, late) = waits.split_at(waits.len() * 3 / 4);
+    assert!(late.iter().max() > early.iter().max(), "{waits:?}");
     writer.stop().await;
 }
 

@@ -35,6 +35,9 @@ use crate::log::raft::types::TypeConfig;
 use crate::log::raft::wire;
 use crate::log::wal::{AvailableSpace, LogId, Wal};
 
+/// The largest HTTP/2 frame. Every frame costs the leader a system call, and the default has 16 KiB.
+const HTTP2_FRAME_BYTES: u32 = 256 << 10;
+
 /// The HTTP/2 window of a call and of a connection. It is at least the leader's own window.
 const HTTP2_WINDOW_BYTES: u32 = 16 << 20;
 
@@ -65,6 +68,7 @@ pub(super) async fn serve(
     net::server()
         .initial_stream_window_size(HTTP2_WINDOW_BYTES)
         .initial_connection_window_size(HTTP2_WINDOW_BYTES)
+        .max_frame_size(HTTP2_FRAME_BYTES)
         .add_service(InterceptedService::new(service, authorize))
         .serve_with_incoming_shutdown(net::incoming(accept), stop.cancelled_owned())
         .await

@@ -247,7 +247,13 @@ impl WalUsage {
     /// be accepted from a reserve.
     #[must_use]
     pub fn refuses_appends(&self) -> bool {
-        self.is_disk_full || self.is_above(REFUSE_PERCENT)
+        self.is_disk_full || self.is_over_budget()
+    }
+
+    /// Returns whether appends have used all that they may of the budget.
+    #[must_use]
+    pub fn is_over_budget(&self) -> bool {
+        self.is_above(REFUSE_PERCENT)
     }
 
     /// Returns the priority for building chunks and snapshots, which are needed to purge the log.
@@ -263,7 +269,7 @@ impl WalUsage {
         self.is_above(CATCH_UP_PERCENT)
     }
 
-    /// Returns the fraction of the admission budget to use, in thousandths. It falls linearly to
+    /// Returns the fraction of the full rate of appends to allow, in thousandths. It falls linearly to
     /// zero between the pressure and refusal thresholds.
     #[must_use]
     pub fn admitted_permille(&self) -> u32 {

@@ -1,0 +1,140 @@
+//! [`Backlog`] holds the work that waits for the log, and decides what comes next.
+//!
+//! Entries with appends take turns with commands, so that an overload cannot delay the commands
+//! that free the log. While the log fills faster than it is shipped, appends are throttled: they
+//! wait here, in fair order, instead of being refused.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::fair_queue::FairQueue;
+use super::{AppenderRequest, QUEUE_LEN_MAX};
+use crate::log::wal::WalUsage;
+
+/// The rate of appends where throttling starts, in bytes per second. It falls linearly with the
+/// free part of the log, until it equals the rate of shipping.
+const THROTTLED_RATE_MAX: u64 = 512 << 20;
+
+/// The lowest throttled rate, in bytes per second. It keeps the wait far below a client's timeout.
+/// If shipping is even slower, the log fills and refuses appends.
+const THROTTLED_RATE_MIN: u64 = 4 << 20;
+
+/// How much unused time throttled appends may make up for, because timers are coarse.
+const BURST: Duration = Duration::from_millis(10);
+
+pub(super) struct Backlog {
+    appends: FairQueue<AppenderRequest>,
+    commands: VecDeque<AppenderRequest>,
+    is_turn_of_commands: bool,
+    throttle: Throttle,
+}
+
+impl Backlog {
+    pub(super) fn new() -> Self {
+        Self {
+            appends: FairQueue::new(),
+            commands: VecDeque::new(),
+            is_turn_of_commands: true,
+            throttle: Throttle { ready_at: None },
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.appends.is_empty() && self.commands.is_empty()
+    }
+
+    /// Returns whether more work may be added. Appends are limited by admission.
+    pub(super) fn has_space(&self) -> bool {
+        self.commands.len() < QUEUE_LEN_MAX
+    }
+
+    pub(super) fn push(&mut self, work: AppenderRequest) {
+        match &work {
+            AppenderRequest::Append(append, reply) => {
+                let (tenant, bytes) = (reply.permit.tenant.clone(), reply.permit.bytes);
+                self.appends.push(tenant, append.stream_id, bytes, work);
+            }
+            AppenderRequest::Command(..) => self.commands.push_back(work),
+        }
+    }
+
+    /// Returns the next work for an entry. Only an empty entry can take a command.
+    pub(super) fn pop(&mut self, is_entry_empty: bool, usage: WalUsage) -> Option<AppenderRequest> {
+        let now = Instant::now();
+        let is_append_ready = !self.appends.is_empty() && self.throttle.allows(usage, now);
+        let prefers_command = self.is_turn_of_commands || !is_append_ready;
+        if is_entry_empty && prefers_command && !self.commands.is_empty() {
+            self.is_turn_of_commands = false;
+            return self.commands.pop_front();
+        }
+        let work = is_append_ready.then(|| self.appends.pop())??;
+        if let AppenderRequest::Append(_, reply) = &work {
+            self.throttle.charge(reply.permit.bytes, usage, now);
+        }
+        self.is_turn_of_commands = true;
+        Some(work)
+    }
+
+    /// Returns any work, whether or not it is its turn.
+    pub(super) fn pop_any(&mut self) -> Option<AppenderRequest> {
+        self.commands.pop_front().or_else(|| self.appends.pop())
+    }
+
+    /// Returns when to call [`Self::pop`] again, if throttled appends are waiting.
+    pub(super) fn ready_at(&self) -> Option<Instant> {
+        self.throttle.ready_at.filter(|_| !self.appends.is_empty())
+    }
+}
+
+/// Paces appends at a rate that depends on the usage of the log.
+struct Throttle {
+    /// The earliest time of the next append, or `None` while appends are not throttled.
+    ready_at: Option<Instant>,
+}
+
+impl Throttle {
+    fn allows(&self, usage: WalUsage, now: Instant) -> bool {
+        rate(usage).is_none() || self.ready_at.is_none_or(|ready_at| ready_at <= now)
+    }
+
+    fn charge(&mut self, bytes: usize, usage: WalUsage, now: Instant) {
+        let earliest = now.checked_sub(BURST).unwrap_or(now);
+        let start = self.ready_at.map_or(earliest, |ready_at| ready_at.max(earliest));
+        let cost = |rate| Duration::from_nanos(bytes as u64 * 1_000_000_000 / rate);
+        self.ready_at = rate(usage).map(|rate| start + cost(rate));
+    }
+}
+
+/// Returns the limit in bytes per second, if there is one. A full log has none, because its appends
+/// should get their refusal at once.
+fn rate(usage: WalUsage) -> Option<u64> {
+    let permille = u64::from(usage.admitted_permille());
+    let is_throttled = permille < 1000 && !usage.refuses_appends();
+    is_throttled.then(|| (THROTTLED_RATE_MAX * permille / 1000).max(THROTTLED_RATE_MIN))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn usage(used_bytes: u64) -> WalUsage {
+        WalUsage { used_bytes, max_bytes: 1_000, is_disk_full: false }
+    }
+
+    #[test]
+    fn rate_falls_between_pressure_and_refusal() {
+        let rates = [700, 800, 900, 901].map(|used_bytes| rate(usage(used_bytes)));
+        assert_eq!(rates, [None, Some(256 << 20), Some(THROTTLED_RATE_MIN), None]);
+    }
+
+    #[test]
+    fn throttled_append_delays_the_next_one_only_while_the_log_is_filling() {
+        let (mut throttle, start) = (Throttle { ready_at: None }, Instant::now() + BURST);
+        throttle.charge(1 << 20, usage(900), start);
+        let allows = |used, ms| throttle.allows(usage(used), start + Duration::from_millis(ms));
+        assert_eq!([allows(900, 239), allows(900, 240)], [false, true]);
+        assert_eq!([allows(700, 0), allows(901, 0)], [true, true]);
+    }
+}
