@@ -46,6 +46,10 @@ class Program:
             self.process.send_signal(how)
             self.process.wait()
 
+    def processor_seconds(self):
+        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
 
 class Cluster:
     """Server processes that start and stop together."""
@@ -61,10 +65,13 @@ class Cluster:
             self.stop()
             raise
 
-    def stop(self):
+    def stop(self, how=signal.SIGKILL):
         # A graceful stop would wait for servers that have already gone.
         for program in self.programs:
-            program.stop(signal.SIGKILL)
+            program.stop(how)
+
+    def processor_seconds(self):
+        return sum(program.processor_seconds() for program in self.programs)
 
 
 class System:
@@ -73,6 +80,8 @@ class System:
     name = ""
     # The flags that make `append` wait until all records are in the object store.
     until_shipped = ()
+    # The workload of a row runs for at least this long before it is measured.
+    warm_up_seconds = 0
 
     def __init__(self, tools):
         self.tools = tools
@@ -109,8 +118,7 @@ class System:
 
     def processor_seconds(self):
         """Returns the CPU time of the server since it started."""
-        fields = Path(f"/proc/{self.server.process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return self.server.processor_seconds()
 
     def resident_bytes(self):
         """Returns the resident set size of the server."""
@@ -160,6 +168,33 @@ class PyramidWithSmallLog(Pyramid):
 
     name = "Pyramid with a small log"
     options = ("--wal-bytes-max", 512 << 20)
+
+
+class PyramidWithMemoryLimit(Pyramid):
+    """Pyramid with the memory of a default Pod, which admits about 60 MB of unacknowledged appends."""
+
+    name = "Pyramid with a memory limit"
+    options = ("--memory-bytes-max", 1 << 30)
+
+
+class PyramidOverHttp(Pyramid):
+    """Pyramid with producers that append through the HTTP API of the pusher."""
+
+    name = "Pyramid over HTTP"
+
+    def __enter__(self):
+        self.address = f"127.0.0.1:{free_port()}"
+        self.options = ("--local-listen", self.address)
+        return super().__enter__()
+
+    def append(self, *flags, **shape):
+        name = f"bench-{os.urandom(8).hex()}"
+        self.stream("create", name)
+        self.url = f"http://{self.address}/v1/streams/{name}/records"
+        return super().append(*flags, **shape)
+
+    def client(self):
+        return [self.tools.go_load, "http", self.url]
 
 
 class PyramidReplicated(Pyramid):

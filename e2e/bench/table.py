@@ -1,13 +1,16 @@
 #!/usr/bin/env python3
-"""Writes the comparison table of docs/performance.md from the JSON results of a complete `make bench`."""
+"""Writes the table of docs/performance.md and its chart from the JSON results of a complete `make bench`."""
 
 import argparse
 import json
 import re
 import sys
+from itertools import compress
 from pathlib import Path
 
-from measure import DURABLE_COLUMNS, OTHER_COLUMNS, PERCENTILES, PROCESSOR, ROWS, STREAMS, by_column
+from chart import CHART, chart
+from rows import (DURABLE_COLUMNS, HTTP_RATE, OTHER_COLUMNS, PERCENTILES, PROCESSOR, ROWS, STREAMS, by_column,
+                  figures_of, row_numbered)
 
 HERE = Path(__file__).resolve().parent
 PAGE = HERE.parents[1] / "docs" / "performance.md"
@@ -22,9 +25,12 @@ LINES = [
     (7, "16 producers × 100 records", [""]),
     (8, "16 producers × 1,000 records", [""]),
     (8, "Server CPU time per record", [PROCESSOR]),
+    (23, "16 producers × 100 records, three replicas", [""]),
     (11, "16 producers × 1,000 records, three replicas", [""]),
     (9, "16 producers × 1,000 records of 100 B", [""]),
     (10, "16 producers × 100 records of 16 KiB", [""]),
+    (24, "HTTP: one append at a time, p50 / p99", [f"one at a time, {name}" for name in PERCENTILES]),
+    (24, "HTTP: 16 producers × 100 records", [HTTP_RATE]),
     (12, "Sustained to S3", [""]),
     (13, "Append to application at 1,000/s, p50 / p99", PERCENTILES),
     (16, "Catch-up from the server", [""]),
@@ -33,12 +39,9 @@ LINES = [
     (18, "Memory per stream", ["memory per stream"]),
     (19, "Restart after `kill -9`", [""]),
     (21, "One append at a time, p99: idle / building chunks", ["p99", "p99 while chunks are built"]),
+    (25, "A quiet tenant's p99: alone / while another overloads the Writer",
+     ["quiet p99 alone", "quiet p99 under overload"]),
 ]
-
-
-def figures_of(row, results):
-    """Returns the figures of a row by system and name. They are empty if the row did not run."""
-    return next((it for it in results["rows"] if (it["row"], it["title"]) == (row.number, row.title)), {})
 
 
 def missing(results):
@@ -59,7 +62,7 @@ def missing(results):
 
 def line(number, label, names, results):
     """Returns the cells of one line. The best figure of the systems that sync is bold."""
-    row = next(row for row in ROWS if row.number == number)
+    row = row_numbered(number)
     columns = {}
     for name in names:
         values = by_column(row, name, figures_of(row, results))
@@ -78,7 +81,10 @@ def table(results):
     caption = (f"Commit {results['commit']}, measured on {machine['cores']} cores ({machine['cpu']}) "
                f"with a disk that syncs a write in {sync}:")
     header = ["Row", "Workload", "Pyramid", *OTHER_COLUMNS]
-    lines = [header, ["---"] * len(header), *(line(*it, results) for it in LINES)]
+    # Results from before a row or a system was added have no figures for it.
+    body = [cells for cells in (line(*it, results) for it in LINES) if any(cells[2:])]
+    used = [any(column) for column in zip(*body)]
+    lines = [compress(cells, used) for cells in (header, ["---"] * len(header), *body)]
     return "\n".join([caption, "", *(f"| {' | '.join(cells)} |" for cells in lines)])
 
 
@@ -86,13 +92,13 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("results", type=Path, nargs="?", default=HERE / "results.json", metavar="RESULTS",
                         help="the file that `measure.py --json` wrote; by default e2e/bench/results.json")
-    parser.add_argument("--check", action="store_true", help="change nothing, and fail if the page differs")
+    parser.add_argument("--check", action="store_true", help="change nothing, and fail if page or chart differ")
     arguments = parser.parse_args()
     try:
         results = json.loads(arguments.results.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         sys.exit(f"read {arguments.results}: {error}")
-    if problems := missing(results):
+    if not arguments.check and (problems := missing(results)):
         sys.exit(f"{arguments.results} is not from a complete run: it lacks {'; '.join(problems)}\n"
                  "run `make bench` in a git checkout, without ROWS and BASELINE")
     page = PAGE.read_text(encoding="utf-8")
@@ -103,8 +109,11 @@ def main():
     updated = f"{before}{START}\n\n{table(results)}\n\n{END}{after}"
     if not arguments.check:
         PAGE.write_text(updated, encoding="utf-8")
+        CHART.write_text(chart(results), encoding="utf-8")
     elif updated != page:
         sys.exit(f"the table in {PAGE} differs from {arguments.results}; run e2e/bench/table.py to update it")
+    elif not CHART.exists() or CHART.read_text(encoding="utf-8") != chart(results):
+        sys.exit(f"{CHART} differs from {arguments.results}; run e2e/bench/chart.py to update it")
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@
 #   etcd, CoreDNS, Prometheus  Go modules, because conda-forge has only old versions
 #   NATS, s2-lite, ts-proto    a Go module, a crate and an npm package, which conda-forge lacks
 #   fake-gcs-server, Azurite   a Go module and an npm package, which conda-forge lacks
+#   Kafka                      Maven artifacts, which only `make bench` needs
 #   cargo-zigbuild, Zig        PyPI packages, which only cross builds need
 #
 # Each directory is named after its versions, so a new version is installed beside the old one.
@@ -16,6 +17,7 @@ PYRAMID_TOOLS ?= $(CURDIR)/.tools
 # Later versions of Azurite need Node.js 22.
 AZURITE_VERSION := 3.35.0
 FAKE_GCS_VERSION := 1.56.1
+KAFKA_VERSION := 4.4.0
 NATS_VERSION := 2.15.1
 PROMETHEUS_MODULE_VERSION := 0.316.0
 S2_VERSION := 0.43.4
@@ -32,6 +34,7 @@ CONDA := $(PYRAMID_TOOLS)/conda-$(call checksum,e2e/tools/environment.yml)
 ETCD := $(PYRAMID_TOOLS)/etcd-$(call checksum,e2e/tools/etcd/go.mod)/etcd
 COREDNS := $(PYRAMID_TOOLS)/coredns-$(call checksum,e2e/tools/coredns/*)/coredns
 PYTHON := $(PYRAMID_TOOLS)/python-$(call checksum,$(REQUIREMENTS))
+KAFKA := $(PYRAMID_TOOLS)/kafka-$(KAFKA_VERSION)
 NATS_SERVER := $(PYRAMID_TOOLS)/nats-$(NATS_VERSION)/nats-server
 PROMETHEUS := $(PYRAMID_TOOLS)/prometheus-$(PROMETHEUS_MODULE_VERSION)
 S2_LITE := $(PYRAMID_TOOLS)/s2-lite-$(S2_VERSION)/bin/server
@@ -109,6 +112,13 @@ $(NATS_SERVER):
 	rm -rf $(@D) $(@D).part
 	CGO_ENABLED=0 GOBIN=$(@D).part go install $(GO_FLAGS) github.com/nats-io/nats-server/v2@v$(NATS_VERSION)
 	mv $(@D).part $(@D)
+
+$(KAFKA):
+	$(call require,mvn,install Maven and Java 17 or later (on Debian: apt-get install maven))
+	rm -rf $@.part
+	mvn --batch-mode --quiet --file e2e/tools/kafka/pom.xml -Dkafka.version=$(KAFKA_VERSION) \
+		org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies -DoutputDirectory=$@.part
+	mv $@.part $@
 
 $(FAKE_GCS):
 	$(require_go)
