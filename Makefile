@@ -23,7 +23,7 @@ include e2e/release/release.mk
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
 	examples examples-all generate test sim torture fuzz canaries monitoring-test stores-test \
 	cluster-up cluster-down cluster-test cluster-test-ipv6 ha-test \
-	bench bench-failover bench-members bench-recovery bench-history bench-operator bench-cluster
+	bench bench-failover bench-members bench-recovery bench-history bench-soak bench-operator bench-cluster
 
 help:
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' \
@@ -215,6 +215,9 @@ bench-recovery: programs tools ## measure what a disaster costs, and the duratio
 
 bench-history: programs $(PYTHON) ## measure memory, objects and replay with a long history, and redraw the plots
 	$(PYTHON)/bin/python e2e/bench/history.py $(DIST) --plots docs
+
+bench-soak: programs ## load three replicas for MINUTES (default 60), and plot memory, open files, disk and latency
+	e2e/bench/soak.py $(DIST) --minutes $(or $(MINUTES),60) --plot $(TARGET)/soak.svg
 
 # The Go settings let the API server trade memory for CPU time, of which it needs the most.
 bench-operator: programs api-tools ## measure the operator with STREAMS Streams on a real API server

@@ -5,6 +5,7 @@ import argparse
 import json
 from pathlib import Path
 
+from plot import text
 from rows import DURABLE_COLUMNS, by_column, figures_of, row_numbered
 
 HERE = Path(__file__).resolve().parent
@@ -21,10 +22,6 @@ COLORS = {"Pyramid": "#1f6feb"} | dict.fromkeys(DURABLE_COLUMNS, "#57606a")
 UNSYNCED_COLOR = "#c4ccd4"
 # The sizes are in pixels. The bars of the two panels of a line start at PANEL_X.
 WIDTH, MARGIN, LINE_HEIGHT, BAR_WIDTH_MAX, PANEL_X = 800, 16, 20, 230, (150, 480)
-
-
-def text(x, y, words, attributes=""):
-    return f'<text x="{x:.0f}" y="{y}" {attributes}>{words}</text>'
 
 
 def bars(name, rows, results):

@@ -22,6 +22,7 @@ from pathlib import Path
 import grpc
 
 from measure import Tools, print_line
+from plot import plot
 from systems import Program, Pyramid, free_port
 
 HERE = Path(__file__).resolve().parent
@@ -220,27 +221,6 @@ def measure_slow(tools, arguments):
     return f"{SLOW_STREAMS} slow streams", "seals per stream", lines
 
 
-def plot(title, x_label, lines):
-    """Returns a line chart as SVG. Both axes start at 0."""
-    x_max, y_max = (max(point[axis] for points in lines.values() for point in points) for axis in (0, 1))
-
-    def text(x, y, words, attributes=""):
-        return f'<text x="{x:.0f}" y="{y:.0f}" {attributes}>{words}</text>'
-
-    parts = ['<rect width="560" height="260" fill="white"/>', '<path d="M60 35V220H440" fill="none" stroke="gray"/>',
-             text(60, 20, title, 'font-weight="bold"'), text(250, 252, x_label, 'text-anchor="middle"')]
-    for share in (0, 0.5, 1):
-        parts += [text(60 + 380 * share, 236, f"{x_max * share:,.0f}", 'text-anchor="middle"'),
-                  text(54, 224 - 180 * share, f"{y_max * share:,.0f}", 'text-anchor="end"')]
-    for row, ((name, points), color) in enumerate(zip(lines.items(), ("#1f6feb", "#bc4c00", "#1a7f37"))):
-        points = [(60 + 380 * x / x_max, 220 - 180 * y / y_max) for x, y in points]
-        path = " ".join(f"{x:.0f},{y:.0f}" for x, y in points)
-        parts += [f'<polyline points="{path}" fill="none" stroke="{color}" stroke-width="2"/>',
-                  text(448, 50 + 18 * row, name, f'fill="{color}"')]
-    start = '<svg xmlns="http://www.w3.org/2000/svg" width="560" height="260" font-family="sans-serif" font-size="13">'
-    return "\n".join([start, *parts, "</svg>\n"])
-
-
 def main():
     tables = {"large": measure_large, "trim": measure_trim, "slow": measure_slow}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -255,7 +235,7 @@ def main():
         for name in [arguments.only] if arguments.only else tables:
             chart = tables[name](tools, arguments)
             if chart and arguments.plots:
-                (arguments.plots / f"history-{name}.svg").write_text(plot(*chart))
+                (arguments.plots / f"history-{name}.svg").write_text(plot([chart]))
             print()
 
 
