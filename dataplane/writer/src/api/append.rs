@@ -11,17 +11,14 @@ use futures::future::BoxFuture;
 use pyramid_protocol::limits::APPEND_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, Records, StreamId};
-use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::api::limits::{MessageStream, RawRequest};
 use crate::api::streams::{deleted_refusal, existing_stream, parse_name};
-use crate::log::admission::{Permit, Tenant};
-use crate::log::appender::{
-    AppendReply, AppendResult, AppenderFailure, AppenderRequest, Leadership, SessionStream,
-};
+use crate::log::admission::{APPEND_OVERHEAD_BYTES, Permit, Tenant};
+use crate::log::appender::{AppendReply, AppendResult, AppenderFailure, Leadership, SessionStream};
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
@@ -181,10 +178,11 @@ impl Session {
                 }
                 return Some(Ok(result));
             }
+            let charged_bytes = self.in_flight_bytes + self.queued.len() * APPEND_OVERHEAD_BYTES;
             let can_read = !self.is_closing
                 && self.responses.len() < SESSION_APPENDS_MAX
                 && self.in_flight_bytes < SESSION_BYTES_MAX
-                && (self.in_flight_bytes < CONGESTED_SESSION_BYTES_MAX
+                && (charged_bytes < CONGESTED_SESSION_BYTES_MAX
                     || !self.member.admission.is_congested())
                 && self.held_bytes < SESSION_HELD_BYTES_MAX;
             if self.responses.is_empty() && !can_read {
@@ -322,11 +320,7 @@ impl Session {
 
         let (reply, result) = AppendReply::new(state.shared.clone(), permit);
         let append = Append { stream_id, stream_revision, expectation, producer, records };
-        match member.appender.queue.try_send(AppenderRequest::Append(append, reply)) {
-            Ok(()) => {}
-            Err(TrySendError::Closed(append)) => append.refuse(AppenderFailure::NotLeader),
-            Err(TrySendError::Full(_)) => return Err(refusals::queue_full()),
-        }
+        member.appender.append(append, reply);
         state.record_queued(expectation.is_some(), request.producer, record_count);
         let (stream, has_producer) = (mem::take(&mut request.stream), producer.is_some());
         let queued =

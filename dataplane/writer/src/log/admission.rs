@@ -19,7 +19,7 @@ use pyramid_protocol::StreamId;
 pub const RETRY_AFTER_MS: u32 = 50;
 
 /// The memory that an append needs in addition to its records.
-const APPEND_OVERHEAD_BYTES: usize = 512;
+pub(crate) const APPEND_OVERHEAD_BYTES: usize = 512;
 
 /// The Writer is congested while more than this fraction of the budget is in flight.
 const CONGESTED_DIVISOR: usize = 4;

@@ -39,8 +39,8 @@ use crate::state::entry::{self, Append, Entry, LogId, Stamp};
 use crate::state::view::View;
 use crate::state::{AppendOutcome, ApplyResult};
 
-/// The capacity of the queue. When it is full, appends are refused and commands wait.
-pub(crate) const QUEUE_LEN_MAX: usize = 16_384;
+/// The number of commands that may be queued. The callers of further ones wait.
+const QUEUED_COMMANDS_MAX: usize = 16_384;
 
 /// An idle leader writes a time-only entry when the newest entry reaches this age, because the next
 /// leader resumes running time from the newest entry.
@@ -158,14 +158,14 @@ impl SessionStream {
 }
 
 /// Work in the appender's queue, and the way back for its result.
-pub(crate) enum AppenderRequest {
+enum AppenderRequest {
     Append(Append, AppendReply),
     Command(Command, oneshot::Sender<CommandResult>),
 }
 
 impl AppenderRequest {
     /// Fails work that has not been proposed, and so is definitely not written.
-    pub(crate) fn refuse(self, failure: AppenderFailure) {
+    fn refuse(self, failure: AppenderFailure) {
         match self {
             Self::Append(_, reply) => reply.send(Err(failure)),
             // The caller may have stopped waiting.
@@ -180,14 +180,22 @@ pub type CommandResult = Result<(LogId, Arc<ApplyResult>), AppenderFailure>;
 /// A cloneable handle for submitting work to the appender.
 #[derive(Clone)]
 pub struct AppenderHandle {
-    /// The queue to the Raft thread. It is closed once the appender has stopped.
-    pub(crate) queue: mpsc::Sender<AppenderRequest>,
+    /// Admission limits this queue. Both queues are closed once the appender has stopped.
+    appends: mpsc::UnboundedSender<AppenderRequest>,
+    commands: mpsc::Sender<AppenderRequest>,
     transfers: mpsc::Sender<TransferRequest>,
     time: watch::Receiver<Option<LogTime>>,
     leadership: watch::Receiver<Option<Leadership>>,
 }
 
 impl AppenderHandle {
+    /// Queues an append. Its result, or its refusal, goes to `reply`.
+    pub(crate) fn append(&self, append: Append, reply: AppendReply) {
+        if let Err(closed) = self.appends.send(AppenderRequest::Append(append, reply)) {
+            closed.0.refuse(AppenderFailure::NotLeader);
+        }
+    }
+
     /// Queues a command and waits for its result. Waits for capacity if the queue is full.
     ///
     /// # Errors
@@ -195,7 +203,7 @@ impl AppenderHandle {
     /// Fails if the command has no outcome from the state machine.
     pub async fn command(&self, command: Command) -> CommandResult {
         let (reply, result) = oneshot::channel();
-        let queued = self.queue.send(AppenderRequest::Command(command, reply)).await;
+        let queued = self.commands.send(AppenderRequest::Command(command, reply)).await;
         queued.map_err(|_| AppenderFailure::NotLeader)?;
         result.await.unwrap_or(Err(AppenderFailure::Unknown))
     }
@@ -255,7 +263,8 @@ impl AppenderHandle {
 
 /// The appender task.
 pub struct Appender {
-    queue: mpsc::Receiver<AppenderRequest>,
+    appends: mpsc::UnboundedReceiver<AppenderRequest>,
+    commands: mpsc::Receiver<AppenderRequest>,
     transfers: mpsc::Receiver<TransferRequest>,
     cluster_id: [u8; 16],
     consensus: Consensus,
@@ -272,7 +281,7 @@ pub struct Appender {
     /// The proposed entries that have no result yet, oldest first.
     in_flight: VecDeque<InFlightEntry>,
     backlog: Backlog,
-    /// Work that has left the backlog but has not been added to an entry yet.
+    /// The first work of the next entry, while it cannot be proposed yet.
     carried_over: Option<AppenderRequest>,
 }
 
@@ -319,17 +328,21 @@ impl Appender {
         view: Arc<View>,
         space: watch::Receiver<wal::AvailableSpace>,
     ) -> (Self, AppenderHandle) {
-        let (sender, queue) = mpsc::channel(QUEUE_LEN_MAX);
+        #[expect(clippy::disallowed_methods, reason = "each append holds an admission permit")]
+        let (append_sender, appends) = mpsc::unbounded_channel();
+        let (command_sender, commands) = mpsc::channel(QUEUED_COMMANDS_MAX);
         let (transfer_sender, transfers) = mpsc::channel(1);
         let (time, leadership) = (watch::Sender::new(None), watch::Sender::new(None));
         let handle = AppenderHandle {
-            queue: sender,
+            appends: append_sender,
+            commands: command_sender,
             transfers: transfer_sender,
             time: time.subscribe(),
             leadership: leadership.subscribe(),
         };
         let appender = Self {
-            queue,
+            appends,
+            commands,
             transfers,
             cluster_id,
             flushed: consensus.flushed(),
@@ -382,7 +395,10 @@ impl Appender {
                     // The caller may have stopped waiting.
                     reply.send(result).ok();
                 }
-                work = self.queue.recv(), if accepts && self.backlog.has_space() => match work {
+                Some(work) = self.commands.recv(), if accepts && self.backlog.needs_command() => {
+                    self.backlog.push(work);
+                }
+                work = self.appends.recv(), if accepts => match work {
                     Some(work) => self.backlog.push(work),
                     None => break,
                 },
@@ -396,7 +412,8 @@ impl Appender {
             self.propose_queued(&usage).await;
         }
         self.time.send_replace(None);
-        self.queue.close();
+        self.appends.close();
+        self.commands.close();
         self.refuse_queued();
         // Without a majority, the entries in flight never complete.
         let mut status = self.consensus.watch_status();
@@ -519,7 +536,11 @@ impl Appender {
                         command = Some((queued, reply));
                     }
                     (CapacityCheck::FitsLater, work) => {
-                        self.carried_over = Some(work);
+                        if appends.is_empty() {
+                            self.carried_over = Some(work);
+                        } else {
+                            self.backlog.put_back(work);
+                        }
                         break;
                     }
                     (CapacityCheck::LogFull, work) => work.refuse(AppenderFailure::LogFull),
@@ -588,12 +609,16 @@ impl Appender {
     }
 
     fn has_work(&self) -> bool {
-        self.carried_over.is_some() || !self.backlog.is_empty() || !self.queue.is_empty()
+        let is_queued = !self.appends.is_empty() || !self.commands.is_empty();
+        self.carried_over.is_some() || !self.backlog.is_empty() || is_queued
     }
 
     fn next_work(&mut self, is_entry_empty: bool, usage: WalUsage) -> Option<AppenderRequest> {
-        while self.backlog.has_space()
-            && let Ok(work) = self.queue.try_recv()
+        while let Ok(work) = self.appends.try_recv() {
+            self.backlog.push(work);
+        }
+        if self.backlog.needs_command()
+            && let Ok(work) = self.commands.try_recv()
         {
             self.backlog.push(work);
         }
@@ -602,7 +627,8 @@ impl Appender {
 
     fn refuse_queued(&mut self) {
         let waiting = iter::from_fn(|| self.backlog.pop_any());
-        let queued = iter::from_fn(|| self.queue.try_recv().ok());
+        let queued =
+            iter::from_fn(|| self.appends.try_recv().or_else(|_| self.commands.try_recv()).ok());
         for work in self.carried_over.take().into_iter().chain(waiting).chain(queued) {
             work.refuse(AppenderFailure::NotLeader);
         }
@@ -616,6 +642,11 @@ impl Appender {
                 let data_len = data_len + append.records.bytes().len();
                 let in_log = self.gate.fits_append(entry::batch_len(op_count, data_len));
                 (in_log, entry::fits_one_entry(op_count + 1, data_len))
+            }
+            // The appends that a drain refuses must break their sessions before it is undone.
+            // Otherwise their successors would be written after a gap.
+            AppenderRequest::Command(Command::SetDrained(_), _) if !self.in_flight.is_empty() => {
+                return CapacityCheck::FitsLater;
             }
             AppenderRequest::Command(command, _) => {
                 (self.gate.fits_command(command), op_count == 0)

@@ -6,7 +6,7 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal, append_response};
 
 use crate::log::admission::{self, AdmissionError};
-use crate::log::appender::{AppenderFailure, QUEUE_LEN_MAX};
+use crate::log::appender::AppenderFailure;
 use crate::log::raft::PeerStatus;
 use crate::log::wal::WalUsage;
 use crate::member::attachments::TooManyPushers;
@@ -191,11 +191,6 @@ pub(crate) fn with_unknown_effect(not_leader: Refusal) -> Refusal {
 pub(crate) fn resource_exhausted(exhausted: AdmissionError) -> Refusal {
     Refusal::new(Reason::ResourceExhausted, exhausted.to_string())
         .with_retry_after_ms(admission::RETRY_AFTER_MS)
-}
-
-pub(crate) fn queue_full() -> Refusal {
-    let text = format!("the append queue is full with {QUEUE_LEN_MAX} entries; retry");
-    Refusal::new(Reason::ResourceExhausted, text).with_retry_after_ms(admission::RETRY_AFTER_MS)
 }
 
 pub(crate) fn stream_closed() -> Refusal {

@@ -235,7 +235,7 @@ fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result
         "in_flight" in Bytes = in_flight.map(|(used, _)| count(used)),
             "Size of the appends that are waiting for a response";
         "in_flight_max" in Bytes = in_flight.map(|(_, max)| count(max)),
-            "Limit on the size of in-flight appends; further appends are refused";
+            "Limit on the size of in-flight appends, of which one namespace may use 75%";
         "call_memory" in Bytes = calls.map(|(used, _)| count(used)),
             "Memory used by connections, sessions and partial requests";
         "call_memory_max" in Bytes = calls.map(|(_, max)| count(max)),

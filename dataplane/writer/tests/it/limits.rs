@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_response::Item;
-use pyramid_protocol::pb::v1::{Effect, GetInfoRequest, Reason, Refusal};
+use pyramid_protocol::pb::v1::{Effect, GetInfoRequest, Reason, Refusal, SetDrainedRequest};
 use pyramid_storage::ObjectStore;
 use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_writer::config::Config;
 use pyramid_writer::log::disk::{Disk, File, Lock, Volume};
 use pyramid_writer::memory::MemoryShares;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::authorization::{TENANT_A, TENANT_B, permissions};
@@ -109,6 +110,72 @@ async fn overload_waits_without_refusals_and_a_quiet_tenant_goes_first() {
     let offset = quiet.response().await.unwrap().first_offset.unwrap();
     assert!(offset <= 8, "{offset} appends went first");
     for (_, session) in &mut loud {
+        for _ in 0..APPENDS {
+            session.response().await.unwrap();
+        }
+    }
+    writer.stop().await;
+}
+
+const BACKLOG_APPENDS: usize = 24;
+
+/// Queues appends to stream `a` for many entries, while the disk stalls.
+async fn queue_backlog(machine: &Machine, writer: &mut Writer) -> Session {
+    let mut session = writer.session().await;
+    machine.disk.set_stalled(true);
+    for _ in 0..BACKLOG_APPENDS {
+        session.send(append("a", &[&"x".repeat(300_000)])).await;
+    }
+    sleep(Duration::from_millis(100)).await;
+    session
+}
+
+/// Runs a call for each value, in this order, and then ends the stall of the disk.
+async fn set_drained_behind_backlog(machine: &Machine, writer: &Writer, values: &[bool]) {
+    let mut calls = JoinSet::new();
+    for &drained in values {
+        let request = SetDrainedRequest { cluster_id: CLUSTER.to_vec().into(), drained };
+        let mut admin = writer.admin.clone();
+        calls.spawn(async move { admin.set_drained(request).await.unwrap() });
+        sleep(Duration::from_millis(100)).await;
+    }
+    machine.disk.set_stalled(false);
+    calls.join_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_overtake_a_backlog_and_leave_no_gap_in_a_session() {
+    for values in [&[true][..], &[true, false]] {
+        let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+        let mut session = queue_backlog(&machine, &mut writer).await;
+        set_drained_behind_backlog(&machine, &writer, values).await;
+        let mut written = Vec::new();
+        for _ in 0..BACKLOG_APPENDS {
+            written.push(session.response().await.is_ok());
+        }
+        // Only the two entries that were proposed before the stall are ahead of the drain.
+        assert!(!written[6..].contains(&true), "{values:?}: {written:?}");
+        assert!(written.is_sorted_by(|earlier, later| earlier >= later), "{written:?}");
+        writer.stop().await;
+    }
+}
+
+/// Together, the sessions send more tiny appends than the memory limit admits.
+#[tokio::test(start_paused = true)]
+async fn tiny_appends_wait_without_refusals() {
+    const APPENDS: usize = 1_500;
+    let machine = Machine::new();
+    let (mut writer, _) = start_with_limit(&machine, 2_000_000).await;
+    let mut sessions = [writer.session().await, writer.session().await, writer.session().await];
+    machine.disk.set_stalled(true);
+    for session in &mut sessions {
+        for _ in 0..APPENDS {
+            session.send(append("a", &["x"])).await;
+        }
+    }
+    sleep(Duration::from_millis(100)).await;
+    machine.disk.set_stalled(false);
+    for session in &mut sessions {
         for _ in 0..APPENDS {
             session.response().await.unwrap();
         }

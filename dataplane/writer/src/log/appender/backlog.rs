@@ -4,21 +4,20 @@
 //! that free the log. While the log fills faster than it is shipped, appends are throttled: they
 //! wait here, in fair order, instead of being refused.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::AppenderRequest;
 use super::fair_queue::FairQueue;
-use super::{AppenderRequest, QUEUE_LEN_MAX};
 use crate::log::wal::WalUsage;
 
 /// The rate of appends where throttling starts, in bytes per second. It falls linearly with the
 /// free part of the log, until it equals the rate of shipping.
 const THROTTLED_RATE_MAX: u64 = 512 << 20;
 
-/// The lowest throttled rate, in bytes per second. It keeps the wait far below a client's timeout.
-/// If shipping is even slower, the log fills and refuses appends.
+/// The lowest throttled rate, in bytes per second. If shipping is even slower, the log fills and
+/// refuses appends.
 const THROTTLED_RATE_MIN: u64 = 4 << 20;
 
 /// How much unused time throttled appends may make up for, because timers are coarse.
@@ -26,7 +25,9 @@ const BURST: Duration = Duration::from_millis(10);
 
 pub(super) struct Backlog {
     appends: FairQueue<AppenderRequest>,
-    commands: VecDeque<AppenderRequest>,
+    /// The append that did not fit in the previous entry. It precedes all other appends.
+    next_append: Option<AppenderRequest>,
+    next_command: Option<AppenderRequest>,
     is_turn_of_commands: bool,
     throttle: Throttle,
 }
@@ -35,19 +36,20 @@ impl Backlog {
     pub(super) fn new() -> Self {
         Self {
             appends: FairQueue::new(),
-            commands: VecDeque::new(),
+            next_append: None,
+            next_command: None,
             is_turn_of_commands: true,
             throttle: Throttle { ready_at: None },
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.appends.is_empty() && self.commands.is_empty()
+        self.appends.is_empty() && self.next_append.is_none() && self.next_command.is_none()
     }
 
-    /// Returns whether more work may be added. Appends are limited by admission.
-    pub(super) fn has_space(&self) -> bool {
-        self.commands.len() < QUEUE_LEN_MAX
+    /// Returns whether a command may be pushed. The backlog holds only the next one.
+    pub(super) fn needs_command(&self) -> bool {
+        self.next_command.is_none()
     }
 
     pub(super) fn push(&mut self, work: AppenderRequest) {
@@ -56,30 +58,39 @@ impl Backlog {
                 let (tenant, bytes) = (reply.permit.tenant.clone(), reply.permit.bytes);
                 self.appends.push(tenant, append.stream_id, bytes, work);
             }
-            AppenderRequest::Command(..) => self.commands.push_back(work),
+            AppenderRequest::Command(..) => self.next_command = Some(work),
         }
+    }
+
+    /// Takes back the append that [`Self::pop`] has just returned, because the entry is full.
+    pub(super) fn put_back(&mut self, append: AppenderRequest) {
+        self.next_append = Some(append);
     }
 
     /// Returns the next work for an entry. Only an empty entry can take a command.
     pub(super) fn pop(&mut self, is_entry_empty: bool, usage: WalUsage) -> Option<AppenderRequest> {
         let now = Instant::now();
-        let is_append_ready = !self.appends.is_empty() && self.throttle.allows(usage, now);
+        let is_append_ready = self.next_append.is_some()
+            || (!self.appends.is_empty() && self.throttle.allows(usage, now));
         let prefers_command = self.is_turn_of_commands || !is_append_ready;
-        if is_entry_empty && prefers_command && !self.commands.is_empty() {
+        if is_entry_empty && prefers_command && self.next_command.is_some() {
             self.is_turn_of_commands = false;
-            return self.commands.pop_front();
+            return self.next_command.take();
+        }
+        self.is_turn_of_commands |= is_append_ready;
+        if self.next_append.is_some() {
+            return self.next_append.take();
         }
         let work = is_append_ready.then(|| self.appends.pop())??;
         if let AppenderRequest::Append(_, reply) = &work {
             self.throttle.charge(reply.permit.bytes, usage, now);
         }
-        self.is_turn_of_commands = true;
         Some(work)
     }
 
     /// Returns any work, whether or not it is its turn.
     pub(super) fn pop_any(&mut self) -> Option<AppenderRequest> {
-        self.commands.pop_front().or_else(|| self.appends.pop())
+        self.next_command.take().or_else(|| self.next_append.take()).or_else(|| self.appends.pop())
     }
 
     /// Returns when to call [`Self::pop`] again, if throttled appends are waiting.
