@@ -54,7 +54,9 @@ class Brokers(Cluster):
         directory.mkdir(parents=True)
         (directory / "server.properties").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
         command = [*self.java, "kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", "server.properties"]
-        subprocess.run(command, cwd=directory, stdout=subprocess.DEVNULL, check=True)
+        formatted = subprocess.run(command, cwd=directory, capture_output=True, text=True)
+        if formatted.returncode:
+            raise RuntimeError(f"format the storage of Kafka:\n{formatted.stdout}{formatted.stderr}")
         return Program([*self.java, "kafka.Kafka", "server.properties"], "Kafka Server started", directory)
 
     def warm_up(self, load):
