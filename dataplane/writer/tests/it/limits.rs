@@ -145,15 +145,15 @@ async fn set_drained_behind_backlog(machine: &Machine, writer: &Writer, values: 
 
 #[tokio::test(start_paused = true)]
 async fn commands_overtake_a_backlog_and_leave_no_gap_in_a_session() {
-    for values in [&[true][..], &[true, false]] {
+    for values in [[false, true], [true, false]] {
         let (machine, mut writer) = Machine::with_stream_a(&[]).await;
         let mut session = queue_backlog(&machine, &mut writer).await;
-        set_drained_behind_backlog(&machine, &writer, values).await;
+        set_drained_behind_backlog(&machine, &writer, &values).await;
         let mut written = Vec::new();
         for _ in 0..BACKLOG_APPENDS {
             written.push(session.response().await.is_ok());
         }
-        // Only the two entries that were proposed before the stall are ahead of the drain.
+        // Two appends were proposed before the stall, and one entry goes between the commands.
         assert!(!written[6..].contains(&true), "{values:?}: {written:?}");
         assert!(written.is_sorted_by(|earlier, later| earlier >= later), "{written:?}");
         writer.stop().await;
