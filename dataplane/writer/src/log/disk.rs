@@ -78,6 +78,10 @@ pub trait File: Send + Sync + fmt::Debug {
     /// Writes all of `bytes` at offset `at`. After an error, any part may have been written.
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
 
+    /// Extends the file to `len` bytes and reserves their space, without writing them. The new bytes
+    /// read as zeros. Some file systems do not support this.
+    fn allocate(&self, len: u64) -> io::Result<()>;
+
     /// Reads from offset `at` until `buffer` is full or the file ends, and returns the number of
     /// bytes read.
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize>;
@@ -219,6 +223,22 @@ impl File for RealFile {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         // `write_all_at` retries after short writes and interruptions.
         self.0.write_all_at(bytes, at)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        let len = len.try_into().map_err(io::Error::other)?;
+        loop {
+            match nix::fcntl::fallocate(&self.0, nix::fcntl::FallocateFlags::empty(), 0, len) {
+                Err(nix::Error::EINTR) => {}
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn allocate(&self, _len: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {

@@ -86,6 +86,10 @@ impl File for ObservedFile {
         self.file.write_at(bytes, at)
     }
 
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        self.file.allocate(len)
+    }
+
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
         let read = self.file.read_at(buffer, at);
         self.reads.beat();

@@ -487,6 +487,12 @@ impl File for SimFile {
         Ok(())
     }
 
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        let end = self.len()?;
+        let missing = usize::try_from(len.saturating_sub(end)).map_err(io::Error::other)?;
+        self.write_at(&vec![0; missing], end)
+    }
+
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
         let state = self.disk.state.lock();
         state.check_alive()?;

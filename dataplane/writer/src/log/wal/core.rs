@@ -12,12 +12,19 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::log::wal::block::{self, BlockPlacement, CheckedHeader};
-use crate::log::wal::files::{FileOperation, FileOperationResult, SegmentFiles};
+use crate::log::wal::files::{FileOperation, FileOperationResult, FillMode, SegmentFiles};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::log::ScanStart;
 use crate::log::wal::types::{
     AvailableSpace, Config, FatalError, LogId, PurgeMark, Vote, WalIdentity,
 };
+
+/// Blocks are large if their average exceeds the target size divided by this number, which gives
+/// 128 KiB. Writing that many zeros takes a cloud disk about as long as one more sync.
+const LARGE_BLOCK_DIVISOR: u64 = 8;
+
+/// The weight of the newest block in the moving average of their lengths is one over this number.
+const AVERAGE_DIVISOR: u64 = 16;
 
 /// One frame in the queue.
 #[derive(Clone, Debug)]
@@ -154,6 +161,8 @@ pub struct WalCore {
     head_is_due: bool,
     /// When an idle block should follow the last data block.
     idle_at: Option<Duration>,
+    /// The moving average of the length of data blocks.
+    average_block_bytes: u64,
     files: SegmentFiles,
     buffer: Vec<u8>,
     is_stopping: bool,
@@ -204,6 +213,7 @@ impl WalCore {
             end_lsn: start.last_block.header.lsn + start.last_block.header.block_len(),
             head_is_due: true,
             idle_at,
+            average_block_bytes: 0,
             buffer: Vec::new(),
             is_stopping: false,
             fatal: None,
@@ -256,9 +266,24 @@ impl WalCore {
         self.files.space(self.tail.end - self.tail.position, &self.config)
     }
 
-    /// Returns whether the current file operation is blocking other work, or soon will.
+    /// Returns how the spare that is being created should be filled.
     #[must_use]
-    pub fn waits_for_files(&self) -> bool {
+    pub fn fill_mode(&self) -> FillMode {
+        let is_large = self.average_block_bytes > self.config.block_bytes_max / LARGE_BLOCK_DIVISOR;
+        // After the disk was full, appends are refused until a new spare is complete.
+        if self.is_disk_full() {
+            FillMode::Urgent
+        } else if !self.waits_for_files() {
+            FillMode::Throttled
+        } else if is_large {
+            FillMode::Allocate
+        } else {
+            FillMode::Urgent
+        }
+    }
+
+    /// Returns whether the current file operation is blocking other work, or soon will.
+    fn waits_for_files(&self) -> bool {
         let left = self.tail.end - self.tail.position;
         let is_filling = left <= self.config.segment_bytes / 4 * 3;
         let is_releasing = self.files.has_released_space().is_none();
@@ -460,6 +485,10 @@ impl WalCore {
         self.prev_header_crc = checked.header_crc;
         self.tail.position += checked.header.block_len();
         self.end_lsn = self.tail.position;
+        if !plan.is_idle {
+            let others = self.average_block_bytes * (AVERAGE_DIVISOR - 1);
+            self.average_block_bytes = (others + checked.header.block_len()) / AVERAGE_DIVISOR;
+        }
         let purged = frames.iter().rev().find_map(|frame| {
             if let Frame::Purged(purged) = frame { Some(purged.upto.index) } else { None }
         });

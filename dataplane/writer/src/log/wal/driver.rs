@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::log::disk::{self, Disk, File};
 use crate::log::wal::core::{CoreInput, FlushResult, QueuedFrame, WalCore};
-use crate::log::wal::files::{FileOperation, FileOperationKind, FileOperationResult};
+use crate::log::wal::files::{FileOperation, FileOperationKind, FileOperationResult, FillMode};
 use crate::log::wal::log::LogicalLog;
 use crate::log::wal::segment::{self, io_error};
 use crate::log::wal::types::{AvailableSpace, Callback, Config, FatalError, LogId};
@@ -299,8 +299,7 @@ impl WalDriver {
         let is_disk_full = self.core.is_disk_full();
         self.shared.is_disk_full.store(is_disk_full, Ordering::Relaxed);
         self.shared.lacks_space.store(self.core.lacks_space(), Ordering::Relaxed);
-        // After the disk was full, appends are refused until a new spare is complete.
-        self.shared.throttle.set_urgent(is_disk_full || self.core.waits_for_files());
+        self.shared.throttle.set_mode(self.core.fill_mode());
         self.shared.space.send_if_modified(|space| {
             let before = mem::replace(space, self.core.space());
             space.bytes > before.bytes
@@ -368,8 +367,9 @@ impl WalDriver {
         }
         match &self.file_worker {
             FileWorker::Inline => {
-                let result =
-                    run_file_operation(&self.disk, &self.shared.config, work, &mut || true);
+                let result = run_file_operation(&self.disk, &self.shared.config, work, &mut || {
+                    FillMode::Urgent
+                });
                 self.shared.inner.lock().file_result = Some((work.number, result));
             }
             FileWorker::Thread(sender) => {
@@ -384,7 +384,7 @@ impl WalDriver {
     fn close(&mut self, fatal: Option<&FatalError>) -> TurnOutcome {
         self.is_closed = true;
         // Shutdown waits for the file thread, so stop throttling it. It exits with its channel.
-        self.shared.throttle.set_urgent(true);
+        self.shared.throttle.set_mode(FillMode::Urgent);
         self.file_worker = FileWorker::Inline;
         let mut inner = self.shared.inner.lock();
         inner.is_closed = true;
@@ -425,7 +425,7 @@ pub(crate) fn run_file_operation(
     disk: &Arc<dyn Disk>,
     config: &Config,
     work: FileOperation,
-    pause: &mut dyn FnMut() -> bool,
+    pause: &mut dyn FnMut() -> FillMode,
 ) -> FileOperationResult {
     let FileOperation { number, kind } = work;
     let done = match kind {
@@ -461,9 +461,9 @@ pub(crate) fn start(mut driver: WalDriver) -> io::Result<(SharedDriver, Vec<Join
         while let Ok(work) = receiver.recv() {
             let mut started = Instant::now();
             let result = run_file_operation(&disk, &shared.config, work, &mut || {
-                let is_urgent = shared.throttle.pause(started.elapsed());
+                let mode = shared.throttle.pause(started.elapsed());
                 started = Instant::now();
-                is_urgent
+                mode
             });
             shared.inner.lock().file_result = Some((work.number, result));
             shared.wake();
@@ -510,26 +510,23 @@ const PAUSE_FACTOR: u32 = 16;
 /// ten times slower in measurements.
 #[derive(Debug, Default)]
 struct FillThrottle {
-    is_urgent: Mutex<bool>,
+    mode: Mutex<FillMode>,
     changed: Condvar,
 }
 
 impl FillThrottle {
-    /// Sets whether other work is waiting for the file that is being filled.
-    fn set_urgent(&self, is_urgent: bool) {
-        let mut current = self.is_urgent.lock();
-        if *current != is_urgent {
-            *current = is_urgent;
+    fn set_mode(&self, mode: FillMode) {
+        if mem::replace(&mut *self.mode.lock(), mode) != mode {
             self.changed.notify_all();
         }
     }
 
-    /// Pauses after a piece that needed `took`, unless the file is urgent. Returns whether it is
-    /// urgent.
-    fn pause(&self, took: Duration) -> bool {
-        let mut is_urgent = self.is_urgent.lock();
-        self.changed.wait_while_for(&mut is_urgent, |is_urgent| !*is_urgent, took * PAUSE_FACTOR);
-        *is_urgent
+    /// Pauses after a piece that needed `took`, while filling is throttled. Returns the mode.
+    fn pause(&self, took: Duration) -> FillMode {
+        let mut mode = self.mode.lock();
+        let is_throttled = |mode: &mut FillMode| *mode == FillMode::Throttled;
+        self.changed.wait_while_for(&mut mode, is_throttled, took * PAUSE_FACTOR);
+        *mode
     }
 }
 
@@ -542,11 +539,12 @@ mod tests {
         let throttle = FillThrottle::default();
         std::thread::scope(|scope| {
             let paused = scope.spawn(|| throttle.pause(Duration::from_secs(3600)));
-            throttle.set_urgent(true);
-            assert!(paused.join().unwrap());
+            throttle.set_mode(FillMode::Urgent);
+            assert_eq!(paused.join().unwrap(), FillMode::Urgent);
         });
-        assert!(throttle.pause(Duration::from_secs(3600)));
-        throttle.set_urgent(false);
-        assert!(!throttle.pause(Duration::ZERO));
+        throttle.set_mode(FillMode::Allocate);
+        assert_eq!(throttle.pause(Duration::from_secs(3600)), FillMode::Allocate);
+        throttle.set_mode(FillMode::Throttled);
+        assert_eq!(throttle.pause(Duration::ZERO), FillMode::Throttled);
     }
 }

@@ -1,7 +1,7 @@
 //! Manages the files of the log within its budget: active segments, purged segments and spares.
 //!
 //! A purged segment is recycled as a spare unless there are enough spares already. Recycling halves
-//! the write volume, because a new file must be zero-filled first.
+//! the write volume, because a new file is normally filled with zeros first.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub struct FileOperation {
 /// The kinds of file operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileOperationKind {
-    /// Creates a zero-filled spare.
+    /// Creates a spare that reads as zeros; see [`FillMode`].
     Fill,
     /// Turns the segment that starts at this LSN into a spare.
     Recycle(u64),
@@ -48,6 +48,19 @@ pub enum FileOperationKind {
     Remove(u64),
     /// Removes the spare that has the number of this operation.
     Discard,
+}
+
+/// How a new spare is filled. The mode can change while it is being filled.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum FillMode {
+    /// Zeros are written in small pieces with pauses, so that appends hardly notice.
+    #[default]
+    Throttled,
+    /// Zeros are written as fast as possible, because other work waits for the file.
+    Urgent,
+    /// The rest of the file is only allocated. This halves the writes to the disk, but every sync of
+    /// a block in that part must also update the metadata of the file system.
+    Allocate,
 }
 
 /// The result of a file operation.

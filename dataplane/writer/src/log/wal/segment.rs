@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::log::disk::{self, Disk, File};
 use crate::log::wal::block::{self, BlockPlacement};
+use crate::log::wal::files::FillMode;
 use crate::log::wal::frame::{Frame, SegmentHead};
 use crate::log::wal::types::{Config, FatalError, LogId, PurgeMark, Vote, WalIdentity};
 
@@ -121,10 +122,11 @@ fn create_with(
     let frames = std::iter::once(&head).chain(frames);
     block::encode(placement, block::seed(&identity.wal_id), frames, &mut bytes);
     let unfinished = format!("{DIR}/first.tmp");
-    let written = fill(disk, &unfinished, config.segment_bytes, &mut || true).and_then(|file| {
-        file.write_at(&bytes, 0)?;
-        file.sync()
-    });
+    let written =
+        fill(disk, &unfinished, config.segment_bytes, &mut || FillMode::Urgent).and_then(|file| {
+            file.write_at(&bytes, 0)?;
+            file.sync()
+        });
     if written.is_err() {
         // Free the space of the partial file, because the volume may be full.
         disk.remove(&unfinished).ok();
@@ -134,15 +136,15 @@ fn create_with(
     disk.sync_dir(DIR)
 }
 
-/// Creates a spare by zero-filling and syncing a temporary file, and then renaming it.
+/// Creates a spare by filling or allocating a temporary file, syncing it, and then renaming it.
 ///
 /// If the disk is full, the partial file is removed where possible. `pause` is called before each
-/// piece, and returns whether the file is urgently needed.
+/// piece, and returns how to continue.
 pub(crate) fn create_spare(
     disk: &dyn Disk,
     number: u64,
     bytes: u64,
-    pause: &mut dyn FnMut() -> bool,
+    pause: &mut dyn FnMut() -> FillMode,
 ) -> Result<(), FatalError> {
     let unfinished = format!("{DIR}/spare-{number}.tmp");
     let path = spare_path(number);
@@ -210,13 +212,21 @@ fn fill(
     disk: &dyn Disk,
     path: &str,
     bytes: u64,
-    pause: &mut dyn FnMut() -> bool,
+    pause: &mut dyn FnMut() -> FillMode,
 ) -> io::Result<Arc<dyn File>> {
     let file = disk.create(path)?;
     let zeros = vec![0; usize::try_from(URGENT_FILL_BYTES.min(bytes)).map_err(io::Error::other)?];
     let mut at = 0;
     while at < bytes {
-        let piece = if pause() { URGENT_FILL_BYTES } else { FILL_BYTES }.min(bytes - at);
+        let piece = match pause() {
+            FillMode::Throttled => FILL_BYTES,
+            FillMode::Allocate if file.allocate(bytes).is_ok() => {
+                return file.sync().map(|()| file);
+            }
+            // Not every file system can allocate. If the disk is at fault, the write fails too.
+            FillMode::Allocate | FillMode::Urgent => URGENT_FILL_BYTES,
+        };
+        let piece = piece.min(bytes - at);
         let len = usize::try_from(piece).map_err(io::Error::other)?;
         file.write_at(zeros.get(..len).unwrap_or_default(), at)?;
         file.sync()?;
