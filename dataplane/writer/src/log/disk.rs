@@ -324,6 +324,16 @@ mod tests {
         assert_eq!(file.len().unwrap(), 5);
     }
 
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn allocation_keeps_the_content_and_adds_zeros() {
+        let root = tempfile::tempdir().unwrap();
+        let file = disk(root.path()).create("a").unwrap();
+        file.write_at(b"abc", 0).unwrap();
+        file.allocate(6).unwrap();
+        assert_eq!(fs::read(root.path().join("a")).unwrap(), b"abc\0\0\0");
+    }
+
     #[test]
     fn volume_reports_its_size() {
         let root = tempfile::tempdir().unwrap();

@@ -824,6 +824,30 @@ mod tests {
     }
 
     #[test]
+    fn spare_is_allocated_only_while_large_blocks_need_it() {
+        // A block has at least 4 KiB, and counts as large above 8 KiB.
+        let config = Config { segment_bytes: 4 << 20, block_bytes_max: 64 << 10, ..config() };
+        let mut core = WalCore { config, ..core_at(8192) };
+        core.tail.end = config.segment_bytes;
+        core.files = SegmentFiles::new([Segment { start_lsn: 0, first_index: None }], &[]);
+        let mut indexes = 1..;
+        let mut mode_after = |core: &mut WalCore, blocks, len| {
+            for index in indexes.by_ref().take(blocks) {
+                assert!(append(core, index, len).write.is_some());
+                core.step(write_completed(), MS);
+            }
+            core.fill_mode()
+        };
+        assert_eq!(mode_after(&mut core, 50, 12_000), FillMode::Throttled);
+        assert_eq!(mode_after(&mut core, 50, 12_000), FillMode::Allocate);
+        assert_eq!(mode_after(&mut core, 1, 10), FillMode::Allocate);
+        assert_eq!(mode_after(&mut core, 150, 8_000), FillMode::Urgent);
+        assert_eq!(mode_after(&mut core, 50, 12_000), FillMode::Allocate);
+        core.files.on_disk_full(MS);
+        assert_eq!(core.fill_mode(), FillMode::Urgent);
+    }
+
+    #[test]
     fn failed_recycle_is_retried_before_later_segments() {
         let segments = [(0, 1), (64 << 10, 5), (128 << 10, 9)]
             .map(|(start_lsn, first)| Segment { start_lsn, first_index: Some(first) });

@@ -253,3 +253,54 @@ pub(crate) fn is_used(disk: &dyn Disk, names: &[String]) -> io::Result<bool> {
     }
     Ok(false)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::disk::sim::{OperationKind, SimDisk};
+
+    const BYTES: u64 = 3 * URGENT_FILL_BYTES;
+
+    /// Creates a spare that is allocated after its first piece, and returns the number of syncs.
+    fn allocate(disk: &SimDisk) -> Result<usize, FatalError> {
+        let mut modes = [FillMode::Throttled].into_iter();
+        create_spare(disk, 1, BYTES, &mut || modes.next().unwrap_or(FillMode::Allocate))?;
+        let spare = disk.after_power_cut(|_| false).contents(&spare_path(1)).unwrap();
+        assert!(spare == vec![0; usize::try_from(BYTES).unwrap()], "the spare is not durable");
+        let is_spare_sync =
+            |kind, path: &str| kind == OperationKind::Sync && path.contains("spare");
+        Ok(disk.trace().iter().filter(|it| is_spare_sync(it.kind, &it.path)).count())
+    }
+
+    fn disk() -> SimDisk {
+        let disk = SimDisk::new();
+        disk.create_dir(DIR).unwrap();
+        disk.sync_dir("").unwrap();
+        disk
+    }
+
+    #[test]
+    fn allocation_completes_a_spare_in_one_step() {
+        assert_eq!(allocate(&disk()).unwrap(), 2);
+    }
+
+    #[test]
+    fn spare_is_filled_if_the_allocation_fails() {
+        let disk = disk();
+        // The file is created, and its first piece is written and synced.
+        disk.fail_at(disk.operations() + 3, io::ErrorKind::Unsupported);
+        assert_eq!((allocate(&disk).unwrap(), disk.failures_hit()), (3, 1));
+    }
+
+    #[test]
+    fn allocation_on_a_full_disk_leaves_no_file() {
+        let disk = disk();
+        disk.set_capacity(Some(BYTES - 1));
+        let error = allocate(&disk).unwrap_err();
+        assert!(
+            matches!(&error, FatalError::Io { source, .. } if disk::is_full(source)),
+            "{error}"
+        );
+        assert_eq!(disk.list(DIR).unwrap(), [""; 0]);
+    }
+}
