@@ -9,6 +9,7 @@
 //! piggybacked on the next block.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::log::wal::block::{self, BlockPlacement, CheckedHeader};
@@ -92,7 +93,7 @@ pub struct BlockWrite {
     pub spare: Option<u64>,
     /// The byte offset within the segment.
     pub at: u64,
-    /// The encoded block.
+    /// The encoded block, which may be followed by zeros.
     pub block: Vec<u8>,
 }
 
@@ -163,6 +164,9 @@ pub struct WalCore {
     idle_at: Option<Duration>,
     /// The moving average of the length of data blocks.
     average_block_bytes: u64,
+    /// The LSNs after the last write that may be only allocated; see [`FillMode::Allocate`]. They are
+    /// forgotten at a restart, which only makes syncs slower.
+    unfilled: Range<u64>,
     files: SegmentFiles,
     buffer: Vec<u8>,
     is_stopping: bool,
@@ -214,6 +218,7 @@ impl WalCore {
             head_is_due: true,
             idle_at,
             average_block_bytes: 0,
+            unfilled: 0..0,
             buffer: Vec::new(),
             is_stopping: false,
             fatal: None,
@@ -269,17 +274,20 @@ impl WalCore {
     /// Returns how the spare that is being created should be filled.
     #[must_use]
     pub fn fill_mode(&self) -> FillMode {
-        let is_large = self.average_block_bytes > self.config.block_bytes_max / LARGE_BLOCK_DIVISOR;
         // After the disk was full, appends are refused until a new spare is complete.
         if self.is_disk_full() {
             FillMode::Urgent
         } else if !self.waits_for_files() {
             FillMode::Throttled
-        } else if is_large {
+        } else if self.has_large_blocks() {
             FillMode::Allocate
         } else {
             FillMode::Urgent
         }
+    }
+
+    fn has_large_blocks(&self) -> bool {
+        self.average_block_bytes > self.config.block_bytes_max / LARGE_BLOCK_DIVISOR
     }
 
     /// Returns whether the current file operation is blocking other work, or soon will.
@@ -497,7 +505,22 @@ impl WalCore {
         self.in_flight = Some(InFlight { flushed, is_idle: plan.is_idle });
         let start_lsn = self.tail.end - self.config.segment_bytes;
         let spare = spare.map(|(number, _)| number);
+        self.fill_ahead(&mut bytes);
         BlockWrite { start_lsn, spare, at: lsn - start_lsn, block: bytes }
+    }
+
+    /// Adds zeros after the block that was just built, if small blocks have reached space that is
+    /// only allocated. The syncs of the next blocks then need no update of metadata.
+    fn fill_ahead(&mut self, block: &mut Vec<u8>) {
+        let LogTail { position, end, .. } = self.tail;
+        if self.fill_mode() == FillMode::Allocate {
+            let start = if self.unfilled.end < end { end } else { self.unfilled.start };
+            self.unfilled = start..end + self.config.segment_bytes;
+        } else if !self.has_large_blocks() && self.unfilled.contains(&(position - 1)) {
+            self.unfilled.start = end.min(position + self.config.block_bytes_max);
+            let zeros = usize::try_from(self.unfilled.start - position).unwrap_or_default();
+            block.resize(block.len() + zeros, 0);
+        }
     }
 
     fn head(&self) -> SegmentHead {
@@ -823,13 +846,47 @@ mod tests {
         assert!(core.step(write_completed(), MS).stopped);
     }
 
-    #[test]
-    fn spare_is_allocated_only_while_large_blocks_need_it() {
-        // A block has at least 4 KiB, and counts as large above 8 KiB.
-        let config = Config { segment_bytes: 4 << 20, block_bytes_max: 64 << 10, ..config() };
+    /// Returns a core without spares, with segments of 4 MiB, whose blocks are large above 8 KiB.
+    fn core_without_spares() -> WalCore {
+        let config = Config { segment_bytes: 4 << 20, wal_bytes_max: 1 << 30, ..config() };
+        let config = Config { block_bytes_max: 64 << 10, ..config };
         let mut core = WalCore { config, ..core_at(8192) };
         core.tail.end = config.segment_bytes;
         core.files = SegmentFiles::new([Segment { start_lsn: 0, first_index: None }], &[]);
+        core
+    }
+
+    #[test]
+    fn small_blocks_fill_an_allocated_segment_ahead() {
+        let mut core = core_without_spares();
+        let mut padded = Vec::new();
+        for index in 1.. {
+            let write = append(&mut core, index, if index <= 100 { 12_000 } else { 10 }).write;
+            let BlockWrite { start_lsn, at, block, .. } = write.unwrap();
+            let (start, end) = (start_lsn + at, start_lsn + at + block.len() as u64);
+            if end > core.end_lsn() {
+                assert!(block[4096..].iter().all(|byte| *byte == 0));
+                padded.push(start..end);
+            }
+            core.step(write_completed(), MS);
+            if index == 100 {
+                assert_eq!(core.fill_mode(), FillMode::Allocate);
+                let segment = Segment { start_lsn: 0, first_index: None };
+                core.files = SegmentFiles::new([segment], &[1, 2]);
+            }
+            if start > 9 << 20 {
+                break;
+            }
+        }
+        // Each write has a block of 4 KiB and 64 KiB of zeros, and together they cover the spare.
+        let starts = (4 << 20..8 << 20).step_by(68 << 10);
+        let expected = starts.map(|start: u64| start..(start + (68 << 10)).min(8 << 20));
+        assert_eq!(padded, expected.collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn spare_is_allocated_only_while_large_blocks_need_it() {
+        let mut core = core_without_spares();
         let mut indexes = 1..;
         let mut mode_after = |core: &mut WalCore, blocks, len| {
             for index in indexes.by_ref().take(blocks) {
