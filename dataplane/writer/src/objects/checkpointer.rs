@@ -350,12 +350,10 @@ impl Checkpointer {
 }
 
 impl CheckpointerParts {
-    /// Returns whether to publish a snapshot without waiting for the log to grow, because a full
-    /// log cannot grow. A replicated Writer publishes earlier: a follower's log may grow faster
-    /// than the leader's, and each new leader starts without a candidate.
+    /// Returns whether to publish a snapshot without waiting for the log to grow, because a
+    /// throttled log grows slowly, and a full one not at all.
     fn needs_space(&self) -> bool {
-        let usage = self.shipper.usage(&self.wal);
-        usage.refuses_appends() || (self.consensus.is_replicated() && usage.is_under_pressure())
+        self.shipper.usage(&self.wal).is_under_pressure()
     }
 
     /// Writes a checkpoint of the entries up to `covers`. Returns its metadata and its length.

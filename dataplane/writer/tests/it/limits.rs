@@ -240,6 +240,20 @@ async fn filling_log_throttles_before_it_refuses() {
     writer.stop().await;
 }
 
+/// The first purge waits for two seconds of uploads, and the producer never pauses.
+#[tokio::test(start_paused = true)]
+async fn throttled_log_lasts_until_its_backlog_is_shipped() {
+    let flags = ["--wal-bytes-max", "117440512", "--segment-bytes", "16777216"];
+    let (machine, mut writer) = Machine::with_stream_a(&flags).await;
+    machine.store.slow_down_puts(".pyc", Duration::from_millis(250));
+    let large = append("a", &[&"x".repeat(1_000_000)]);
+    let mut session = writer.session().await;
+    for _ in 0..150 {
+        session.append(large.clone()).await.unwrap();
+    }
+    writer.stop().await;
+}
+
 fn assert_wal_full(refusal: &Refusal) {
     assert_eq!(kind_of(refusal), (Reason::WalFull, Effect::NoEffect, true));
     assert!(refusal.retry_after_ms > 0, "{refusal:?}");

@@ -12,12 +12,13 @@ use super::AppenderRequest;
 use super::fair_queue::FairQueue;
 use crate::log::wal::WalUsage;
 
-/// The rate of appends where throttling starts, in bytes per second. It falls linearly with the
-/// free part of the log, until it equals the rate of shipping.
-const THROTTLED_RATE_MAX: u64 = 512 << 20;
+/// Throttled appends get the rate that would use up the free space in this many seconds, so they
+/// slow down as it shrinks. The space must last long, because the log is not freed chunk by chunk:
+/// a purge waits until the whole backlog of a snapshot is shipped.
+const FREE_SPACE_SECONDS: u64 = 20;
 
-/// The lowest throttled rate, in bytes per second. If shipping is even slower, the log fills and
-/// refuses appends.
+/// The lowest throttled rate, in bytes per second. Without a purge, the log fills at this rate and
+/// then refuses appends.
 const THROTTLED_RATE_MIN: u64 = 4 << 20;
 
 /// How much unused time throttled appends may make up for, because timers are coarse.
@@ -121,23 +122,23 @@ impl Throttle {
 /// Returns the limit in bytes per second, if there is one. A full log has none, because its appends
 /// should get their refusal at once.
 fn rate(usage: WalUsage) -> Option<u64> {
-    let permille = u64::from(usage.admitted_permille());
-    let is_throttled = permille < 1000 && !usage.refuses_appends();
-    is_throttled.then(|| (THROTTLED_RATE_MAX * permille / 1000).max(THROTTLED_RATE_MIN))
+    let is_throttled = usage.is_under_pressure() && !usage.refuses_appends();
+    is_throttled.then(|| (usage.free_bytes() / FREE_SPACE_SECONDS).max(THROTTLED_RATE_MIN))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn usage(used_bytes: u64) -> WalUsage {
-        WalUsage { used_bytes, max_bytes: 1_000, is_disk_full: false }
+    /// Returns the usage of a log of 10,000 MiB.
+    fn usage(permille: u64) -> WalUsage {
+        WalUsage { used_bytes: (permille * 10) << 20, max_bytes: 10_000 << 20, is_disk_full: false }
     }
 
     #[test]
     fn rate_falls_between_pressure_and_refusal() {
-        let rates = [700, 800, 900, 901].map(|used_bytes| rate(usage(used_bytes)));
-        assert_eq!(rates, [None, Some(256 << 20), Some(THROTTLED_RATE_MIN), None]);
+        let rates = [700, 702, 800, 900, 901].map(|permille| rate(usage(permille)));
+        assert_eq!(rates, [None, Some(99 << 20), Some(50 << 20), Some(THROTTLED_RATE_MIN), None]);
     }
 
     #[test]

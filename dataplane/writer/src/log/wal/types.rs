@@ -269,15 +269,10 @@ impl WalUsage {
         self.is_above(CATCH_UP_PERCENT)
     }
 
-    /// Returns the fraction of the full rate of appends to allow, in thousandths. It falls linearly to
-    /// zero between the pressure and refusal thresholds.
+    /// Returns how much the log can grow before appends are refused.
     #[must_use]
-    pub fn admitted_permille(&self) -> u32 {
-        let used = u128::from(self.used_bytes) * 1000 / u128::from(self.max_bytes.max(1));
-        let (pressure, refuse) =
-            (u128::from(PRESSURE_PERCENT) * 10, u128::from(REFUSE_PERCENT) * 10);
-        let left = refuse.saturating_sub(used).min(refuse - pressure);
-        u32::try_from(left * 1000 / (refuse - pressure)).unwrap_or(0)
+    pub fn free_bytes(&self) -> u64 {
+        (self.max_bytes / 100 * REFUSE_PERCENT).saturating_sub(self.used_bytes)
     }
 
     /// Returns a key that orders usages from the emptiest to the fullest.
@@ -327,13 +322,5 @@ mod tests {
         assert!(!usage(501).is_under_pressure());
         let disk_full = WalUsage { is_disk_full: true, ..usage(0) };
         assert_eq!(disk_full.background_priority(), Priority::Normal);
-    }
-
-    #[test]
-    fn admission_falls_linearly_between_pressure_and_refusal() {
-        let permille = [0, 699, 700, 705, 800, 899, 900, 901, 2_000].map(|used_bytes| {
-            WalUsage { used_bytes, max_bytes: 1_000, is_disk_full: false }.admitted_permille()
-        });
-        assert_eq!(permille, [1_000, 1_000, 1_000, 975, 500, 5, 0, 0, 0]);
     }
 }
