@@ -373,6 +373,8 @@ impl WalDriver {
                 self.shared.inner.lock().file_result = Some((work.number, result));
             }
             FileWorker::Thread(sender) => {
+                // The mode may still be that of the previous spare.
+                self.shared.throttle.set_mode(self.core.fill_mode());
                 // The core requests one operation at a time, so the channel has capacity. The
                 // thread exits early only by panicking, which terminates the process.
                 sender.try_send(work).ok();
