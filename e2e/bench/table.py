@@ -5,7 +5,6 @@ import argparse
 import json
 import re
 import sys
-from itertools import compress
 from pathlib import Path
 
 from chart import CHART, chart
@@ -81,10 +80,7 @@ def table(results):
     caption = (f"Commit {results['commit']}, measured on {machine['cores']} cores ({machine['cpu']}) "
                f"with a disk that syncs a write in {sync}:")
     header = ["Row", "Workload", "Pyramid", *OTHER_COLUMNS]
-    # Results from before a row or a system was added have no figures for it.
-    body = [cells for cells in (line(*it, results) for it in LINES) if any(cells[2:])]
-    used = [any(column) for column in zip(*body)]
-    lines = [compress(cells, used) for cells in (header, ["---"] * len(header), *body)]
+    lines = [header, ["---"] * len(header), *(line(*it, results) for it in LINES)]
     return "\n".join([caption, "", *(f"| {' | '.join(cells)} |" for cells in lines)])
 
 
@@ -98,7 +94,7 @@ def main():
         results = json.loads(arguments.results.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         sys.exit(f"read {arguments.results}: {error}")
-    if not arguments.check and (problems := missing(results)):
+    if problems := missing(results):
         sys.exit(f"{arguments.results} is not from a complete run: it lacks {'; '.join(problems)}\n"
                  "run `make bench` in a git checkout, without ROWS and BASELINE")
     page = PAGE.read_text(encoding="utf-8")
