@@ -32,6 +32,7 @@ LINES = [
     (24, "HTTP: 16 producers × 100 records", [HTTP_RATE]),
     (12, "Sustained to S3", [""]),
     (13, "Append to application at 1,000/s, p50 / p99", PERCENTILES),
+    (15, "The same with three replicas", PERCENTILES),
     (16, "Catch-up from the server", [""]),
     (17, "Catch-up from S3", [""]),
     (18, f"Creating {STREAMS:,} streams", ["created"]),

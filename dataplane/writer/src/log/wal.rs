@@ -9,7 +9,7 @@
 //! ```text
 //! wal/0000000000000000.wal   a segment, named after the LSN of its first byte
 //! wal/0000000004000000.wal   the next segment
-//! wal/spare-7.wal            a future segment: zero-filled and synced, or recycled after a purge
+//! wal/spare-7.wal            a future segment: filled or allocated, or recycled after a purge
 //! wal/spare-8.tmp            a spare that is still being filled
 //! ```
 //!

@@ -243,7 +243,7 @@ impl Checkpointer {
         let wants_snapshot = idle.is_some_and(|publisher| publisher.needs_snapshot(&self.parts));
         let is_purge_stuck =
             shipper.local_usage().is_under_pressure() && published > self.purgeable();
-        let is_full = is_unpublished && self.parts.needs_space();
+        let needs_space = is_unpublished && self.parts.needs_space();
         let since = LogActivity {
             log_bytes: wal.flushed_lsn().saturating_sub(self.last.lsn),
             len_bytes: self.last.len_bytes,
@@ -251,7 +251,7 @@ impl Checkpointer {
             age: now
                 .duration_since(idle.map_or(self.last.at, |it| it.candidate_at.min(self.last.at))),
             is_unsaved: changed > self.newest_index() || is_unpublished || has_garbage,
-            is_blocking: is_purge_stuck || is_full || wants_snapshot,
+            is_blocking: is_purge_stuck || needs_space || wants_snapshot,
         };
         if !self.limits.is_due(&since) || !self.write_retry.is_ready(now) {
             return;

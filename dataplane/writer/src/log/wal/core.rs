@@ -516,7 +516,11 @@ impl WalCore {
         if self.fill_mode() == FillMode::Allocate {
             let start = if self.unfilled.end < end { end } else { self.unfilled.start };
             self.unfilled = start..end + self.config.segment_bytes;
-        } else if !self.has_large_blocks() && self.unfilled.contains(&(position - 1)) {
+        } else if self.unfilled.contains(&(position - 1))
+            && !self.has_large_blocks()
+            // On a copy-on-write file system, the zeros would need space.
+            && !self.lacks_space()
+        {
             self.unfilled.start = end.min(position + self.config.block_bytes_max);
             let zeros = usize::try_from(self.unfilled.start - position).unwrap_or_default();
             block.resize(block.len() + zeros, 0);
