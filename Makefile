@@ -216,8 +216,8 @@ bench-recovery: programs tools ## measure what a disaster costs, and the duratio
 bench-history: programs $(PYTHON) ## measure memory, objects and replay with a long history, and redraw the plots
 	$(PYTHON)/bin/python e2e/bench/history.py $(DIST) --plots docs
 
-bench-soak: programs ## load three replicas for MINUTES (default 60), and plot memory, open files, disk and latency
-	e2e/bench/soak.py $(DIST) --minutes $(or $(MINUTES),60) --plot $(TARGET)/soak.svg
+bench-soak: programs ## load three replicas for MINUTES (default 70), and plot memory, open files, disk and latency
+	e2e/bench/soak.py $(DIST) --minutes $(or $(MINUTES),70) --plot $(TARGET)/soak.svg
 
 # The Go settings let the API server trade memory for CPU time, of which it needs the most.
 bench-operator: programs api-tools ## measure the operator with STREAMS Streams on a real API server

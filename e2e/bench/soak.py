@@ -73,6 +73,9 @@ class Handler(BaseHTTPRequestHandler):
 
 
 class Application(ThreadingHTTPServer):
+    # The slow streams connect at once. With Python's backlog of 5, TCP would retry after a second.
+    request_queue_size = 128
+
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Handler)
         self.positions, self.received, self.delays_ms, self.errors = {}, Counter(), deque(), []
@@ -92,8 +95,6 @@ def produce(address, stream, records, interval, stop, latencies_ms):
         text = response.read()
         if response.status != 200:
             raise RuntimeError(f"append to {stream}: {text}")
-        if response.will_close:
-            connection.close()
         latencies_ms.append((time.monotonic() - due) * 1e3)
         count += 1
     return count * records
@@ -186,7 +187,7 @@ def print_summary(charts):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("programs", type=Path, help="the directory with `pyramid`")
-    parser.add_argument("--minutes", type=float, default=60)
+    parser.add_argument("--minutes", type=float, default=70, help="connections to a Writer are closed after 65")
     parser.add_argument("--rate", type=int, default=10_000, help="records of 1 KiB per second")
     parser.add_argument("--plot", type=Path, default="soak.svg", metavar="FILE")
     arguments = parser.parse_args()

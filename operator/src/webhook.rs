@@ -21,14 +21,13 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
-use futures::{FutureExt as _, StreamExt as _};
+use futures::FutureExt as _;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
@@ -57,28 +56,11 @@ pub(crate) async fn serve(
     shutdown: CancellationToken,
 ) {
     let age = ConnectionAge::default();
-    let mut incoming = std::pin::pin!(net::incoming_limited(accept, age, CONNECTIONS_MAX));
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            biased;
-            () = shutdown.cancelled() => break,
-            // Reap finished connections. Their result does not matter.
-            Some(_result) = connections.join_next() => {}
-            Some(accepted) = incoming.next() => match accepted {
-                Ok(connection) => {
-                    let service = WebhookService { router: router.clone(), metrics: metrics.clone() };
-                    let serving = serve_connection(connection, service, age.max, shutdown.clone());
-                    connections.spawn(serving);
-                }
-                Err(error) => tracing::debug!(%error, "accepting a webhook connection failed"),
-            },
-        }
-    }
-    let drained = async { while connections.join_next().await.is_some() {} };
-    if timeout(DRAIN_TIMEOUT, drained).await.is_err() {
-        connections.shutdown().await;
-    }
+    let incoming = net::incoming_limited(accept, age, CONNECTIONS_MAX);
+    let service = WebhookService { router, metrics };
+    let serve =
+        |connection| serve_connection(connection, service.clone(), age.max, shutdown.clone());
+    net::serve_connections(incoming, &shutdown, DRAIN_TIMEOUT, serve).await;
 }
 
 #[derive(Clone)]
@@ -157,6 +139,7 @@ mod tests {
     use pyramid_protocol::net::TcpAccept;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
+    use tokio::task::JoinSet;
     use tokio::time::Instant;
 
     use super::*;

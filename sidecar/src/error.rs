@@ -34,9 +34,6 @@ pub enum Error {
     /// A port could not be bound.
     #[error("listen on {address}")]
     Listen { address: SocketAddr, source: io::Error },
-    /// The `Local` service failed.
-    #[error("serve requests on {address}")]
-    Serve { address: SocketAddr, source: tonic::transport::Error },
     /// A task panicked, which is a bug. The pusher must be restarted.
     #[error("a pusher task failed")]
     Task(#[source] JoinError),

@@ -6,18 +6,21 @@
 pub(crate) mod http;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use axum::http::Version;
 use axum::http::header::CONTENT_TYPE;
 use futures::{Stream, StreamExt, stream};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
 use pyramid_client::read::{self, ReadEvent};
 use pyramid_client::{AppendSession, ByteBudget, Reader, append};
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
-use pyramid_protocol::net::{self, Accept};
+use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge};
 use pyramid_protocol::pb::LOCAL_DESCRIPTORS;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::local_server::{Local, LocalServer};
@@ -35,7 +38,6 @@ use tonic_health::server::health_reporter;
 use tower::ServiceExt as _;
 
 use crate::drain::DrainCoordinator;
-use crate::error::Error;
 use crate::routes::{Routes, Upstream};
 use crate::status::{PushStatus as StreamStatus, StatusBoard};
 
@@ -72,11 +74,10 @@ impl LocalService {
 /// loopback.
 pub(crate) async fn serve(
     service: LocalService,
-    address: SocketAddr,
     accept: impl Accept,
     hosts: Vec<String>,
     stop: CancellationToken,
-) -> Result<(), Error> {
+) {
     let http = http::router(service.clone(), hosts);
     let as_writer = WriterServer::new(service.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -102,26 +103,40 @@ pub(crate) async fn serve(
         .add_service(reflection().build_v1alpha().expect(valid))
         .prepare()
         .into_axum_router();
-    let dispatch = tower::service_fn(move |request: axum::http::Request<tonic::body::Body>| {
+    // This port has no certificate to check again. HTTP/1.1 cannot announce that an idle connection
+    // closes, so an append that is sent at that moment would fail with an unknown outcome.
+    let incoming = net::incoming_with_age(accept, ConnectionAge::UNLIMITED);
+    let serve = |connection| serve_connection(connection, grpc.clone(), http.clone(), stop.clone());
+    // A read with `follow` set would block the shutdown forever without the timeout.
+    net::serve_connections(incoming, &stop, SHUTDOWN_TIMEOUT, serve).await;
+}
+
+/// Serves one connection. After `stop`, only the requests in flight are finished.
+async fn serve_connection(
+    connection: AcceptedConnection,
+    grpc: Router,
+    http: Router,
+    stop: CancellationToken,
+) {
+    let peer = connection.peer().clone();
+    let service = service_fn(move |mut request: axum::http::Request<Incoming>| {
+        request.extensions_mut().insert(peer.clone());
         // Browsers cannot send this, so a web page never reaches gRPC, which checks no header.
         let content_type = request.headers().get(CONTENT_TYPE);
         let is_grpc = request.version() == Version::HTTP_2
             && content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
         if is_grpc { &grpc } else { &http }.clone().oneshot(request)
     });
-    let serving = net::server().accept_http1(true).serve_with_incoming_shutdown(
-        dispatch,
-        net::incoming(accept),
-        stop.clone().cancelled_owned(),
-    );
-    let last_calls = async {
-        stop.cancelled().await;
-        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+    let server = net::http_server();
+    let mut serving = pin!(server.serve_connection(TokioIo::new(connection), service));
+    let served = if let Some(served) = stop.run_until_cancelled(&mut serving).await {
+        served
+    } else {
+        serving.as_mut().graceful_shutdown();
+        serving.await
     };
-    tokio::select! {
-        served = serving => served.map_err(|source| Error::Serve { address, source }),
-        // A read with `follow` set would otherwise block the shutdown forever.
-        () = last_calls => Ok(()),
+    if let Err(error) = served {
+        tracing::debug!(error, "connection to the application failed");
     }
 }
 
@@ -554,7 +569,7 @@ mod tests {
     async fn read_without_a_leader_ends_with_the_cause() {
         let (connect, accept) = net::pipes();
         let address = "127.0.0.1:1".parse().unwrap();
-        let writer = FakeWriter::start_on(accept, address, &["a"], net::ConnectionAge::default());
+        let writer = FakeWriter::start_on(accept, address, &["a"], ConnectionAge::default());
         writer.change(|state| state.leader = Some(String::new()));
         let options = connection::Options::tcp(writer.addresses());
         let client = Client::new(connection::Options { connect: Arc::new(connect), ..options });

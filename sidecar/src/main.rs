@@ -63,9 +63,7 @@ async fn main() -> ExitCode {
     // A failure to write to standard error cannot be reported.
     drop(writeln!(std::io::stderr(), "pyramid-pusher: {error:#}"));
     match error.downcast_ref::<pyramid_pusher::Error>() {
-        Some(pyramid_pusher::Error::Task(_) | pyramid_pusher::Error::Serve { .. }) => {
-            ExitCode::FAILURE
-        }
+        Some(pyramid_pusher::Error::Task(_)) => ExitCode::FAILURE,
         Some(_) | None if error.is::<drain::Error>() => ExitCode::FAILURE,
         Some(_) | None => ExitCode::from(EX_CONFIG),
     }

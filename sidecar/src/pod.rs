@@ -67,8 +67,8 @@ impl Default for Environment {
 ///
 /// # Errors
 ///
-/// Returns [`Error::Listen`], [`Error::Serve`] or [`Error::Task`]. An unavailable dependency is
-/// retried and is not an error.
+/// Returns [`Error::Listen`] or [`Error::Task`]. An unavailable dependency is retried and is not an
+/// error.
 pub async fn run(
     config: Config,
     environment: Environment,

@@ -8,6 +8,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use pyramid_client::{ByteBudget, Client, connection};
 use pyramid_protocol::limits::PUSHER_BYTES_MAX;
 use pyramid_protocol::net::{self, Accept, Connect, TcpAccept, TcpConnect};
@@ -292,7 +293,7 @@ pub(crate) async fn serve(
     }
     let local = local.map(|(address, accept)| {
         let service = local::LocalService { routes, memory: memory(), board, drain };
-        tasks.spawn(local::serve(service, address, accept, local_hosts, stop.clone()));
+        tasks.spawn(local::serve(service, accept, local_hosts, stop.clone()).map(Ok));
         address
     });
     // The caller may have dropped the receiver.

@@ -14,12 +14,15 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::mpsc;
-use tokio::time::{Sleep, sleep};
-use tokio_stream::Stream;
+use tokio::task::JoinSet;
+use tokio::time::{Sleep, sleep, timeout};
+use tokio_stream::{Stream, StreamExt as _};
+use tokio_util::sync::CancellationToken;
 use tonic::codegen::http::{Extensions, Uri};
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Server};
@@ -76,6 +79,11 @@ pub struct ConnectionAge {
     pub max: Duration,
     /// The additional time that calls have to finish.
     pub grace: Duration,
+}
+
+impl ConnectionAge {
+    /// Keeps connections open for as long as the client wants.
+    pub const UNLIMITED: Self = Self { max: Duration::MAX, grace: Duration::ZERO };
 }
 
 impl Default for ConnectionAge {
@@ -478,6 +486,55 @@ pub fn server_with_age(age: ConnectionAge) -> Server {
         .http2_max_local_error_reset_streams(Some(PROTOCOL_ERRORS_MAX))
 }
 
+/// Creates a server for HTTP/1.1 and HTTP/2 with the limits of [`server`]. Unlike tonic's server,
+/// it never closes an idle HTTP/1.1 connection.
+#[must_use]
+pub fn http_server() -> auto::Builder<TokioExecutor> {
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(SERVER_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(SERVER_CONNECTION_WINDOW_BYTES)
+        .keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
+        .max_header_list_size(HEADER_LIST_BYTES_MAX)
+        .max_pending_accept_reset_streams(RESETS_PENDING_MAX)
+        .max_local_error_reset_streams(PROTOCOL_ERRORS_MAX);
+    builder
+}
+
+/// Runs `serve` as a task for each connection. After `shutdown`, it accepts no more, and aborts the
+/// tasks that do not finish within `drain_timeout`.
+pub async fn serve_connections<F: Future<Output = ()> + Send + 'static>(
+    incoming: impl Stream<Item = io::Result<AcceptedConnection>>,
+    shutdown: &CancellationToken,
+    drain_timeout: Duration,
+    serve: impl Fn(AcceptedConnection) -> F,
+) {
+    let mut incoming = Box::pin(incoming);
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            biased;
+            () = shutdown.cancelled() => break,
+            // Reap finished connections. Their result does not matter.
+            Some(_result) = connections.join_next() => {}
+            Some(accepted) = incoming.next() => match accepted {
+                Ok(connection) => drop(connections.spawn(serve(connection))),
+                Err(error) => tracing::debug!(%error, "accepting a connection failed"),
+            },
+        }
+    }
+    // Close the port, so that new clients fail instead of waiting.
+    drop(incoming);
+    let drained = async { while connections.join_next().await.is_some() {} };
+    if timeout(drain_timeout, drained).await.is_err() {
+        connections.shutdown().await;
+    }
+}
+
 /// Returns an endless stream of connections for `serve_with_incoming`. An error affects only one
 /// connection.
 pub fn incoming(accept: impl Accept) -> impl Stream<Item = io::Result<AcceptedConnection>> {
@@ -575,8 +632,6 @@ impl<A: Accept> Stream for AcceptStream<A> {
 mod tests {
     use parking_lot::Mutex;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::time::timeout;
-    use tokio_stream::StreamExt;
 
     use super::*;
 

@@ -196,3 +196,19 @@ async fn body_that_does_not_arrive_times_out() {
     tokio::time::resume();
     assert_eq!(status_line(&mut connection, "").await, "HTTP/1.1 408");
 }
+
+#[tokio::test]
+async fn idle_connection_stays_open_for_a_day() {
+    let (_writer, _application, pusher) = start_all().await;
+    let request = "HEAD / HTTP/1.1\r\nHost: localhost\r\nPyramid-Version: 1\r\n\r\n";
+    let mut connection = TcpStream::connect(pusher.local).await.unwrap();
+    assert_eq!(status_line(&mut connection, request).await, "HTTP/1.1 404");
+    let mut headers = Vec::new();
+    while !headers.ends_with(b"\r\n\r\n") {
+        headers.push(connection.read_u8().await.unwrap());
+    }
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(24 * 3600)).await;
+    tokio::time::resume();
+    assert_eq!(status_line(&mut connection, request).await, "HTTP/1.1 404");
+}
