@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use pyramid_protocol::Entropy;
-use pyramid_storage::cluster_file::{ClusterFile, ClusterHolder};
+use pyramid_storage::cluster_file::{self, ClusterFile, ClusterHolder};
 use pyramid_storage::object_store::Version;
 use tokio::time::{Instant, sleep};
 
@@ -133,7 +133,9 @@ impl Fencer {
         let mut before = ownership::read_file(&self.chunks).await;
         for _ in 1..READS_MAX {
             let found = ownership::read_file(&self.chunks).await;
-            if found == before {
+            // Two reads with different damage give the same error.
+            let is_invalid = matches!(found, Err(cluster_file::Error::InvalidFile { .. }));
+            if found == before && !is_invalid {
                 break;
             }
             before = found;
@@ -154,5 +156,37 @@ impl Fencer {
         let mut bytes = [0; N];
         self.entropy.fill(&mut bytes);
         bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use pyramid_protocol::{SeededEntropy, Threads};
+    use pyramid_storage::object_store::{Fault, MemoryStore, StoreOperation};
+    use pyramid_storage::{ClusterId, Keks, ObjectNames};
+
+    use super::*;
+    use crate::objects::index::PageCache;
+    use crate::objects::keks::SharedKeks;
+
+    #[tokio::test]
+    async fn two_damaged_reads_do_not_agree() {
+        let (store, entropy) = (Arc::new(MemoryStore::new()), SeededEntropy::new(1));
+        let chunks = ChunkStore {
+            store: Arc::<MemoryStore>::clone(&store),
+            names: ObjectNames::new("", ClusterId::new([1; 16])).unwrap(),
+            keks: SharedKeks::new(Keks::parse(&Keks::generate("kek", &entropy)).unwrap()),
+            url_lifetime: Duration::ZERO,
+            threads: Threads::Inline,
+            pages: Arc::new(PageCache::new(0)),
+        };
+        let fencer = Fencer { chunks, entropy: Arc::new(entropy) };
+        let fence = fencer.fence([2; 32], 0, false).await.unwrap();
+        for bit in [0, 1] {
+            store.fail_next(StoreOperation::Get, Fault::FlipBit { bit });
+        }
+        fencer.check(&fence).await.unwrap();
     }
 }
