@@ -293,7 +293,8 @@ impl SimPlan {
                 checkpoint_bytes: rng.random_range(4_000..100_000),
                 cache_bytes: rng.random_range(0..64 << 10),
                 chunk_bytes: rng.random_range(500..10_000),
-                chunk_age: Duration::from_millis(rng.random_range(100..3_000)),
+                // Only chunks that are sealed by age are small enough to be merged.
+                chunk_age: Duration::from_millis(rng.random_range(100..1_500)),
                 index: IndexLimits {
                     merge_chunks: rng.random_range(2..5),
                     page_chunks_max: rng.random_range(2..7),
