@@ -239,18 +239,17 @@ fn long_run_seeds() -> Range<u64> {
 
 #[test]
 fn object_store_has_exactly_the_referenced_objects() {
-    let mut pages = 0;
     for seed in long_run_seeds() {
         let stats = churn(seed).unwrap();
         log_line(&format!("churn, seed {seed}: {stats:?}"));
         assert!(
-            stats.deleted_objects > 20 && stats.remaining_objects > 5 && stats.crashes > 2,
+            stats.deleted_objects > 20
+                && stats.remaining_objects > 5
+                && stats.crashes > 2
+                && stats.pages > 0,
             "too quiet"
         );
-        pages += stats.pages;
     }
-    // Every seed ends with pages, but not every one has some during its random steps.
-    assert!(pages > 0, "too quiet");
 }
 
 #[test]

@@ -85,6 +85,8 @@ pub(crate) async fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
     };
     churn.machine.start();
     admin::bootstrap(&churn.network, DeliveryMode::Broadcast).await?;
+    // The random steps alone do not always write a page for their faults to meet.
+    churn.fill_pages().await?;
     for _ in 0..STEPS {
         churn.step().await?;
     }
