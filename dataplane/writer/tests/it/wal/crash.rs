@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use pyramid_writer::log::disk::sim::{OperationKind, SimDisk};
-use pyramid_writer::log::wal::Wal;
+use pyramid_writer::log::wal::{self, Config, Wal};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::cases;
 use super::workload::{
     ExpectedLog, IDENTITY, WalHarness, WorkloadStep, config, generate, generate_purging, new_disk,
-    open,
+    open, open_with,
 };
 use crate::print_stats;
 
@@ -97,6 +97,44 @@ fn crash_during_recycling_loses_no_acknowledged_entry() {
     assert!(counts.states > 100 * workloads, "too little coverage: {counts:?}");
 }
 
+/// After a burst, a small block is written together with the zeros that follow it. Here, the zeros
+/// replace the stale blocks of a recycled segment, so that a power cut leaves a mix of both.
+#[test]
+fn crash_in_a_padded_write_loses_no_acknowledged_entry() {
+    use WorkloadStep::{Append, Commit, Purge, Turn};
+    const SMALL_BLOCK_SECTORS: usize = 8;
+    let config = Config {
+        segment_bytes: 128 << 10,
+        block_bytes_max: 48 << 10,
+        entry_bytes_max: 40 << 10,
+        // The burst then finds no spare.
+        wal_bytes_max: 256 << 10,
+        ..config()
+    };
+    let appends = |count, len| (0..count).flat_map(move |_| [Append(vec![len]), Turn]);
+    let steps: Vec<_> =
+        appends(3, 40 << 10).chain([Commit, Purge, Turn]).chain(appends(36, 100)).collect();
+    let run = |crash_at| {
+        let disk = SimDisk::new();
+        wal::create(&disk, &config, &IDENTITY).unwrap();
+        let mut harness = WalHarness::new(disk.after_kill(), 0);
+        harness.config = config;
+        harness.disk.crash_at(crash_at);
+        harness.run(&steps);
+        harness
+    };
+    let trace = run(usize::MAX).disk.trace();
+    let last_segment = &trace.iter().rfind(|it| it.kind == OperationKind::Write).unwrap().path;
+    let mut counts = CrashStats::default();
+    for (at, _) in trace.iter().enumerate().filter(|(_, it)| it.path == *last_segment) {
+        let harness = run(at);
+        if harness.disk.pending() > SMALL_BLOCK_SECTORS {
+            check_crash(&harness, at as u64, &format!("crash at operation {at}"), &mut counts);
+        }
+    }
+    assert_eq!(counts.crash_points, 2, "each crash point is a padded write: {counts:?}");
+}
+
 /// Starting from a checkpoint may save work, but must not change the result.
 #[test]
 fn start_from_checkpoint_matches_full_scan() {
@@ -138,17 +176,21 @@ fn crash_at(at: usize, seed: u64, steps: &[WorkloadStep], counts: &mut CrashStat
     harness.run(steps);
     assert!(harness.disk.crashed(), "workload {seed}, operation {at}");
     harness.running = None;
-    counts.crash_points += 1;
     let context = format!("workload {seed}, crash at operation {at}");
+    check_crash(&harness, seed << 32 | at as u64, &context, counts);
+}
 
-    check(&harness, &harness.disk.after_kill(), &context, counts);
-    let mut random = StdRng::seed_from_u64(seed << 32 | at as u64);
+/// Checks the log after a kill, and after power cuts that keep subsets of the unsynced writes.
+fn check_crash(harness: &WalHarness, seed: u64, context: &str, counts: &mut CrashStats) {
+    counts.crash_points += 1;
+    check(harness, &harness.disk.after_kill(), context, counts);
+    let mut random = StdRng::seed_from_u64(seed);
     for subset in subsets(harness.disk.pending(), &mut random) {
         let disk = harness.disk.after_power_cut(|piece| subset[piece]);
         if counts.states.is_multiple_of(REOPEN_PERIOD) {
-            crash_while_opening(&harness, &disk, &mut random, counts);
+            crash_while_opening(harness, &disk, &mut random, counts);
         }
-        check(&harness, &disk, &context, counts);
+        check(harness, &disk, context, counts);
     }
 }
 
@@ -168,7 +210,9 @@ fn subsets(pending: usize, random: &mut StdRng) -> Vec<Vec<bool>> {
 
 /// Opens the log and compares it with the model. In some cases it then appends more and reopens.
 fn check(harness: &WalHarness, disk: &SimDisk, context: &str, counts: &mut CrashStats) {
-    let (wal, opened, driver) = open(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
+    let open =
+        |disk| open_with(disk, harness.config).unwrap_or_else(|error| panic!("{context}: {error}"));
+    let (wal, opened, driver) = open(disk);
     let found = ExpectedLog::read(&wal, &opened);
     let held = harness.model.check(&found, context);
     counts.states += 1;
@@ -180,11 +224,12 @@ fn check(harness: &WalHarness, disk: &SimDisk, context: &str, counts: &mut Crash
     }
     drop((wal, driver));
     let mut next = WalHarness::new(disk.clone(), 0);
+    next.config = harness.config;
     next.model = harness.model.clone();
     next.start();
     next.continue_writing();
     let disk = next.disk.after_power_cut(|_| false);
-    let (wal, opened, _driver) = open(&disk).unwrap_or_else(|error| panic!("{context}: {error}"));
+    let (wal, opened, _driver) = open(&disk);
     assert_eq!(ExpectedLog::read(&wal, &opened), next.model.now, "{context}, after more appends");
 }
 
@@ -206,11 +251,11 @@ fn crash_while_opening(
     counts: &mut CrashStats,
 ) {
     let whole = disk.after_kill();
-    drop(open(&whole).unwrap());
+    drop(open_with(&whole, harness.config).unwrap());
     for at in 0..whole.operations() {
         let disk = disk.after_kill();
         disk.crash_at(at);
-        open(&disk).unwrap_err();
+        open_with(&disk, harness.config).unwrap_err();
         let context = format!("crash at operation {at} while opening");
         for _ in 0..4 {
             let disk = disk.after_power_cut(|_| random.random());

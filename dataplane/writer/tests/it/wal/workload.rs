@@ -101,6 +101,7 @@ fn len(random: &mut StdRng) -> usize {
 /// A log on a simulated disk, with the model of what it must contain.
 pub(crate) struct WalHarness {
     pub(crate) disk: SimDisk,
+    pub(crate) config: Config,
     pub(crate) model: WalModel,
     pub(crate) running: Option<(Wal, WalDriver)>,
     term: u64,
@@ -110,7 +111,14 @@ pub(crate) struct WalHarness {
 }
 
 pub(crate) fn open(disk: &SimDisk) -> Result<(Wal, InitialState, WalDriver), wal::OpenError> {
-    Wal::open_driven(Arc::new(disk.clone()), config(), &IDENTITY, None)
+    open_with(disk, config())
+}
+
+pub(crate) fn open_with(
+    disk: &SimDisk,
+    config: Config,
+) -> Result<(Wal, InitialState, WalDriver), wal::OpenError> {
+    Wal::open_driven(Arc::new(disk.clone()), config, &IDENTITY, None)
 }
 
 /// Returns a disk with the log of a new replica.
@@ -124,6 +132,7 @@ impl WalHarness {
     pub(crate) fn new(disk: SimDisk, seed: u64) -> Self {
         Self {
             disk,
+            config: config(),
             model: WalModel::default(),
             running: None,
             term: 1,
@@ -147,7 +156,7 @@ impl WalHarness {
 
     /// Opens the log, unless the disk has crashed, and compares it with the model.
     pub(crate) fn start(&mut self) {
-        let Ok((wal, opened, driver)) = open(&self.disk) else {
+        let Ok((wal, opened, driver)) = open_with(&self.disk, self.config) else {
             assert!(
                 self.disk.crashed() || self.disk.failures_hit() > 0,
                 "failed on a healthy disk"
