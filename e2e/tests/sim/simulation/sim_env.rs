@@ -721,10 +721,12 @@ impl SimEnv {
                 self.run_until(SHIPPING_TIMEOUT, "expired records are trimmed", expired).await
             }
             Scenario::DefectiveMinority => self.outlast_defect().await,
-            // This one ends the Writer, so it follows the final checks.
-            Scenario::Fenced | Scenario::Rotations | Scenario::LostVolume => Ok(()),
+            // `Fenced` ends the Writer, so it follows the final checks. `LostKeyObjects` is one of them.
+            Scenario::Fenced
+            | Scenario::LostKeyObjects
+            | Scenario::Rotations
+            | Scenario::LostVolume => Ok(()),
             Scenario::CopiedVolume => self.copy_volume().await,
-            Scenario::LostKeyObjects => self.restore_key_objects().await,
             Scenario::SlowApplication | Scenario::PoisonRecord => {
                 for stream in STREAMS {
                     self.wait_until_processed(stream).await?;
@@ -843,6 +845,10 @@ impl SimEnv {
             let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));
             let shipping = admin::ship(&network, stream, &recorder);
             self.run_until(SHIPPING_TIMEOUT, "everything is shipped", shipping).await?;
+        }
+        if self.plan.scenario == Scenario::LostKeyObjects {
+            // Before this point, the entry that records a lost key object may still be uncommitted.
+            self.restore_key_objects().await?;
         }
         self.remove_old_keks().await?;
         self.read_all(&[ReadPath::Chunks, ReadPath::Writer, ReadPath::Pusher]).await?;
