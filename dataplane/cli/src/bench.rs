@@ -68,6 +68,11 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let connection = connection.require_writer(
         "all traffic goes through the API server, which a benchmark would overload",
     )?;
+    ensure!(
+        connection.pusher().is_none(),
+        "a benchmark cannot run through a pusher, because it creates its own stream; select a \
+         Writer with --writer or --data-dir"
+    );
     let target = connection.target()?;
     let interrupt = ShutdownSignal::listen()?;
     let seal_manually = matches!(command, WriterBenchmark::Read(_));
@@ -113,8 +118,9 @@ Examples:
   pyramid bench append --seconds 2 --shipped   # Throughput that the object store sustains
 
 Latency is the time from sending an append to its acknowledgement, including the sync to disk. A
-pause of more than 100 ms between two acknowledgements, as after the loss of a leader, is reported
-separately.")]
+pause of more than 100 ms between two acknowledgements is reported separately. The usual causes are
+the loss of a leader, and an overloaded Writer: like any client, the benchmark retries refused
+appends, and counts as refused only those that fail in the end.")]
 struct AppendArgs {
     /// Number of concurrent producers, each with its own session.
     #[arg(long, default_value_t = 1, value_name = "N",
@@ -197,6 +203,9 @@ async fn run_append(
     let start = Instant::now();
     let mut appended = load.run(&client, &streams, &progress).await?;
     drop(progress);
+    let written = u64::try_from(appended.latencies.len())?;
+    let missed_rate =
+        args.rate.and_then(|rate| format_missed_rate(rate, written, appended.elapsed));
     if args.shipped {
         // All streams are sealed before the first wait, so that their uploads overlap.
         for wait in [false, true] {
@@ -207,13 +216,16 @@ async fn run_append(
         appended.elapsed = start.elapsed();
     }
 
-    let written = u64::try_from(appended.latencies.len())?;
     let rate = Throughput::new(written * u64::from(records), load.record_bytes, appended.elapsed);
     let latency = LatencySummary::from_samples(std::mem::take(&mut appended.latencies));
     let mut text = format!("{}: {rate}", pluralize(written, "append"));
+    if args.shipped {
+        text.push_str(", including the upload to the object store");
+    }
     if let Some(latency) = latency {
         text.push_str(&format!("\nlatency: {latency}"));
     }
+    text.extend(missed_rate);
     text.push_str(&format_disruptions(&appended, args.idempotent));
     let json = json!({
         "producers": producers,
@@ -228,6 +240,13 @@ async fn run_append(
         "refusals": appended.refusals,
     });
     Ok(BenchResult { text, json })
+}
+
+/// Returns a report line with a leading newline, if less than 90% of the requested rate was reached.
+fn format_missed_rate(requested: u32, appends: u64, elapsed: Duration) -> Option<String> {
+    let reached = appends as f64 / elapsed.as_secs_f64();
+    (reached * 10.0 < f64::from(requested) * 9.0)
+        .then(|| format!("\nreached only {reached:.0} of the {requested} appends/s of --rate"))
 }
 
 /// Returns the report lines about pauses and refusals, each with a leading newline.
@@ -382,5 +401,17 @@ impl ReadTask {
             all += read;
         }
         Ok(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rate_below_90_percent_of_the_request_is_reported() {
+        let report = |appends| format_missed_rate(1000, appends, Duration::from_secs(2));
+        assert_eq!(report(1800), None);
+        assert_eq!(report(1798).unwrap(), "\nreached only 899 of the 1000 appends/s of --rate");
     }
 }

@@ -37,7 +37,8 @@ Examples:
   pyramid bench machine --dir /tmp --output json
 
 The results show the best performance that a Writer can reach on this machine. Every append needs
-at least one synced write and one round trip, and chunk encoding shares the CPU with appends.")]
+at least one synced write and one round trip, and chunk encoding shares the CPU with appends. No
+Writer is needed, so the connection options have no effect.")]
 pub(super) struct Args {
     /// Directory for a temporary 16 MiB file. Choose the disk that the Writer will use.
     #[arg(long, default_value = ".", value_name = "DIR")]

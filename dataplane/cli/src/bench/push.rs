@@ -43,7 +43,8 @@ Examples:
 
 Records are appended one at a time on a fixed schedule. Two latencies are reported, both measured
 from the scheduled time: until the Writer acknowledges the record, and until the application
-receives it. The pusher and the application run inside this process.")]
+receives it. Both follow the sync to disk, and either can come first. The pusher and the application
+run inside this process.")]
 pub(super) struct Args {
     /// Number of records per second.
     #[arg(long, default_value_t = 1000, value_name = "N",

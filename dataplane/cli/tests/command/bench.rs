@@ -69,6 +69,13 @@ fn interrupted_benchmark_removes_its_stream() {
 }
 
 #[test]
+fn benchmark_through_a_pusher_is_rejected() {
+    let arguments = ["bench", "append", "--pusher", "http://127.0.0.1:7410"];
+    let error = run(command().args(arguments)).expect_failure(1);
+    assert!(error.contains("cannot run through a pusher"), "{error}");
+}
+
+#[test]
 fn oversized_append_is_rejected() {
     let dev = DevProcess::start();
     let error = dev.run(["bench", "append", "--record-bytes", "100000"]).expect_failure(1);
