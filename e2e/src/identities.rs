@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{Connect, TcpConnect};
+use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::v1::StreamPermissions;
-use pyramid_protocol::{SpiffeId, SystemClock};
+use pyramid_runtime::SystemClock;
+use pyramid_runtime::net::{Connect, TcpConnect};
 use pyramid_tls::authority::{Authority, LeafUsage, Request};
 use pyramid_tls::{Tls, write_directory};
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use pyramid_protocol::Records;
-use pyramid_protocol::net::{Connect, channel};
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::refusal::Detail;
@@ -19,6 +18,7 @@ use pyramid_protocol::pb::v1::{
     self as pb, AppendRequest, AppendResponse, Effect, GetStreamRequest, InitProducerRequest,
     Reason, Refusal,
 };
+use pyramid_runtime::net::{Connect, channel};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::{Semaphore, mpsc, watch};

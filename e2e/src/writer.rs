@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use pyramid_client::{AppendSession, Client, append, connection};
-use pyramid_protocol::net::{Connect, TcpConnect, channel};
+use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
-use pyramid_protocol::{Records, SystemEntropy};
+use pyramid_runtime::SystemEntropy;
+use pyramid_runtime::net::{Connect, TcpConnect, channel};
 use pyramid_storage::Keks;
 use tokio::time::timeout;
 use tonic::transport::Channel;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use parking_lot::Mutex;
-use pyramid_protocol::text::{error_chain, truncate};
+use pyramid_runtime::text::{error_chain, truncate};
 use tokio::sync::watch;
 
 use crate::metrics::Metrics;
@@ -118,8 +118,8 @@ mod tests {
 
     use http::{Method, Request, Response};
     use kube::client::Body;
-    use pyramid_protocol::SystemClock;
-    use pyramid_protocol::net::{BoxIo, Connect};
+    use pyramid_runtime::SystemClock;
+    use pyramid_runtime::net::{BoxIo, Connect};
     use pyramid_tls::Authority;
 
     use super::*;

@@ -19,7 +19,8 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use kube::Api;
 use kube::api::PostParams;
-use pyramid_protocol::{Clock, OperatorTerm};
+use pyramid_protocol::OperatorTerm;
+use pyramid_runtime::Clock;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -328,7 +329,7 @@ mod tests {
 
     use http::{Request, Response};
     use kube::client::Body;
-    use pyramid_protocol::SystemClock;
+    use pyramid_runtime::SystemClock;
     use serde_json::{Value, json};
     use tokio::task::JoinSet;
 

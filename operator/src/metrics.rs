@@ -306,7 +306,8 @@ impl<F: Fn() -> u64 + Send + Sync + 'static> Collector for TlsCollector<F> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use pyramid_protocol::{SpiffeId, SystemClock};
+    use pyramid_protocol::SpiffeId;
+    use pyramid_runtime::SystemClock;
     use pyramid_telemetry::metrics;
     use pyramid_tls::authority::{LeafUsage, Request};
     use pyramid_tls::{Authority, write_directory};

@@ -12,7 +12,8 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pyramid_crds::label;
-use pyramid_protocol::{Clock, ParseSpiffeIdError, SpiffeId};
+use pyramid_protocol::{ParseSpiffeIdError, SpiffeId};
+use pyramid_runtime::Clock;
 use pyramid_tls::authority::{IssuedCertificate, LeafUsage, RecognizedLeaf, Request};
 use pyramid_tls::{Validity, bundle};
 

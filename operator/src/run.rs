@@ -16,9 +16,9 @@ use kube::core::DeserializeGuard;
 use kube::runtime::events::Reporter;
 use kube::runtime::reflector::Store;
 use pyramid_crds::Subscription;
-use pyramid_protocol::net::TcpAccept;
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Clock, Entropy as _, SystemClock, SystemEntropy};
+use pyramid_runtime::net::TcpAccept;
+use pyramid_runtime::text::error_chain;
+use pyramid_runtime::{Clock, Entropy as _, SystemClock, SystemEntropy};
 use pyramid_telemetry::health::{
     Health, HeartbeatCounter, ProbeResult, StallMonitor, check_progress,
 };

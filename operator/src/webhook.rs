@@ -27,7 +27,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge};
+use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
@@ -136,7 +136,7 @@ mod tests {
     use std::net::{Ipv4Addr, SocketAddr};
 
     use axum::routing::get;
-    use pyramid_protocol::net::TcpAccept;
+    use pyramid_runtime::net::TcpAccept;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
     use tokio::task::JoinSet;

@@ -16,15 +16,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pyramid_crds::subscription::STATUS_STREAMS_MAX;
 use pyramid_crds::writer::pod_name;
+use pyramid_membership::plan::Step;
 use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, STATS_BYTES_MAX};
-use pyramid_protocol::net::{self, Connect, TcpConnect};
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::refusal::TRAILER;
-use pyramid_protocol::replicas::{self, plan::Step};
-use pyramid_protocol::text::{error_chain, truncate};
 use pyramid_protocol::{OperatorTerm, SpiffeId};
+use pyramid_runtime::net::{self, Connect, TcpConnect};
+use pyramid_runtime::text::{error_chain, truncate};
 use pyramid_tls::Tls;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -277,7 +277,7 @@ impl ReplicaClient {
             Step::Transfer(_) => AdminCall::TransferLeadership,
             Step::ChangeVoters(_) => AdminCall::ChangeMembership,
         };
-        let response = async { replicas::call(&mut self.rpc(), leader, step).await };
+        let response = async { pyramid_membership::call(&mut self.rpc(), leader, step).await };
         self.call(call, Box::pin(async { response.await.map(Response::new) })).await
     }
 

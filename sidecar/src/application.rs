@@ -12,8 +12,8 @@ use axum::http::Uri;
 use bytes::Bytes;
 pub use pyramid_protocol::bootstrap::PushLimits;
 use pyramid_protocol::limits::{APPEND_RECORDS_MAX, PUSH_BYTES_MAX};
-use pyramid_protocol::net::Connect;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_runtime::net::Connect;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

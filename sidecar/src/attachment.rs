@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use pyramid_client::Client;
 use pyramid_client::retry::Retry;
-use pyramid_protocol::Backoff;
 use pyramid_protocol::pb::v1::attach_request::Message as Request;
 use pyramid_protocol::pb::v1::attach_response::Message as Response;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_runtime::Backoff;
 use pyramid_tls::Tls;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};

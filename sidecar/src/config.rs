@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pyramid_protocol::limits::NAME_BYTES_MAX;
-use pyramid_protocol::net::is_loopback;
-use pyramid_protocol::{Entropy, SystemEntropy};
+use pyramid_runtime::net::is_loopback;
+use pyramid_runtime::{Entropy, SystemEntropy};
 
 use crate::application::{PushLimits, Target};
 use crate::health::Readiness;

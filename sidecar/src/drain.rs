@@ -8,9 +8,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{self, TcpConnect};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
+use pyramid_runtime::net::{self, TcpConnect};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;

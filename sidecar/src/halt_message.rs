@@ -1,7 +1,7 @@
 //! Explains a halt and names the commands that end it. This module performs no I/O.
 
-use pyramid_protocol::text::truncate;
 use pyramid_protocol::{Offset, Position, PositionToken};
+use pyramid_runtime::text::truncate;
 use pyramid_telemetry::terminal::shell_quote;
 
 use crate::negotiation::{HaltReason, StreamView};

@@ -19,9 +19,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_client::{Client, connection};
+use pyramid_protocol::SpiffeId;
 use pyramid_protocol::bootstrap::{Bootstrap, TRUST_BUNDLE_KEY, WriterAddress, find_stream};
-use pyramid_protocol::net::{Connect, TcpAccept, TcpConnect};
-use pyramid_protocol::{Clock, Entropy, SpiffeId, SystemClock, SystemEntropy};
+use pyramid_runtime::net::{Connect, TcpAccept, TcpConnect};
+use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
 use pyramid_tls::Tls;
 use tokio::sync::{oneshot, watch};

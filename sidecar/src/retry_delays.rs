@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::{Backoff, Entropy};
+use pyramid_runtime::{Backoff, Entropy};
 
 /// The initial backoff after a failed push.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -64,7 +64,7 @@ impl RetryDelays {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::SeededEntropy;
+    use pyramid_runtime::SeededEntropy;
 
     use super::*;
 

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
-use pyramid_protocol::{Offset, Position, StreamName, millis};
+use pyramid_protocol::{Offset, Position, StreamName};
+use pyramid_runtime::millis;
 use pyramid_telemetry::health::OutageTimer;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;

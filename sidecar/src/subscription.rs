@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use pyramid_client::ByteBudget;
 use pyramid_protocol::StreamName;
-use pyramid_protocol::net::Connect;
 use pyramid_protocol::pb::v1::PushState;
+use pyramid_runtime::net::Connect;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
-use pyramid_protocol::{SpiffeId, SystemClock};
+use pyramid_protocol::SpiffeId;
+use pyramid_runtime::SystemClock;
 use pyramid_tls::Tls;
 use pyramid_tls::authority::{LeafUsage, Request};
 use serde_json::json;

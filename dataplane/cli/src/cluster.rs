@@ -28,7 +28,7 @@ use kube::core::Status;
 use kube::{Api, Client, Config, Resource};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap, CONFIG_MAP, TRUST_BUNDLE_KEY};
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::text::error_chain;
 
 /// The default namespace of the Helm release.
 pub(crate) const SYSTEM_NAMESPACE: &str = "pyramid-system";

@@ -16,14 +16,15 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use pyramid_client::{Client, connection};
-use pyramid_protocol::net::{self, BoxIo, Connect, TcpConnect};
+use pyramid_membership::DISK_ID_KEY;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::replicas::DISK_ID_KEY;
-use pyramid_protocol::{SpiffeId, StreamName, SystemClock};
+use pyramid_protocol::{SpiffeId, StreamName};
 use pyramid_pusher::application::Target;
 use pyramid_pusher::config::Timing;
 use pyramid_pusher::health::Readiness;
+use pyramid_runtime::SystemClock;
+use pyramid_runtime::net::{self, BoxIo, Connect, TcpConnect};
 use pyramid_storage::{Fetcher, HttpSettings};
 use pyramid_tls::Tls;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

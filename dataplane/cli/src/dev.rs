@@ -31,12 +31,13 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use pyramid_protocol::StreamName;
 use pyramid_protocol::limits::PUSHER_BYTES_MAX;
-use pyramid_protocol::net::{Connect, TcpAccept, TcpConnect};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Entropy, StreamName, SystemClock, SystemEntropy};
 use pyramid_pusher::config::Timing;
 use pyramid_pusher::health::Readiness;
+use pyramid_runtime::net::{Connect, TcpAccept, TcpConnect};
+use pyramid_runtime::{Entropy, SystemClock, SystemEntropy};
 use pyramid_storage::ClusterId;
 use pyramid_telemetry::logs::{self, LogFormat};
 use pyramid_tls::Tls;

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use pyramid_protocol::{SystemEntropy, create_directory, sync_directory};
+use pyramid_runtime::{SystemEntropy, create_directory, sync_directory};
 use pyramid_storage::Keks;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Entropy, SystemEntropy};
+use pyramid_runtime::{Entropy, SystemEntropy};
 use pyramid_storage::Keks;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};

@@ -16,7 +16,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
 use jiff::{Span, SpanRelativeTo, Timestamp};
-use pyramid_protocol::{Clock, SystemClock};
+use pyramid_runtime::{Clock, SystemClock};
 use pyramid_telemetry::terminal;
 pub(crate) use pyramid_telemetry::terminal::shell_quote;
 use serde::Serialize;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
-use pyramid_protocol::{SystemEntropy, Threads, create_directory};
+use pyramid_runtime::{SystemEntropy, Threads, create_directory};
 use pyramid_storage::object_store::{Error as StoreError, Occasion, ProbeError};
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
 use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};

@@ -8,8 +8,8 @@ mod survivor;
 
 use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
-use pyramid_protocol::millis;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_runtime::millis;
 use serde_json::json;
 use tokio::time::Instant;
 

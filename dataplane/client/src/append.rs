@@ -27,9 +27,9 @@ use std::time::Duration;
 use futures::{Stream, StreamExt, TryFutureExt};
 use parking_lot::Mutex;
 use pyramid_protocol::limits::APPEND_BYTES_MAX;
-use pyramid_protocol::net::ConnectionAge;
 use pyramid_protocol::pb::v1::append_response::Result as PbResponse;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
+use pyramid_runtime::net::ConnectionAge;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -54,7 +54,7 @@ pub struct Options {
     /// [`ConnectionAge::grace`] after sending `GOAWAY`, so calls that are younger than that are
     /// never aborted. It must be at least 1 ms.
     ///
-    /// [`ConnectionAge::grace`]: pyramid_protocol::net::ConnectionAge::grace
+    /// [`ConnectionAge::grace`]: pyramid_runtime::net::ConnectionAge::grace
     pub call_age: Duration,
 }
 

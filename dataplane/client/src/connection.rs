@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{self, Connect};
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
-use pyramid_protocol::{Entropy, SystemEntropy};
+use pyramid_runtime::net::{self, Connect};
+use pyramid_runtime::{Entropy, SystemEntropy};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::transport::Channel;

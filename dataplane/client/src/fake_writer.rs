@@ -19,18 +19,19 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer, TcpAccept};
 use pyramid_protocol::pb::v1::writer_server::WriterServer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId};
+use pyramid_protocol::{Batch, Offset, Records, StreamId};
+use pyramid_runtime::SeededEntropy;
+use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer, TcpAccept};
 use pyramid_storage::chunk::{self, ChunkIdentity};
 use pyramid_storage::object_store::Condition;
 use pyramid_storage::{ClusterId, Fetcher, MemoryStore, ObjectNames, ObjectStore, StreamKey};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use self::service::FakeWriterService;
-use tokio_util::sync::CancellationToken;
 
 /// The log time of every append. No test depends on its value.
 pub const TIME_MS: u64 = 1_700_000_000_000;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::Backoff;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
+use pyramid_runtime::Backoff;
 use tokio::time::Instant;
 
 use crate::connection::ReplicaHandle;

@@ -23,53 +23,38 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! [`pb`] contains the generated messages and services, [`refusal`] the error model, and [`net`]
-//! the connection handling. Simulations replace [`Clock`], [`Entropy`], [`net::Connect`],
-//! [`net::Accept`] and [`Threads`]. A [`Canary`] is a planted bug that the test suites must catch.
-//! [`create_directory`], [`open_files`] and [`fair_limit`] are utilities for servers.
+//! [`pb`] contains the generated messages and services, and [`refusal`] the error model. A
+//! [`Canary`] is a planted bug that the test suites must catch.
 //!
-//! Storage, encryption and state machine logic deliberately live in other crates.
+//! This crate does no I/O. Connections, threads and clocks are in `pyramid-runtime`.
 
 #![warn(missing_docs)]
 
-mod backoff;
 pub mod batch;
 pub mod bootstrap;
 mod canary;
 pub mod checksum;
-mod directory;
-mod environment;
 mod exit_code;
-pub mod fair_limit;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod json;
 pub mod limits;
-pub mod net;
 pub mod offset;
-pub mod open_files;
 mod operator_term;
 pub mod pb;
 pub mod records;
 pub mod refusal;
-pub mod replicas;
 mod spiffe_id;
 pub mod stream_name;
-pub mod text;
-pub mod threads;
 
-pub use backoff::Backoff;
 pub use batch::Batch;
 pub use canary::Canary;
-pub use directory::{create_directory, sync_directory};
-pub use environment::{Clock, Entropy, SeededEntropy, SystemClock, SystemEntropy, millis};
 pub use exit_code::ExitCode;
 pub use offset::{Offset, Position, PositionToken, StreamId};
 pub use operator_term::{OperatorTerm, ParseOperatorTermError};
 pub use records::Records;
 pub use spiffe_id::{Grantee, ParseGranteeError, ParseSpiffeIdError, SpiffeId};
 pub use stream_name::StreamName;
-pub use threads::{Priority, Threads};
 
 /// Defines a test that replays the calling crate's `tests/corpus/<name>` directories through the
 /// `TARGETS` of the calling module, a list of `(name, fn(&[u8]))` pairs.

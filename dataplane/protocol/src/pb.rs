@@ -16,6 +16,10 @@ pub const LOCAL_DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("local"
 /// declaration of the stream replaces it.
 pub const RECOVERED_UID: &str = "recovered";
 
+/// The metadata key with which a `CheckLeader` call names the volume that it expects, or none for an
+/// empty replica. Any other replica refuses with `NOT_FOUND`.
+pub const DISK_ID_KEY: &str = "pyramid-disk-id-bin";
+
 /// The wire protocol.
 pub mod v1 {
     #![allow(warnings, clippy::all, clippy::pedantic, reason = "generated")]

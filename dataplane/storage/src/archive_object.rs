@@ -5,7 +5,7 @@
 //! what the sections contain.
 
 use bytes::Bytes;
-use pyramid_protocol::Entropy;
+use pyramid_runtime::Entropy;
 
 use crate::{
     cluster_id::ClusterId,
@@ -86,7 +86,7 @@ pub(crate) fn identity(cluster_id: ClusterId, name: &ArchiveName) -> ObjectIdent
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::SeededEntropy;
+    use pyramid_runtime::SeededEntropy;
 
     use super::*;
 

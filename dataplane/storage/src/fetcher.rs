@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use pyramid_protocol::Threads;
+use pyramid_runtime::Threads;
 use tokio::{
     fs::File,
     io::{AsyncReadExt, AsyncSeekExt},

@@ -26,7 +26,7 @@ use std::{mem, ops::Range};
 use blake3::Hasher;
 use bytes::{Buf, BufMut};
 use pyramid_cipher::{BLOCK_LEN, IV_LEN};
-use pyramid_protocol::Entropy;
+use pyramid_runtime::Entropy;
 use zeroize::Zeroize;
 use zstd::zstd_safe;
 
@@ -540,7 +540,7 @@ mod tests {
         Aes256,
         cipher::{BlockModeEncrypt, KeyIvInit, block_padding::NoPadding},
     };
-    use pyramid_protocol::SeededEntropy;
+    use pyramid_runtime::SeededEntropy;
 
     use super::*;
     use crate::keys::ChunkKey;

@@ -9,7 +9,8 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use pyramid_protocol::{SeededEntropy, StreamId};
+use pyramid_protocol::StreamId;
+use pyramid_runtime::SeededEntropy;
 
 use crate::{
     chunk,

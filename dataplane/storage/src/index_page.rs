@@ -6,8 +6,9 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1::{ChunkRef, IndexPage, PageRef};
-use pyramid_protocol::{Entropy, StreamId};
+use pyramid_runtime::Entropy;
 use sha2::{Digest as _, Sha256};
 
 use crate::{
@@ -88,7 +89,7 @@ pub(crate) fn identity(cluster_id: ClusterId, stream_id: StreamId, r: u64) -> Ob
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::SeededEntropy;
+    use pyramid_runtime::SeededEntropy;
 
     use super::*;
 

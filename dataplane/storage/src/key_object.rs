@@ -6,10 +6,10 @@
 
 use bytes::Bytes;
 use prost::Message;
-use pyramid_protocol::{
-    Entropy, StreamId,
-    pb::{stored::v1 as stored, v1 as pb},
-};
+use pyramid_protocol::StreamId;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_runtime::Entropy;
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::{
@@ -156,7 +156,7 @@ fn wipe(bytes: &mut Bytes) {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::SeededEntropy;
+    use pyramid_runtime::SeededEntropy;
 
     use super::*;
 

@@ -29,7 +29,8 @@ use std::{
 
 use aes_kw::{KeyInit, KwAes256};
 use hkdf::Hkdf;
-use pyramid_protocol::{Entropy, pb::stored::v1 as stored};
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_runtime::Entropy;
 use sha2::Sha256;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
@@ -589,7 +590,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use bytes::Bytes;
-    use pyramid_protocol::SeededEntropy;
+    use pyramid_runtime::SeededEntropy;
 
     use super::*;
 

@@ -20,7 +20,7 @@
 //! ident`. An object therefore cannot be opened as another kind or under another name.
 
 use bytes::{Buf, BufMut, Bytes};
-use pyramid_protocol::Entropy;
+use pyramid_runtime::Entropy;
 use zeroize::Zeroizing;
 
 use crate::{
@@ -413,7 +413,7 @@ fn decode_kek_id(field: &[u8]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::SeededEntropy;
+    use pyramid_runtime::SeededEntropy;
 
     use super::*;
 

@@ -4,7 +4,7 @@
 //! the image.
 
 use bytes::Bytes;
-use pyramid_protocol::Entropy;
+use pyramid_runtime::Entropy;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
@@ -90,7 +90,7 @@ pub(crate) fn identity(cluster_id: ClusterId, id: SnapshotId) -> ObjectIdentity 
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::SystemEntropy;
+    use pyramid_runtime::SystemEntropy;
 
     use super::*;
 

@@ -18,10 +18,8 @@ use hyper::{
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use pyramid_protocol::{
-    fair_limit::{FairLimit, Permit},
-    net::{Accept, AcceptedConnection},
-};
+use pyramid_runtime::fair_limit::{FairLimit, Permit};
+use pyramid_runtime::net::{Accept, AcceptedConnection};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use pyramid_protocol::fair_limit::{FairLimit, Permit};
-use pyramid_protocol::net::{Accept, AcceptedConnection, BoxIo, Peer};
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::fair_limit::{FairLimit, Permit};
+use pyramid_runtime::net::{Accept, AcceptedConnection, BoxIo, Peer};
+use pyramid_runtime::text::error_chain;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;

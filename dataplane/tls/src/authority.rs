@@ -15,9 +15,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fmt, fs, io};
 
-use pyramid_protocol::{
-    Clock, Entropy, SpiffeId, SystemEntropy, create_directory, millis, sync_directory,
-};
+use pyramid_protocol::SpiffeId;
+use pyramid_runtime::{Clock, Entropy, SystemEntropy, create_directory, millis, sync_directory};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -29,11 +28,10 @@ use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+pub use crate::directory::IssuedCertificate;
 use crate::directory::{PemFiles, TlsMaterial, TlsRole};
 use crate::files::{self, DIRECTORY_MODE, FileMode};
 use crate::leaf::{self, NAMES_MAX, Timestamp};
-
-pub use crate::directory::IssuedCertificate;
 pub use crate::leaf::{BACKDATED, namespace_uid_name};
 
 /// How far a root is backdated. Other programs, such as the API server when it calls the webhook,

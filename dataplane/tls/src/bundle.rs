@@ -122,7 +122,7 @@ pub(crate) fn certificate_pem(certificate: &[u8]) -> String {
 mod tests {
     use std::time::Duration;
 
-    use pyramid_protocol::SystemClock;
+    use pyramid_runtime::SystemClock;
 
     use super::*;
     use crate::Authority;

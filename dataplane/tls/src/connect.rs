@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{BoxIo, Connect};
-use pyramid_protocol::{Clock, SpiffeId};
+use pyramid_protocol::SpiffeId;
+use pyramid_runtime::Clock;
+use pyramid_runtime::net::{BoxIo, Connect};
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{AlertDescription, CertificateError, ClientConfig, RootCertStore};
 use tokio::io::{AsyncBufReadExt as _, BufReader};

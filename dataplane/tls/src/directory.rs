@@ -27,9 +27,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
-use pyramid_protocol::{
-    Clock, Entropy as _, SpiffeId, SystemEntropy, create_directory, sync_directory,
-};
+use pyramid_protocol::SpiffeId;
+use pyramid_runtime::{Clock, Entropy as _, SystemEntropy, create_directory, sync_directory};
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

@@ -5,7 +5,8 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use pyramid_protocol::{SpiffeId, SystemClock};
+use pyramid_protocol::SpiffeId;
+use pyramid_runtime::SystemClock;
 use rustls::pki_types::CertificateDer;
 
 use crate::authority::{LeafUsage, Request};

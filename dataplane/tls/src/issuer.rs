@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{self, Connect};
 use pyramid_protocol::pb::v1::issuer_client::IssuerClient;
 use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse, Refusal};
-use pyramid_protocol::{Clock, ParseSpiffeIdError, SpiffeId};
+use pyramid_protocol::{ParseSpiffeIdError, SpiffeId};
+use pyramid_runtime::Clock;
+use pyramid_runtime::net::{self, Connect};
 use tokio::time::timeout;
 
 use crate::bundle;

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use pyramid_protocol::{ParseSpiffeIdError, SpiffeId, millis};
+use pyramid_protocol::{ParseSpiffeIdError, SpiffeId};
+use pyramid_runtime::millis;
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};

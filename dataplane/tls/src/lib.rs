@@ -1,7 +1,7 @@
 //! Mutual TLS with SPIFFE identities, configured from a directory.
 //!
 //! [`Tls::open`] loads a key, a certificate and the trusted roots. The result plugs into
-//! `pyramid_protocol::net` on both sides:
+//! `pyramid_runtime::net` on both sides:
 //!
 //! - [`Tls::accept`] wraps a listener. The peer's identity is the single SPIFFE URI in its
 //!   certificate, and every request carries it in `net::Peer`. [`Tls::accept_anonymous`] is for

@@ -56,7 +56,8 @@ impl CertificateRequest {
 mod tests {
     use std::time::Duration;
 
-    use pyramid_protocol::{SpiffeId, SystemClock};
+    use pyramid_protocol::SpiffeId;
+    use pyramid_runtime::SystemClock;
 
     use super::*;
     use crate::authority::{LeafUsage, Request};

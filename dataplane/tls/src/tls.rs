@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Clock, SpiffeId};
+use pyramid_protocol::SpiffeId;
+use pyramid_runtime::Clock;
+use pyramid_runtime::text::error_chain;
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::server::{NoServerSessionStorage, WantsServerCert};
 use rustls::sign::SingleCertAndKey;

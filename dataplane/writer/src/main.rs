@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Parser;
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::text::error_chain;
 use pyramid_telemetry::logs;
 use pyramid_writer::config::Args;
 use pyramid_writer::replica::{self, Addresses, Environment};

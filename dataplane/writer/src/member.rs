@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
-use pyramid_protocol::{Entropy, Threads};
+use pyramid_runtime::{Entropy, Threads};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 

@@ -28,8 +28,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pyramid_protocol::net::{AcceptedConnection, Peer};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
+use pyramid_runtime::net::{AcceptedConnection, Peer};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;

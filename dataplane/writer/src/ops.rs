@@ -7,7 +7,7 @@ pub(crate) mod observed;
 use std::fmt;
 use std::sync::Arc;
 
-use pyramid_protocol::net::{Accept, AcceptedConnection, Connection};
+use pyramid_runtime::net::{Accept, AcceptedConnection, Connection};
 use pyramid_storage::ObjectStore;
 use pyramid_telemetry::metrics::{
     Certificate, Collector, Gauges, Registry, Scrape, register, register_certificate,

@@ -29,10 +29,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{Accept, Connect, TcpAccept, TcpConnect};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Clock, Entropy, SystemClock, SystemEntropy, Threads, open_files};
+use pyramid_runtime::net::{Accept, Connect, TcpAccept, TcpConnect};
+use pyramid_runtime::text::error_chain;
+use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy, Threads, open_files};
 use pyramid_storage::ObjectStore;
 use pyramid_storage::object_store::{Occasion, ProbeError, ProbedStore, check_access};
 use pyramid_tls::Tls;

@@ -12,7 +12,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, ensure};
 use clap::Args;
 use parking_lot::Mutex;
-use pyramid_protocol::net::{self, TcpAccept};
 use pyramid_protocol::pb::v1::append_response::Result as Appended;
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::local_client::LocalClient;
@@ -22,6 +21,7 @@ use pyramid_protocol::pb::v1::{
     WrongOffset,
 };
 use pyramid_protocol::{Batch, Records};
+use pyramid_runtime::net::{self, TcpAccept};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};

@@ -15,7 +15,7 @@ use http::{Method, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
-use pyramid_protocol::{Clock, SystemClock};
+use pyramid_runtime::{Clock, SystemClock};
 
 /// The region that clients name. The server ignores it.
 pub const REGION: &str = "us-east-1";

@@ -3,8 +3,9 @@
 
 use bytes::Bytes;
 use pyramid_e2e::process::{capture_stdout, program};
+use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1::{Header, Record};
-use pyramid_protocol::{Entropy, Records, SystemEntropy};
+use pyramid_runtime::{Entropy, SystemEntropy};
 use serde_json::{Deserializer, Value};
 use tokio::process::Command;
 

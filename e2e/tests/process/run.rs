@@ -15,13 +15,14 @@ use pyramid_e2e::history::{
 use pyramid_e2e::load::{AppendSizes, Appender, AppenderKind, LoadGenerator, PROGRESS_TIMEOUT};
 use pyramid_e2e::process::{log_line, wait_until};
 use pyramid_e2e::readers::{ReaderConfig, SourceStream, decode_run};
-use pyramid_protocol::net::{TcpAccept, incoming, server};
+use pyramid_protocol::Batch;
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{
     Accepted, NotReady, Position, PushRequest, PushResponse, WrongOffset,
 };
-use pyramid_protocol::{Batch, Entropy, SystemEntropy};
+use pyramid_runtime::net::{TcpAccept, incoming, server};
+use pyramid_runtime::{Entropy, SystemEntropy};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;

@@ -16,7 +16,8 @@ use pyramid_client::Reader;
 use pyramid_client::read::{Options, ReadEvent, Start};
 use pyramid_e2e::process::log_line;
 use pyramid_protocol::pb::v1::ChunkContent;
-use pyramid_protocol::{Batch, Entropy, Offset, Records, SystemEntropy};
+use pyramid_protocol::{Batch, Offset, Records};
+use pyramid_runtime::{Entropy, SystemEntropy};
 use sha2::{Digest, Sha256};
 
 use crate::test_env::{TestEnv, TestEnvOptions};

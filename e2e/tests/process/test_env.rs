@@ -14,8 +14,8 @@ use pyramid_e2e::readers::ReaderConfig;
 use pyramid_e2e::seaweed::Seaweed;
 use pyramid_e2e::volume::Volume;
 use pyramid_e2e::writer::{self, CLUSTER_ID, SMALL_SEGMENTS, WriterApi};
-use pyramid_protocol::net::TcpConnect;
-use pyramid_protocol::{Entropy, SystemEntropy};
+use pyramid_runtime::net::TcpConnect;
+use pyramid_runtime::{Entropy, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 

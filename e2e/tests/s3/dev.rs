@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use pyramid_e2e::process::{Process, ProcessSpec, TestDir, program};
-use pyramid_protocol::{Entropy, SystemEntropy};
+use pyramid_runtime::{Entropy, SystemEntropy};
 use pyramid_storage::ObjectKey;
 use serde_json::{Value, json};
 use tokio::process::Command;

@@ -8,11 +8,11 @@ use pyramid_e2e::process::{
     Process, ProcessSpec, TestDir, capture_stdout, free_port, program, wait_until,
 };
 use pyramid_e2e::writer::{self, SMALL_SEGMENTS, WriterApi};
-use pyramid_protocol::net::{TcpAccept, incoming, server};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{Accepted, Position, PushRequest, PushResponse, WrongOffset};
 use pyramid_protocol::{Batch, Records};
+use pyramid_runtime::net::{TcpAccept, incoming, server};
 use rand::RngExt;
 use tokio::process::Command;
 use tokio::task::JoinSet;

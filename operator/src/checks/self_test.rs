@@ -19,14 +19,15 @@ use kube::{Api, Client};
 use pyramid_crds::condition::{reasons, types};
 use pyramid_crds::{Stream, dry_run};
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap, CONFIG_MAP, TRUST_BUNDLE_KEY};
-use pyramid_protocol::net::{self, TcpConnect};
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{
     AppendRequest, AppendResponse, CheckLeaderRequest, ReadRequest, ReadResponse, Record, Refusal,
     append_response, read_request, read_response,
 };
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Batch, Records, SystemClock};
+use pyramid_protocol::{Batch, Records};
+use pyramid_runtime::SystemClock;
+use pyramid_runtime::net::{self, TcpConnect};
+use pyramid_runtime::text::error_chain;
 use pyramid_tls::{Issuer, Tls};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;

@@ -12,7 +12,7 @@ use kube::runtime::reflector::Store;
 use kube::{Resource, ResourceExt};
 use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{reasons, types};
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::text::error_chain;
 use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

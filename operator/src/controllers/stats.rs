@@ -578,8 +578,8 @@ mod tests {
     use kube::client::Body;
     use kube::runtime::reflector::{self, Store};
     use kube::runtime::watcher::Event;
-    use pyramid_protocol::net::{BoxIo, Connect};
     use pyramid_protocol::pb::v1 as pb;
+    use pyramid_runtime::net::{BoxIo, Connect};
     use serde::de::DeserializeOwned;
     use tokio::sync::mpsc;
     use tokio::time::advance;

@@ -31,8 +31,8 @@ use parking_lot::Mutex;
 use pyramid_crds::condition::ConditionStatus::{False, True};
 use pyramid_crds::condition::{ConditionContext, reasons, types};
 use pyramid_crds::{Writer, label};
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Entropy, SystemEntropy};
+use pyramid_runtime::text::error_chain;
+use pyramid_runtime::{Entropy, SystemEntropy};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::WatchStream;
@@ -391,7 +391,7 @@ async fn report_failure(executor: &ActionExecutor<'_>, step: WriterAction, error
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use pyramid_protocol::SeededEntropy;
+    use pyramid_runtime::SeededEntropy;
     use serde_json::{Value, json};
     use tokio::sync::mpsc;
 

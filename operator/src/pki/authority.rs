@@ -23,8 +23,8 @@ use kube::api::{ListParams, PostParams};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Client};
 use pyramid_crds::{Writer, label};
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Clock, Entropy};
+use pyramid_runtime::text::error_chain;
+use pyramid_runtime::{Clock, Entropy};
 use pyramid_tls::authority::{self, InvalidCaError};
 use pyramid_tls::{Authority, bundle};
 use serde_json::json;
@@ -396,7 +396,7 @@ fn apply_update(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::admissionregistration::v1::{MutatingWebhook, WebhookClientConfig};
-    use pyramid_protocol::{SeededEntropy, SystemClock};
+    use pyramid_runtime::{SeededEntropy, SystemClock};
 
     use super::*;
 

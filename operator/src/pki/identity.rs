@@ -9,8 +9,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Clock, ParseSpiffeIdError, SpiffeId};
+use pyramid_protocol::{ParseSpiffeIdError, SpiffeId};
+use pyramid_runtime::Clock;
+use pyramid_runtime::text::error_chain;
 use pyramid_tls::authority::{self, IssuedCertificate, LeafUsage, Request};
 use pyramid_tls::{Tls, write_directory};
 use tokio::sync::watch;

@@ -27,12 +27,13 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::PostParams;
 use kube::{Api, Client};
 use parking_lot::Mutex;
+use pyramid_protocol::SpiffeId;
 use pyramid_protocol::bootstrap::ISSUER_AUDIENCE;
-use pyramid_protocol::fair_limit::{FairLimit, Permit};
-use pyramid_protocol::net::{self, Accept, ConnectionAge, Peer};
 use pyramid_protocol::pb::v1::issuer_server::{self, IssuerServer};
 use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse, Reason, Refusal};
-use pyramid_protocol::{Clock, SpiffeId};
+use pyramid_runtime::Clock;
+use pyramid_runtime::fair_limit::{FairLimit, Permit};
+use pyramid_runtime::net::{self, Accept, ConnectionAge, Peer};
 use pyramid_tls::authority::{self, IssuedChain, LeafUsage};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -43,14 +44,13 @@ use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 
+pub use self::access::{AccessCache, AccessWatch};
 use self::error::{Error, RECEIVE_TIMEOUT, REQUEST_BYTES_MAX};
 use self::holder::{CertificateGrant, TokenHolder, grant};
 use crate::kubernetes::error_message;
 use crate::metrics::{IssueOutcome, Metrics};
 use crate::pki::authority::CaSecretData;
 use crate::settings::PkiSettings;
-
-pub use self::access::{AccessCache, AccessWatch};
 
 /// The number of complete requests that are processed concurrently; each causes two API requests. A
 /// request above the limit is refused, or evicts the oldest request of an address that has more in
@@ -434,7 +434,7 @@ mod tests {
     use bytes::Bytes;
     use k8s_openapi::ByteString;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-    use pyramid_protocol::SystemClock;
+    use pyramid_runtime::SystemClock;
     use pyramid_tls::Authority;
     use serde_json::json;
     use tokio::task::{JoinSet, yield_now};

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::MutexGuard;
 use prost::Message as _;
-use pyramid_protocol::net::{AcceptedConnection, BoxIo, Peer};
 use pyramid_protocol::pb::v1::admin_server::{Admin, AdminServer};
+use pyramid_runtime::net::{AcceptedConnection, BoxIo, Peer};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;

@@ -13,7 +13,7 @@ use pyramid_e2e::process::wait_until;
 use pyramid_operator::CaSecretData;
 use pyramid_operator::pki::authority::{self, CA_SECRET_NAME, Error};
 use pyramid_operator::settings::Settings;
-use pyramid_protocol::{SystemClock, SystemEntropy};
+use pyramid_runtime::{SystemClock, SystemEntropy};
 use pyramid_tls::{Authority, bundle};
 use serde_json::{Value, json};
 use tokio::sync::{Barrier, RwLock, watch};

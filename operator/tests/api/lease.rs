@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use pyramid_operator::leader::{ElectionCandidate, LEASE_NAME, Leadership};
-use pyramid_protocol::{Clock as _, SystemClock};
+use pyramid_runtime::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tokio::sync::Barrier;
 use tokio::time::timeout;

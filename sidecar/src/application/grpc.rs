@@ -7,9 +7,9 @@ use std::time::Duration;
 use axum::http::Uri;
 use hyper_util::rt::TokioIo;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
-use pyramid_protocol::net::{Connect, Connection};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
+use pyramid_runtime::net::{Connect, Connection};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 

@@ -17,9 +17,9 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pyramid_protocol::PositionToken;
 use pyramid_protocol::json::JsonPush;
-use pyramid_protocol::net::{Connect, Connection};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
+use pyramid_runtime::net::{Connect, Connection};
 use serde::Deserialize;
 
 use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, Target, root_cause};

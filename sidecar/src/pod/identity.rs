@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::Connect;
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Backoff, Clock, Entropy, millis};
+use pyramid_runtime::net::Connect;
+use pyramid_runtime::text::error_chain;
+use pyramid_runtime::{Backoff, Clock, Entropy, millis};
 use pyramid_tls::{Error as TlsError, Tls, Validity, replace_bundle};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};

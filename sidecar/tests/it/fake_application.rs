@@ -7,17 +7,16 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use pyramid_client::fake_writer::{KillableAccept, SharedState, value};
 use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, PUSH_BYTES_MAX};
-use pyramid_protocol::net::{self, TcpAccept};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{self as pb};
 use pyramid_protocol::{Batch, Offset};
+use pyramid_runtime::net::{self, TcpAccept};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
-
-use pyramid_client::fake_writer::{KillableAccept, SharedState, value};
 
 pub(crate) struct FakeApplication {
     pub(crate) address: SocketAddr,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyramid_client::fake_writer::{DEADLINE, FakeWriter, request, value};
 use pyramid_protocol::Batch;
-use pyramid_protocol::net::{TcpConnect, channel};
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::read_request::Start;
@@ -12,6 +12,7 @@ use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, PushState, Reason, Refusal};
 use pyramid_pusher::Error;
+use pyramid_runtime::net::{TcpConnect, channel};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -28,7 +29,6 @@ use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::ops::wait_for_response;
 use crate::{TestPusher, config, start_all, wait_for_report, wait_for_state, writer_with_stream};
-use pyramid_client::fake_writer::{DEADLINE, FakeWriter, request, value};
 
 pub(crate) async fn local_client(pusher: &TestPusher) -> LocalClient<Channel> {
     LocalClient::connect(format!("http://{}", pusher.local)).await.unwrap()

@@ -19,20 +19,20 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::SeededEntropy;
-use pyramid_protocol::net::TcpConnect;
+use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
 use pyramid_protocol::pb::v1::{PushState, StreamReport};
 use pyramid_pusher::application::Target;
 use pyramid_pusher::config::{Subscription, Timing};
 use pyramid_pusher::health::Readiness;
 use pyramid_pusher::{Config, Environment, Error, ListenAddresses, Ports, run_with};
+use pyramid_runtime::SeededEntropy;
+use pyramid_runtime::net::TcpConnect;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::fake_application::FakeApplication;
-use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
 
 /// A loopback address that binds to a free port.
 const ANY_LOOPBACK_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use futures::future::{join_all, select_all};
-use pyramid_protocol::net::{self, Connect};
+use pyramid_membership::{MemberChange, NewReplica};
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, DataState, Refusal};
-use pyramid_protocol::replicas::{self, MemberChange, NewReplica};
-use pyramid_protocol::{Entropy, SystemEntropy};
+use pyramid_runtime::net::{self, Connect};
+use pyramid_runtime::{Entropy, SystemEntropy};
 use pyramid_storage::ClusterId;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
@@ -114,7 +114,7 @@ impl ReplicaClients {
             // An interrupted attempt has already given its id to some replicas.
             cluster_id = info.cluster_id[..].try_into().unwrap_or(cluster_id);
         }
-        let bootstrapped = replicas::bootstrap(cluster_id, &new, progress).await;
+        let bootstrapped = pyramid_membership::bootstrap(cluster_id, &new, progress).await;
         bootstrapped.map_err(status_error).context("bootstrap the cluster")
     }
 

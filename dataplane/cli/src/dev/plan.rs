@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use pyramid_protocol::StreamName;
-use pyramid_protocol::net::is_loopback;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_pusher::application::Target;
+use pyramid_runtime::net::is_loopback;
 
 use super::manifests::Manifests;
 use crate::sub::ParkingArgs;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use pyramid_protocol::net::{Accept, TcpAccept};
 use pyramid_pusher::pusher::BoundListener;
 use pyramid_pusher::{Config, Environment, Ports};
+use pyramid_runtime::net::{Accept, TcpAccept};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;

@@ -24,7 +24,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use pyramid_protocol::{Clock, Entropy, SpiffeId, SystemEntropy, millis};
+use pyramid_protocol::SpiffeId;
+use pyramid_runtime::{Clock, Entropy, SystemEntropy, millis};
 use pyramid_tls::authority::{self, Authority, LeafUsage, ROOT_EXPIRY_MARGIN, Request};
 use pyramid_tls::{Tls, bundle, write_directory};
 use tokio::time::{MissedTickBehavior, interval};

@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use pyramid_protocol::{Entropy, SystemEntropy};
+use pyramid_runtime::{Entropy, SystemEntropy};
 use serde::{Deserialize, Serialize};
 
 use super::IDENTITY_FILE;

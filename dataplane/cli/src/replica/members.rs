@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{Context, bail, ensure};
+use pyramid_membership::plan::{self, Step};
 use pyramid_protocol::limits::VOTERS_MAX;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, DataState};
-use pyramid_protocol::replicas;
-use pyramid_protocol::replicas::plan::{self, Step};
 use pyramid_storage::ClusterId;
 use serde_json::json;
 use tonic::transport::Channel;
@@ -287,8 +286,9 @@ async fn join(
     ensure!(voters.len() <= VOTERS_MAX, "a Writer has at most {VOTERS_MAX} voters");
     if leader.raft_address.is_empty() {
         let own = own_addresses(&leader, target.writers(), &new)?;
-        let set =
-            replicas::call(&mut rpc, &leader, Step::SetAddress(own)).await.map_err(status_error);
+        let set = pyramid_membership::call(&mut rpc, &leader, Step::SetAddress(own))
+            .await
+            .map_err(status_error);
         print_notice(&set.with_context(|| {
             format!("replica {} needs --raft-listen, and `pyramid replica set-address` if its Raft port is not the next one", leader.node_id)
         })?);
@@ -357,7 +357,7 @@ pub(super) async fn set_address(
     probe(target, &address, &old.disk_id).await?;
     let json = json!({ "id": id, "address": address, "raft_address": raft_address });
     let step = Step::SetAddress(pb::Replica { raft_address, writer_address: address, ..old });
-    let set = replicas::call(&mut rpc, &leader, step).await.map_err(status_error);
+    let set = pyramid_membership::call(&mut rpc, &leader, step).await.map_err(status_error);
     output.print(&set.context("set the address")?, &json)
 }
 

@@ -15,7 +15,8 @@ use pyramid_client::producer::ResumeState;
 use pyramid_client::{AppendSession, Client, Producer};
 use pyramid_protocol::limits::RECORD_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Effect};
-use pyramid_protocol::{Records, StreamName, checksum, millis, records};
+use pyramid_protocol::{Records, StreamName, checksum, records};
+use pyramid_runtime::millis;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until, timeout_at};
 

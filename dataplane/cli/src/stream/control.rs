@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use pyramid_client::Client;
+use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
-use pyramid_protocol::{Entropy, StreamName, SystemEntropy};
+use pyramid_runtime::{Entropy, SystemEntropy};
 use pyramid_writer::config::size;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};

@@ -6,7 +6,8 @@ use anyhow::anyhow;
 use pyramid_client::read::{Options, Start};
 use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Clock, Offset, Position, StreamName, SystemClock};
+use pyramid_protocol::{Offset, Position, StreamName};
+use pyramid_runtime::{Clock, SystemClock};
 use tokio::time::timeout;
 
 use super::scan::Scanner;

@@ -1,9 +1,10 @@
 //! `pyramid sub create`, `remove`, `pause`, `resume` and `retry`.
 
 use anyhow::ensure;
+use pyramid_protocol::StreamName;
 use pyramid_protocol::limits::PARKED_IN_A_ROW_MAX;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Clock, StreamName, SystemClock};
+use pyramid_runtime::{Clock, SystemClock};
 use serde_json::json;
 
 use super::client::SubscriptionClient;

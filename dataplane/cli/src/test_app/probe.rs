@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use pyramid_protocol::net::TcpConnect;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
-use pyramid_protocol::{Batch, Clock, Entropy, Offset, Records, SystemClock, SystemEntropy};
+use pyramid_protocol::{Batch, Offset, Records};
 use pyramid_pusher::application::{ApplicationClient, Error, Target};
+use pyramid_runtime::net::TcpConnect;
+use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy};
 use tokio::time::{Instant, sleep};
 
 /// The largest stream id, which a 32-bit column or a float of low precision does not hold.

@@ -8,11 +8,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use pyramid_protocol::net::{self, TcpAccept};
+use pyramid_protocol::Batch;
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{Accepted, PushRequest, PushResponse};
-use pyramid_protocol::{Batch, Entropy, SeededEntropy};
+use pyramid_runtime::net::{self, TcpAccept};
+use pyramid_runtime::{Entropy, SeededEntropy};
 use serde_json::Value;
 use tonic::{Request, Response, Status};
 

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pyramid_client::append::{AppendSession, Options};
+use pyramid_client::fake_writer::{FakeWriter, request};
 use pyramid_client::{Client, connection};
-use pyramid_protocol::net::{Accept, AcceptedConnection, BoxIo, Connect, ConnectionAge, Peer};
 use pyramid_protocol::pb::v1::{Effect, Reason};
+use pyramid_runtime::net::{Accept, AcceptedConnection, BoxIo, Connect, ConnectionAge, Peer};
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::sleep;
-
-use pyramid_client::fake_writer::{FakeWriter, request};
 
 /// The number of 1 MB appends that exceeds the HTTP/2 window of an unread call.
 const WINDOW_FILLING_APPENDS: usize = 8;

@@ -6,15 +6,15 @@ use std::time::Duration;
 use futures::StreamExt;
 use pyramid_client::Reader;
 use pyramid_client::append::{self, AppendSession, PendingAppend};
+use pyramid_client::fake_writer::DEADLINE;
+use pyramid_client::fake_writer::{FakeWriter, value};
 use pyramid_client::read::{Options, ReadEvent, Start};
 use pyramid_protocol::Offset;
-use pyramid_protocol::net::ConnectionAge;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason};
+use pyramid_runtime::net::ConnectionAge;
 use tokio::time::{sleep, timeout};
 
 use crate::{append_options, client, stream};
-use pyramid_client::fake_writer::DEADLINE;
-use pyramid_client::fake_writer::{FakeWriter, value};
 
 /// The number of appends that are kept in flight.
 const IN_FLIGHT: usize = 20;

@@ -3,7 +3,9 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use pyramid_protocol::{Batch, Entropy, Offset, StreamId, pb::stored::v1 as stored};
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_runtime::Entropy;
 use sha2::{Digest, Sha256};
 
 use super::{

@@ -1,6 +1,7 @@
 //! Test helpers that build batches and chunks.
 
-use pyramid_protocol::{Batch, Entropy, Offset, Records, SeededEntropy, StreamId};
+use pyramid_protocol::{Batch, Offset, Records, StreamId};
+use pyramid_runtime::{Entropy, SeededEntropy};
 
 use super::{ChunkIdentity, DIGEST_START, SealedChunk, seal};
 use crate::{cluster_id::ClusterId, keys::StreamKey, object_names::ObjectNames};

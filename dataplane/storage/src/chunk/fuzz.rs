@@ -2,7 +2,9 @@
 
 use bytes::Buf;
 use prost::Message;
-use pyramid_protocol::{Batch, Entropy, Offset, SeededEntropy, StreamId, pb::v1 as pb};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_runtime::{Entropy, SeededEntropy};
 use sha2::{Digest, Sha256};
 
 use super::{

@@ -6,10 +6,10 @@
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes, BytesMut};
-use pyramid_protocol::{
-    Batch, Offset, StreamId, Threads,
-    pb::{stored::v1 as stored, v1 as pb},
-};
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_runtime::Threads;
 use tokio::{
     sync::mpsc,
     task::{JoinHandle, JoinSet},

@@ -102,7 +102,7 @@ async fn with_equal_frames() -> (ChunkOpeners, Vec<Bytes>) {
     let batches: Vec<_> = (0..4)
         .map(|number| {
             let mut value = vec![0; 300_000];
-            pyramid_protocol::Entropy::fill(&stream.entropy, &mut value);
+            pyramid_runtime::Entropy::fill(&stream.entropy, &mut value);
             batch(number, 1_000, &[value])
         })
         .collect();

@@ -30,7 +30,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use pyramid_protocol::checksum::{crc32c, crc32c_append};
-use pyramid_protocol::{create_directory, sync_directory};
+use pyramid_runtime::{create_directory, sync_directory};
 use tokio::sync::Semaphore;
 
 use super::api::{

@@ -9,7 +9,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pyramid_protocol::{Entropy, SeededEntropy};
+use pyramid_runtime::{Entropy, SeededEntropy};
 use tokio::time::Instant;
 
 use super::api::{

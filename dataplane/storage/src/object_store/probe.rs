@@ -7,7 +7,8 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pyramid_protocol::{Entropy, SystemEntropy, text::error_chain};
+use pyramid_runtime::text::error_chain;
+use pyramid_runtime::{Entropy, SystemEntropy};
 use tokio::{
     sync::Mutex,
     task::JoinSet,

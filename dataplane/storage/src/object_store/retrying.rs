@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pyramid_protocol::Backoff;
+use pyramid_runtime::Backoff;
 use tokio::{
     sync::RwLock,
     time::{sleep, timeout},

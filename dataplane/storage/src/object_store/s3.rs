@@ -44,7 +44,7 @@ use aws_sdk_s3::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use pyramid_protocol::checksum::crc32c;
-use pyramid_protocol::{Clock, SystemClock};
+use pyramid_runtime::{Clock, SystemClock};
 use tokio::time::timeout;
 
 use self::{

@@ -5,7 +5,7 @@
 use std::{fmt, net::IpAddr, path::PathBuf};
 
 use http::Uri;
-use pyramid_protocol::net;
+use pyramid_runtime::net;
 
 use super::api::Error;
 use crate::transport::{TrustError, is_allowed_address};

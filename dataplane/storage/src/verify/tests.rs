@@ -7,7 +7,8 @@ mod reading;
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use pyramid_protocol::{Batch, Entropy, Offset, SeededEntropy, StreamId};
+use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_runtime::{Entropy, SeededEntropy};
 
 use super::{
     Error, Finding, FindingKind, Note, NoteKind, OffsetSpan, Options, Report, StreamLabel,

@@ -8,10 +8,9 @@
 use std::{fs, path::Path};
 
 use bytes::Bytes;
-use pyramid_protocol::{
-    Batch, Entropy, Offset, Records, SeededEntropy, StreamId,
-    pb::v1::{self as pb, StreamSettings},
-};
+use pyramid_protocol::pb::v1::{self as pb, StreamSettings};
+use pyramid_protocol::{Batch, Offset, Records, StreamId};
+use pyramid_runtime::{Entropy, SeededEntropy};
 use pyramid_storage::{
     Chunk, ClusterId, Keks, ObjectNames, StreamKey,
     archive_object::{self, Sections},

@@ -2,7 +2,9 @@
 //! confirm a guess.
 
 use bytes::Bytes;
-use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId, pb::v1 as pb};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{Batch, Offset, Records, StreamId};
+use pyramid_runtime::SeededEntropy;
 use pyramid_storage::{
     ClusterId, Keks, ObjectNames, StreamKey,
     chunk::{ChunkIdentity, DIGEST_START, location, seal},
@@ -56,7 +58,7 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
     // The seeded generator produces the KEK first and the stream key second.
     let mut keys = [[0; 32]; 2];
     let again = SeededEntropy::new(1);
-    keys.iter_mut().for_each(|key| pyramid_protocol::Entropy::fill(&again, key));
+    keys.iter_mut().for_each(|key| pyramid_runtime::Entropy::fill(&again, key));
     assert!(kek_file.contains(&hex::encode(keys[0])), "the reproduced KEK must match");
 
     let crc = |bytes: &[u8]| batch_crc(bytes).to_le_bytes();

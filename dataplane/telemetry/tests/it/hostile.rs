@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{PipeConnect, pipes};
+use pyramid_runtime::net::{PipeConnect, pipes};
 use pyramid_telemetry::metrics::Registry;
 use pyramid_telemetry::ops;
 use rand::rngs::StdRng;

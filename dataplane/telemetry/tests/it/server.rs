@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pyramid_protocol::net::TcpAccept;
+use pyramid_runtime::net::TcpAccept;
 use pyramid_telemetry::health::{Health, ProbeResult};
 use pyramid_telemetry::metrics::{Counter, Registry};
 use pyramid_telemetry::ops;

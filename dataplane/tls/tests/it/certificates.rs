@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pyramid_protocol::SpiffeId;
-use pyramid_protocol::net::{Connect as _, TcpConnect};
+use pyramid_runtime::net::{Connect as _, TcpConnect};
 use pyramid_tls::authority::{Authority, LeafUsage, Request};
 use pyramid_tls::{
     ConnectError, INTERMEDIATES_MAX, LEAF_BYTES_MAX, LeafError, NAMES_MAX, PeerRefusal,

@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{
-    self, Accept, BoxIo, Connect, ConnectionAge, Peer, PipeConnect, TcpAccept, TcpConnect, pipes,
-};
 use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{PushRequest, PushResponse, Refusal, Rejected};
+use pyramid_runtime::net::{
+    self, Accept, BoxIo, Connect, ConnectionAge, Peer, PipeConnect, TcpAccept, TcpConnect, pipes,
+};
 use pyramid_tls::authority::{self, namespace_uid_name};
 use pyramid_tls::{
     CONNECT_TIMEOUT, ConnectError, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, RefusalReason, Tls,

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::Clock as _;
+use pyramid_runtime::Clock as _;
 use pyramid_tls::Tls;
 use pyramid_tls::bundle;
 use rcgen::{

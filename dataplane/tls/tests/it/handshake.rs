@@ -4,8 +4,9 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 
-use pyramid_protocol::net::{Accept as _, Connect as _, TcpAccept, TcpConnect};
-use pyramid_protocol::{Clock, SpiffeId};
+use pyramid_protocol::SpiffeId;
+use pyramid_runtime::Clock;
+use pyramid_runtime::net::{Accept as _, Connect as _, TcpAccept, TcpConnect};
 use pyramid_tls::authority::Request;
 use pyramid_tls::{
     ConnectError, Protocols, RefusalReason, Tls, connect_without_identity, write_directory,

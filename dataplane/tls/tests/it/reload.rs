@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::{Clock as _, SpiffeId};
+use pyramid_protocol::SpiffeId;
+use pyramid_runtime::Clock as _;
 use pyramid_tls::authority::{Authority, Request};
 use pyramid_tls::{ConnectError, RefusalReason, Tls, TlsStatus, bundle, write_directory};
 use tokio::io::AsyncReadExt as _;

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use pyramid_protocol::net::{Accept, BoxIo, Connect, TcpAccept, TcpConnect};
-use pyramid_protocol::{Clock, SpiffeId};
+use pyramid_protocol::SpiffeId;
+use pyramid_runtime::Clock;
+use pyramid_runtime::net::{Accept, BoxIo, Connect, TcpAccept, TcpConnect};
 use pyramid_tls::authority::{Authority, LeafUsage, Request};
 use pyramid_tls::{ConnectError, RefusalReason, Tls, write_directory};
 use tempfile::TempDir;

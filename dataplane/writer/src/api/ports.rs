@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
-use pyramid_protocol::net::{self, Accept};
 use pyramid_protocol::pb::v1::Refusal;
 use pyramid_protocol::pb::v1::admin_server::AdminServer;
 use pyramid_protocol::pb::v1::writer_server::WriterServer;
+use pyramid_runtime::net::{self, Accept};
 use pyramid_tls::Tls;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

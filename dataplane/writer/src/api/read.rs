@@ -20,8 +20,8 @@ use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, FaultKind, Reason, Refusal};
-use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
+use pyramid_runtime::text::error_chain;
 use pyramid_storage::chunk::{
     ChunkReader, LocateError, ReadError, StartPosition as ChunkStart, is_placeholder,
 };

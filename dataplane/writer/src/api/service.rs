@@ -148,7 +148,7 @@ impl Writer for WriterService {
         &self,
         request: Request<pb::CheckLeaderRequest>,
     ) -> Result<Response<pb::CheckLeaderResponse>, Status> {
-        let expected = request.metadata().get_bin(pyramid_protocol::replicas::DISK_ID_KEY);
+        let expected = request.metadata().get_bin(pyramid_protocol::pb::DISK_ID_KEY);
         let expected = expected.and_then(|disk_id| disk_id.to_bytes().ok());
         if expected.is_some_and(|disk_id| disk_id != self.phase.borrow().disk_id()) {
             let message = "another replica or Writer has this address";

@@ -31,9 +31,9 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _};
 use prost::Message as _;
-use pyramid_protocol::Entropy;
 use pyramid_protocol::checksum::crc32c;
 use pyramid_protocol::pb::v1::Fence;
+use pyramid_runtime::Entropy;
 
 use crate::log::disk::{self, Disk, Volume};
 use crate::log::wal;
@@ -399,8 +399,8 @@ fn io_error(action: &'static str, path: &'static str) -> impl FnOnce(io::Error) 
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::SeededEntropy;
     use pyramid_protocol::pb::stored::v1 as stored;
+    use pyramid_runtime::SeededEntropy;
 
     use super::*;
     use crate::log::disk::sim::{OperationKind, SimDisk};

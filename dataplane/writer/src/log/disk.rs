@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::{self, BoxFuture};
-use pyramid_protocol::create_directory;
+use pyramid_runtime::create_directory;
 
 /// A directory tree.
 pub trait Disk: Send + Sync + fmt::Debug {

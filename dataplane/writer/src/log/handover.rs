@@ -9,8 +9,8 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::millis;
 use pyramid_protocol::pb::v1::FaultKind;
+use pyramid_runtime::millis;
 use tokio::time::{Instant, sleep};
 
 use crate::log::appender::{AppenderHandle, TransferError};

@@ -4,7 +4,8 @@ use std::io;
 
 use bytes::Bytes;
 use pyramid_protocol::batch::FIXED_LEN;
-use pyramid_protocol::{Batch, Offset, Priority, StreamId};
+use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_runtime::Priority;
 
 use crate::log::wal::{self, Wal};
 use crate::state::entry::{self, stored_append};

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::millis;
+use pyramid_runtime::millis;
 use tokio::time::Instant;
 
 /// How often log time is compared with the wall clock.

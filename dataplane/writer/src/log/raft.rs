@@ -47,10 +47,11 @@ use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft::{Raft, ReadPolicy, SnapshotPolicy};
 use openraft_rt_tokio::TokioRuntime;
 use parking_lot::Mutex;
-use pyramid_protocol::net::{Accept, Connect};
+use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::{Fence, ReplicaReport};
-use pyramid_protocol::{Clock, SpiffeId, millis};
+use pyramid_runtime::net::{Accept, Connect};
+use pyramid_runtime::{Clock, millis};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 

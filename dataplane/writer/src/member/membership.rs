@@ -12,7 +12,7 @@ use futures::future::join_all;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{self as stored, Node};
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal, ReplicaReport};
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::text::error_chain;
 
 use self::rules::{ClusterView, wait};
 use crate::log::raft::{ChangeError, Members, PeerStatus};

@@ -13,10 +13,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use pyramid_protocol::net::Peer;
 use pyramid_protocol::pb::stored::v1::{ObjectRef, Subscription};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Grantee, OperatorTerm, SpiffeId};
+use pyramid_runtime::net::Peer;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 

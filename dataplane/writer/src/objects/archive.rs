@@ -264,7 +264,8 @@ pub(super) fn first_missing(listed: &[ListedArchive], epochs: Range<u32>, next: 
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::{Records, SeededEntropy};
+    use pyramid_protocol::Records;
+    use pyramid_runtime::SeededEntropy;
     use pyramid_storage::{ClusterId, Keks, archive_object};
 
     use super::*;

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1::ArchiveIndex;
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Backoff, Entropy, millis};
+use pyramid_runtime::text::error_chain;
+use pyramid_runtime::{Backoff, Entropy, millis};
 use pyramid_storage::DamagedError;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::Condition;

@@ -23,8 +23,9 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Backoff, Canary, Offset, StreamId, Threads};
+use pyramid_protocol::{Canary, Offset, StreamId};
+use pyramid_runtime::text::error_chain;
+use pyramid_runtime::{Backoff, Threads};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::Threads;
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_runtime::Threads;
 use pyramid_storage::chunk::{ChunkReader, LocateError, StartPosition, location};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::{ObjectNames, ObjectStore, StreamKey};

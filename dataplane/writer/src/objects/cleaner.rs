@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{self as stored, GarbageRange};
-use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Canary, Offset, StreamId};
+use pyramid_runtime::text::error_chain;
 use pyramid_storage::{index_page, object_store};
 use tokio::time::{Instant, sleep};
 

@@ -12,7 +12,8 @@ use std::ops::Range;
 
 use futures::future::try_join_all;
 use pyramid_protocol::pb::stored::v1::{ChunkRef, PageRef};
-use pyramid_protocol::{Entropy, Offset, StreamId};
+use pyramid_protocol::{Offset, StreamId};
+use pyramid_runtime::Entropy;
 use pyramid_storage::chunk::{self, Chunk, Digests};
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::ListedObject;

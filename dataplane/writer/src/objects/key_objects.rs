@@ -6,9 +6,10 @@
 //! current one intact.
 
 use bytes::Bytes;
+use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1::StreamKeyStored;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::{Entropy, StreamId};
+use pyramid_runtime::Entropy;
 use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject, Origin};
 use pyramid_storage::object_store::{self, Condition, Object};
 use pyramid_storage::{DamagedError, ObjectKey};

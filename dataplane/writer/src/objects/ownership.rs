@@ -32,11 +32,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use pyramid_protocol::Canary;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{FaultKind, Fence};
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Canary, Entropy};
+use pyramid_runtime::Entropy;
+use pyramid_runtime::text::error_chain;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::cluster_file::{self, ClusterFile, ClusterHolder};
 use pyramid_storage::object_store::{self, Version};

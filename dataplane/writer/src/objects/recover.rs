@@ -33,7 +33,8 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::{ChunkRef, SnapshotDescriptor};
-use pyramid_protocol::{Entropy, Offset, Priority, StreamId};
+use pyramid_protocol::{Offset, StreamId};
+use pyramid_runtime::{Entropy, Priority};
 use pyramid_storage::cluster_file::ClusterFile;
 use pyramid_storage::object_store::RetryingStore;
 use pyramid_storage::verify::{ExpectedStream, ReferencedChunk, WriterView};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::{Backoff, Entropy};
+use pyramid_runtime::{Backoff, Entropy};
 use pyramid_storage::object_store::{self, ListedObject};
 use pyramid_storage::{ObjectKey, ObjectStore};
 use tokio::time::Instant;

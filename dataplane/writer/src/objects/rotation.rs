@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use pyramid_protocol::pb::stored::v1::RotateStreamKey;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::text::error_chain;
 use pyramid_storage::keys::KEY_GENERATIONS_MAX;
 use tokio::time::sleep;
 

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use pyramid_protocol::Threads;
+use pyramid_runtime::Threads;
 use pyramid_storage::ObjectStore;
 use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
 

@@ -17,7 +17,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::{Entropy, Priority};
+use pyramid_runtime::{Entropy, Priority};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{self, Condition};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::text::error_chain;
 use pyramid_storage::{ClusterId, ObjectNames};
 use tokio::sync::watch;
 use tokio::time::sleep;

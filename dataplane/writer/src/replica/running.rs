@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use pyramid_protocol::pb::v1::{self as pb, Fence};
-use pyramid_protocol::{Clock, Entropy, Threads, millis};
+use pyramid_runtime::{Clock, Entropy, Threads, millis};
 use pyramid_storage::{ClusterId, ObjectNames, ObjectStore};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;

@@ -7,9 +7,6 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{
-    Accept, AcceptedConnection, BoxIo, Connect, PipeAccept, PipeConnect, TcpConnect, channel, pipes,
-};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
@@ -17,7 +14,11 @@ use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal, put_stream_result};
-use pyramid_protocol::{Batch, Records, SpiffeId, SystemClock, SystemEntropy};
+use pyramid_protocol::{Batch, Records, SpiffeId};
+use pyramid_runtime::net::{
+    Accept, AcceptedConnection, BoxIo, Connect, PipeAccept, PipeConnect, TcpConnect, channel, pipes,
+};
+use pyramid_runtime::{SystemClock, SystemEntropy};
 use pyramid_storage::{Keks, MemoryStore};
 use pyramid_tls::authority::{LeafUsage, Request};
 use pyramid_tls::{Authority, write_directory};

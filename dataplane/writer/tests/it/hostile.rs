@@ -7,11 +7,11 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
-use pyramid_protocol::net::{TcpConnect, channel};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::Reason;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
+use pyramid_runtime::net::{TcpConnect, channel};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use pyramid_protocol::net::pipes;
-use pyramid_protocol::{Clock, SystemEntropy, Threads};
+use pyramid_runtime::net::pipes;
+use pyramid_runtime::{Clock, SystemEntropy, Threads};
 use pyramid_storage::MemoryStore;
 use pyramid_writer::config::Config;
 use pyramid_writer::log::disk::sim::SimDisk;

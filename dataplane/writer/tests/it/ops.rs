@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::SystemClock;
 use pyramid_protocol::batch::FIXED_LEN;
-use pyramid_protocol::net::{BoxIo, Connect, TcpConnect};
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_runtime::SystemClock;
+use pyramid_runtime::net::{BoxIo, Connect, TcpConnect};
 use pyramid_storage::MemoryStore;
 use pyramid_storage::object_store::{Fault, StoreOperation};
 use pyramid_tls::Tls;

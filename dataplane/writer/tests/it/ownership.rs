@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::text::error_chain;
 use pyramid_storage::object_store::{Fault, FaultRates, StoreOperation};
 use pyramid_storage::{MemoryStore, cluster_file};
 use pyramid_writer::replica;

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{TcpConnect, channel};
+use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
@@ -19,7 +19,8 @@ use pyramid_protocol::pb::v1::attach_response::Message as FromWriter;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{DataState, Reason};
-use pyramid_protocol::{SpiffeId, SystemClock, SystemEntropy};
+use pyramid_runtime::net::{TcpConnect, channel};
+use pyramid_runtime::{SystemClock, SystemEntropy};
 use pyramid_storage::Keks;
 use pyramid_tls::authority::{IssuedCertificate, LeafUsage, Request};
 use pyramid_tls::{Authority, Tls, write_directory};

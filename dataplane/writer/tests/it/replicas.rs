@@ -20,10 +20,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pyramid_protocol::net::{BoxIo, Connect, pipes};
+use pyramid_membership::{MemberChange, NewReplica};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::replicas::{self, MemberChange, NewReplica};
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::net::{BoxIo, Connect, pipes};
+use pyramid_runtime::text::error_chain;
 use pyramid_writer::config::Config;
 use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::log::raft::{RaftPort, RaftTiming};
@@ -109,7 +109,7 @@ impl Cluster {
     }
 
     pub(crate) async fn bootstrap(&self) -> Result<(), tonic::Status> {
-        replicas::bootstrap(CLUSTER, &ALL_REPLICAS.map(|it| self.new_replica(it)), |_| {})
+        pyramid_membership::bootstrap(CLUSTER, &ALL_REPLICAS.map(|it| self.new_replica(it)), |_| {})
             .await
             .map(drop)
     }

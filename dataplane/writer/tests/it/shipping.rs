@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{StreamId, SystemEntropy};
+use pyramid_runtime::SystemEntropy;
 use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::object_store::{
     Error, Fault, FaultRates, StoreLayer, StoreOperation, StoreRequest,

@@ -11,7 +11,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_protocol::SystemEntropy;
+use pyramid_runtime::SystemEntropy;
 use pyramid_writer::log::data_dir::{DataDir, DataDirState, WalIdentity};
 use pyramid_writer::log::disk::RealDisk;
 use pyramid_writer::log::disk::sim::{OperationKind, SimDisk};

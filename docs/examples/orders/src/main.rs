@@ -22,7 +22,6 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-use pyramid_protocol::net::TcpAccept;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -103,16 +102,14 @@ async fn run(args: Args) -> anyhow::Result<()> {
         });
     }
     let service = service::ConsumerService::new(database, reject.map(reject::Rejector::new));
-    let (shutdown, flag) = (shutdown_signal()?, || format!("--listen {listen}"));
+    let shutdown = shutdown_signal()?;
+    let listener = TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
+    writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
     if http {
-        let listener = TcpListener::bind(listen).await.with_context(flag)?;
-        writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
         let serving = axum::serve(listener, http::router(service));
         return Ok(serving.with_graceful_shutdown(shutdown).await?);
     }
-    let accept = TcpAccept::bind(listen).await.with_context(flag)?;
-    writeln!(io::stdout(), "listening on {}", accept.local_address()?)?;
-    service::serve(service, accept, shutdown).await
+    service::serve(service, listener, shutdown).await
 }
 
 /// Returns a future that completes on SIGTERM or SIGINT.

@@ -330,12 +330,14 @@ mod tests {
 
     use clap::Parser;
     use pyramid_protocol::Offset;
-    use pyramid_protocol::net::{self, TcpAccept};
     use pyramid_protocol::pb::v1 as pb;
     use pyramid_protocol::pb::v1::local_server::{Local, LocalServer};
+    use tokio::net::TcpListener;
     use tokio::sync::Semaphore;
     use tokio::task::JoinSet;
     use tokio_stream::{Stream, StreamExt};
+    use tonic::transport::Server;
+    use tonic::transport::server::TcpIncoming;
     use tonic::{Request, Response, Status};
 
     use super::*;
@@ -548,12 +550,14 @@ mod tests {
     async fn serve(
         state: FakePusherState,
     ) -> (FakePusher, String, JoinSet<Result<(), tonic::transport::Error>>) {
-        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let endpoint = format!("http://{}", accept.local_address().unwrap());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let pusher = FakePusher(Arc::new(Mutex::new(state)));
-        let server = net::server().add_service(LocalServer::new(pusher.clone()));
+        let server = Server::builder().add_service(LocalServer::new(pusher.clone()));
         let mut serving = JoinSet::new();
-        serving.spawn(server.serve_with_incoming(net::incoming(accept)));
+        serving.spawn(
+            server.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
+        );
         (pusher, endpoint, serving)
     }
 
@@ -594,9 +598,9 @@ mod tests {
 
     #[tokio::test]
     async fn stop_without_a_pusher_reports_no_count() {
-        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let endpoint = format!("http://{}", accept.local_address().unwrap());
-        drop(accept);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        drop(listener);
         let report = produce(args(&endpoint, &[]), async {}).await;
         assert_eq!(report["orders"], serde_json::Value::Null);
     }

@@ -3,11 +3,13 @@
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use pyramid_protocol::net::{self, Accept};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{PushRequest, PushResponse};
 use rusqlite::Connection;
+use tokio::net::TcpListener;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
 use crate::consumer;
@@ -56,12 +58,13 @@ impl Consumer for ConsumerService {
 /// Serves pushes until `shutdown` completes or the listener fails.
 pub(crate) async fn serve(
     service: ConsumerService,
-    accept: impl Accept,
+    listener: TcpListener,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    net::server()
+    let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+    Server::builder()
         .add_service(ConsumerServer::new(service))
-        .serve_with_incoming_shutdown(net::incoming(accept), shutdown)
+        .serve_with_incoming_shutdown(incoming, shutdown)
         .await?;
     Ok(())
 }
@@ -71,7 +74,6 @@ mod tests {
     use std::path::{Path, PathBuf};
 
     use bytes::Bytes;
-    use pyramid_protocol::net::{TcpAccept, TcpConnect, channel};
     use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
     use pyramid_protocol::pb::v1::{Accepted, Position, Record, Rejected, WrongOffset};
     use pyramid_protocol::{Batch, Offset, Records};
@@ -97,17 +99,17 @@ mod tests {
         }
 
         async fn start_in(dir: TempDir) -> Self {
-            let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-            let address = accept.local_address().unwrap().to_string();
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let endpoint = format!("http://{}", listener.local_addr().unwrap());
             let database = database::open(&database_path(dir.path())).unwrap();
             let mut serving = JoinSet::new();
             let rejector = Some(Rejector::new("poison".into()));
             serving.spawn(serve(
                 ConsumerService::new(database, rejector),
-                accept,
+                listener,
                 std::future::pending(),
             ));
-            let client = ConsumerClient::new(channel(Arc::new(TcpConnect), &address).unwrap());
+            let client = ConsumerClient::connect(endpoint).await.unwrap();
             Self { dir, client, serving }
         }
 

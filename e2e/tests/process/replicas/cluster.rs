@@ -10,10 +10,10 @@ use pyramid_e2e::load::PROGRESS_TIMEOUT;
 use pyramid_e2e::network::Host;
 use pyramid_e2e::process::{Process, ProcessSpec, TestDir, wait_until};
 use pyramid_e2e::volume::Volume;
-use pyramid_protocol::net::channel;
+use pyramid_membership::NewReplica;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{GetInfoRequest, GetInfoResponse, Refusal};
-use pyramid_protocol::replicas::{self, NewReplica};
+use pyramid_runtime::net::channel;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
@@ -66,7 +66,8 @@ impl Cluster {
         self.start_stopped_replicas().await?;
         let voters = self.new_replicas(&Host::ALL);
         wait_until("the cluster is bootstrapped", PROGRESS_TIMEOUT, async || {
-            let Err(status) = replicas::bootstrap(cluster_id, &voters, |_| {}).await else {
+            let Err(status) = pyramid_membership::bootstrap(cluster_id, &voters, |_| {}).await
+            else {
                 return Ok(true);
             };
             ensure!(Refusal::from_status(&status).retry, status);

@@ -3,8 +3,8 @@
 use anyhow::ensure;
 use pyramid_e2e::network::Host;
 use pyramid_e2e::process::log_line;
+use pyramid_membership::{MemberChange, NewReplica, plan};
 use pyramid_protocol::pb::v1::DataState;
-use pyramid_protocol::replicas::{MemberChange, NewReplica, plan};
 use tokio::time::Instant;
 
 use super::FaultInjector;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use pyramid_e2e::history::{HistoryRecorder, Invocation, OperationResult, record_body};
+use pyramid_membership::plan;
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
@@ -16,7 +17,6 @@ use pyramid_protocol::pb::v1::{
     PutSubscriptionsRequest, Record, SealRequest, StartFrom, StreamInfo, StreamPermissions,
     StreamSettings, TransferLeadershipRequest,
 };
-use pyramid_protocol::replicas::plan;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
@@ -106,7 +106,7 @@ pub(super) fn admin_at(
     address: &str,
 ) -> anyhow::Result<AdminClient<Channel>> {
     let connect = network.connector(Host::Clients);
-    Ok(AdminClient::new(pyramid_protocol::net::channel(connect, address)?))
+    Ok(AdminClient::new(pyramid_runtime::net::channel(connect, address)?))
 }
 
 /// Requests a leadership transfer from one replica to another. Both are given by their index.
@@ -163,7 +163,7 @@ pub(super) async fn append(
 
 pub(super) fn writer(network: &SimNetwork) -> anyhow::Result<WriterClient<Channel>> {
     let connect = network.connector(Host::Clients);
-    Ok(WriterClient::new(pyramid_protocol::net::channel(connect, WRITER_ADDRESS)?))
+    Ok(WriterClient::new(pyramid_runtime::net::channel(connect, WRITER_ADDRESS)?))
 }
 
 async fn info(writer: &mut WriterClient<Channel>, stream: &str) -> Option<StreamInfo> {

@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 use pyramid_e2e::history::{HistoryRecorder, Invocation, OperationResult};
 use pyramid_e2e::readers::decode_run;
 use pyramid_protocol::Batch;
-use pyramid_protocol::net::{incoming, server};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{
     Accepted, NotReady, Position, PushRequest, PushResponse, WrongOffset,
 };
+use pyramid_runtime::net::{incoming, server};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;

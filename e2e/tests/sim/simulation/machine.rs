@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use pyramid_protocol::{Clock, SeededEntropy, Threads, millis};
+use pyramid_runtime::{Clock, SeededEntropy, Threads, millis};
 use pyramid_storage::object_store::{Error, StoreLayer, StoreRequest};
 use pyramid_storage::{Keks, MemoryStore, ObjectStore};
 use pyramid_writer::config::{Args, Config};

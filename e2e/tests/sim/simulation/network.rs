@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pyramid_protocol::net::{Accept, AcceptedConnection, BoxIo, Connect, Peer};
+use pyramid_runtime::net::{Accept, AcceptedConnection, BoxIo, Connect, Peer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use pyramid_protocol::{SeededEntropy, Threads};
 use pyramid_pusher::application::Target;
 use pyramid_pusher::config::{Subscription, Timing};
 use pyramid_pusher::health::Readiness;
 use pyramid_pusher::{Config, Environment, Error, Ports, run_with};
+use pyramid_runtime::{SeededEntropy, Threads};
 use pyramid_storage::{Fetcher, MemoryStore};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use pyramid_membership::plan::{self, Step, Volume, WantedVoter};
 use pyramid_protocol::pb::v1::GetInfoRequest;
-use pyramid_protocol::replicas;
-use pyramid_protocol::replicas::plan::{self, Step, Volume, WantedVoter};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -62,8 +61,11 @@ pub(super) async fn reconcile(
             wanted.changed().await?;
             continue;
         }
-        let result =
-            timeout(STEP_TIMEOUT, replicas::call(&mut admins[callee], leader, step.clone())).await;
+        let result = timeout(
+            STEP_TIMEOUT,
+            pyramid_membership::call(&mut admins[callee], leader, step.clone()),
+        )
+        .await;
         tracing::info!(?step, ?result, "took a step");
     }
 }

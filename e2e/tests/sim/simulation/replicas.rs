@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::select_all;
+use pyramid_membership::NewReplica;
 use pyramid_protocol::pb::v1::DeliveryMode;
-use pyramid_protocol::replicas::{self, NewReplica};
 use pyramid_storage::MemoryStore;
 use pyramid_writer::member::Member;
 use pyramid_writer::replica;
@@ -175,7 +175,7 @@ async fn bootstrap_voters(network: &SimNetwork, count: usize) -> anyhow::Result<
         let admin = admin::admin_at(network, &admin)?;
         voters.push(NewReplica { admin, raft_address: raft, writer_address: writer });
     }
-    while replicas::bootstrap(CLUSTER_ID, &voters, |_| {}).await.is_err() {
+    while pyramid_membership::bootstrap(CLUSTER_ID, &voters, |_| {}).await.is_err() {
         sleep(POLL_INTERVAL).await;
     }
     Ok(())

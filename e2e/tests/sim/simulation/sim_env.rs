@@ -19,8 +19,8 @@ use pyramid_e2e::load::{
     AppendSizes, Appender, AppenderKind, Endpoint, LoadGenerator, TargetService,
 };
 use pyramid_e2e::readers::{ReaderConfig, SourceStream};
-use pyramid_protocol::SeededEntropy;
 use pyramid_protocol::pb::v1::DeliveryMode;
+use pyramid_runtime::SeededEntropy;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::object_store::{Fault as StoreFault, FaultRates, StoreOperation};
 use pyramid_writer::log::disk::Disk;

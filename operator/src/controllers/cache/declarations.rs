@@ -636,7 +636,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_first_listing_fails_only_without_progress() {
-        let writers = writer_client::WriterPool::plain(Arc::new(pyramid_protocol::net::TcpConnect));
+        let writers = writer_client::WriterPool::plain(Arc::new(pyramid_runtime::net::TcpConnect));
         let orders = ObjectKey::stream("shop", "orders");
         let after_timeout = async |page| {
             let declarations = DeclarationCache::default();

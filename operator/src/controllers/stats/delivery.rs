@@ -6,7 +6,7 @@ use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{reasons, types};
 use pyramid_crds::subscription::{STATUS_STREAMS_MAX, StreamLag, SubscriptionStatus};
 use pyramid_protocol::pb::v1::{self as pb, PushState};
-use pyramid_protocol::text::truncate;
+use pyramid_runtime::text::truncate;
 use serde_json::{Value, json};
 
 use crate::controllers::status::DesiredCondition;

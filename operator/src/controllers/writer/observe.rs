@@ -26,7 +26,7 @@ use kube::{Api, Resource, ResourceExt};
 use pyramid_crds::quantity;
 use pyramid_crds::writer::{CA_KEY, Role, pod_ordinal};
 use pyramid_crds::{Stream, Writer, annotation, finalizer, label};
-use pyramid_protocol::{Clock as _, SystemClock};
+use pyramid_runtime::{Clock as _, SystemClock};
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::slot::LiveSlot;

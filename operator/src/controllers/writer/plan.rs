@@ -16,7 +16,7 @@ mod model;
 mod replicas;
 
 use pyramid_crds::writer::DeletionPolicy;
-use pyramid_protocol::replicas::plan::Step;
+use pyramid_membership::plan::Step;
 
 use super::state::{
     ClusterId, DataStatus, DeletionState, ForeignChild, KekState, ObservedState, Scale, Slot,

@@ -4,8 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use pyramid_crds::writer::DeletionPolicy;
+use pyramid_membership::plan as members;
 use pyramid_protocol::pb::v1::{self as pb, DataState, FaultKind};
-use pyramid_protocol::replicas::plan as members;
 
 use crate::controllers::cache::writers::WriterName;
 

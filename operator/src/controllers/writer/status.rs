@@ -12,7 +12,7 @@ use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{ConditionContext, find, reasons, types};
 use pyramid_crds::writer::{Member, Outage, RecoveredStream, RecoverySummary, Role, WriterStatus};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::text::truncate;
+use pyramid_runtime::text::truncate;
 
 pub(crate) use self::events::{StatusEvent, status_events};
 use super::children::{self, ParentWriter, count};

@@ -6,7 +6,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
-use pyramid_protocol::text::truncate;
+use pyramid_runtime::text::truncate;
 use serde_json::{Value, json};
 
 /// The limit for a message, which may quote the request.

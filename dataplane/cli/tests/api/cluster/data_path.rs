@@ -13,10 +13,11 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, ServiceAccount
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Resource};
-use pyramid_protocol::net::{self, Accept, AcceptedConnection, TcpAccept};
+use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::v1::issuer_server::{Issuer, IssuerServer};
 use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse};
-use pyramid_protocol::{SpiffeId, SystemClock};
+use pyramid_runtime::SystemClock;
+use pyramid_runtime::net::{self, Accept, AcceptedConnection, TcpAccept};
 use pyramid_tls::authority::{Authority, LeafUsage, Request};
 use pyramid_tls::{Protocols, Tls, write_directory};
 use serde::Serialize;

@@ -7,7 +7,8 @@ use ::object_store::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http::{Request, header};
-use pyramid_protocol::{Entropy, SystemEntropy, checksum::crc32c};
+use pyramid_protocol::checksum::crc32c;
+use pyramid_runtime::{Entropy, SystemEntropy};
 
 use super::{
     CloudStore, Service, client_path,

@@ -1,7 +1,8 @@
 //! Each test corrupts a bucket and checks the exact findings.
 
 use bytes::Bytes;
-use pyramid_protocol::{Entropy, Offset};
+use pyramid_protocol::Offset;
+use pyramid_runtime::Entropy;
 use sha2::{Digest, Sha256};
 
 use super::{CHUNK_RECORDS, CLUSTER, EPOCH, TestBucket, batches, counts, keks, span, span_from};
@@ -412,7 +413,7 @@ async fn wrong_key_file_is_distinguished_from_damage() {
 async fn older_kek_still_opens_its_objects() {
     let bucket = TestBucket::with_two_streams().await;
     let line = |id: &str, seed| {
-        let text = crate::keys::Keks::generate(id, &pyramid_protocol::SeededEntropy::new(seed));
+        let text = crate::keys::Keks::generate(id, &pyramid_runtime::SeededEntropy::new(seed));
         text.lines().last().unwrap().to_owned()
     };
     let both = crate::keys::Keks::parse(&format!("{}\n{}", line("k1", 1), line("k2", 5))).unwrap();

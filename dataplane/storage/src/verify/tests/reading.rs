@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pyramid_protocol::Entropy;
+use pyramid_runtime::Entropy;
 use tokio::sync::Mutex;
 
 use super::{CLUSTER, TestBucket, counts, span};

@@ -1,7 +1,7 @@
 //! Builds the response of `Admin.GetInfo`, which is available in every phase.
 
-use pyramid_protocol::millis;
 use pyramid_protocol::pb::v1::{self as pb, DataState};
+use pyramid_runtime::millis;
 use pyramid_tls::Tls;
 
 use crate::log::data_dir::WalIdentity;

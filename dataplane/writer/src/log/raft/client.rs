@@ -25,11 +25,11 @@ use openraft::raft::{
 };
 use parking_lot::Mutex;
 use prost::Message as _;
-use pyramid_protocol::net::{self, Connect};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::raft_client::RaftClient;
 use pyramid_protocol::pb::v1::{self as pb, RaftHeader, ReplicaId};
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::net::{self, Connect};
+use pyramid_runtime::text::error_chain;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;

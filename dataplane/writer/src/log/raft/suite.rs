@@ -13,7 +13,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError};
 use openraft_rt_tokio::TokioRuntime;
-use pyramid_protocol::SeededEntropy;
+use pyramid_runtime::SeededEntropy;
 use tempfile::TempDir;
 
 use crate::log::data_dir::DataDir;

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
-use pyramid_protocol::Threads;
+use pyramid_runtime::Threads;
 use pyramid_telemetry::health::HeartbeatCounter;
 use tokio::sync::{oneshot, watch};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_protocol::Priority;
+use pyramid_runtime::Priority;
 
 use crate::log::disk::Volume;
 pub use crate::state::entry::LogId;

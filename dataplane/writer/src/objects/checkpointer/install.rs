@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use pyramid_protocol::Canary;
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::text::error_chain;
 use tokio::time::Instant;
 
 use super::{Checkpointer, CheckpointerParts, LastCheckpoint};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::Entropy;
+use pyramid_runtime::Entropy;
 use pyramid_storage::cluster_file::{ClusterFile, ClusterHolder};
 
 use crate::state::{INCARNATION_LEN, Incarnation, generation};

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pyramid_protocol::pb::v1::FaultKind;
-use pyramid_protocol::text::error_chain;
+use pyramid_runtime::text::error_chain;
 use pyramid_storage::cluster_file::ClusterFile;
 use pyramid_storage::object_store;
 use tokio::time::{Instant, sleep, timeout};

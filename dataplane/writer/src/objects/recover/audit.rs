@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::ChunkRef;
-use pyramid_protocol::{Entropy, Offset, StreamId};
+use pyramid_protocol::{Offset, StreamId};
+use pyramid_runtime::Entropy;
 use pyramid_storage::object_names::ChunkName;
 
 use super::replay::{Repair, Replay};

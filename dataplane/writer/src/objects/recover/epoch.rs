@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::RECOVERED_UID;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::{Entropy, StreamId};
+use pyramid_runtime::Entropy;
 use stored::{ChunkRef, GarbageRange, SafeOffset};
 
 use super::fence::RecoveryFence;

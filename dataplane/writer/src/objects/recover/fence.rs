@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use pyramid_protocol::Entropy;
+use pyramid_runtime::Entropy;
 use pyramid_storage::cluster_file::{self, ClusterFile, ClusterHolder};
 use pyramid_storage::object_store::Version;
 use tokio::time::{Instant, sleep};
@@ -163,7 +163,7 @@ impl Fencer {
 mod tests {
     use std::time::Duration;
 
-    use pyramid_protocol::{SeededEntropy, Threads};
+    use pyramid_runtime::{SeededEntropy, Threads};
     use pyramid_storage::object_store::{Fault, MemoryStore, StoreOperation};
     use pyramid_storage::{ClusterId, Keks, ObjectNames};
 

@@ -11,7 +11,8 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::limits::STREAM_NAME_BYTES_MAX;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::StreamSettings;
-use pyramid_protocol::{Entropy, Offset, StreamId};
+use pyramid_protocol::{Offset, StreamId};
+use pyramid_runtime::Entropy;
 use pyramid_storage::chunk;
 use pyramid_storage::key_object::OpenError;
 

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::ChunkRef;
-use pyramid_protocol::{Batch, Entropy, Priority, StreamId};
+use pyramid_protocol::{Batch, StreamId};
+use pyramid_runtime::{Entropy, Priority};
 use pyramid_storage::chunk::{self, ChunkIdentity};
 use pyramid_storage::object_store::Condition;
 

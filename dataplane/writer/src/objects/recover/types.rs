@@ -3,7 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use pyramid_protocol::{Entropy, Threads};
+use pyramid_runtime::text::error_chain;
+use pyramid_runtime::{Entropy, Threads};
 use pyramid_storage::key_object::OpenError;
 use pyramid_storage::{Keks, ObjectKey, ObjectNames, ObjectStore, cluster_file, object_store};
 
@@ -12,7 +13,6 @@ use crate::log::data_dir;
 use crate::objects::index;
 use crate::objects::{self, snapshot};
 use crate::state::ImageError;
-use pyramid_protocol::text::error_chain;
 
 /// The inputs of a recovery.
 pub struct RecoverySource {

@@ -19,8 +19,9 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{ChunkRef, ChunksReplaced};
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Offset, Priority, StreamId};
+use pyramid_protocol::{Offset, StreamId};
+use pyramid_runtime::Priority;
+use pyramid_runtime::text::error_chain;
 use pyramid_storage::chunk;
 use tokio::time::{Instant, sleep};
 

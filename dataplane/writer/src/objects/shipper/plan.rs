@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use pyramid_protocol::Offset;
 use pyramid_protocol::pb::stored::v1::OpenSeal;
 use pyramid_protocol::pb::v1::StreamSettings;
-use pyramid_protocol::{Offset, millis};
+use pyramid_runtime::millis;
 
 use crate::objects::index::PAGE_CHUNKS_MAX;
 use crate::state::live_index::UnsealedTail;

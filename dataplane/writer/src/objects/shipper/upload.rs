@@ -19,9 +19,10 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::OpenSeal;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::FaultKind;
-use pyramid_protocol::text::error_chain;
-use pyramid_protocol::threads::Priority;
-use pyramid_protocol::{Backoff, Batch, Entropy, Offset, StreamId, millis};
+use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_runtime::text::error_chain;
+use pyramid_runtime::threads::Priority;
+use pyramid_runtime::{Backoff, Entropy, millis};
 use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN, SealedChunk};
 use pyramid_storage::object_store::Condition;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -462,8 +463,9 @@ impl ChunkUploader {
 
 #[cfg(test)]
 mod tests {
+    use pyramid_protocol::Records;
     use pyramid_protocol::pb::v1::Record;
-    use pyramid_protocol::{Records, SeededEntropy};
+    use pyramid_runtime::SeededEntropy;
     use pyramid_storage::{ClusterId, ObjectNames, StreamKey};
 
     use super::*;

@@ -1,4 +1,4 @@
-use pyramid_protocol::{Entropy, SeededEntropy};
+use pyramid_runtime::{Entropy, SeededEntropy};
 
 use super::*;
 use crate::state::entry::LogId;

@@ -6,7 +6,8 @@ use std::io::Write as _;
 use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::StreamSettings;
-use pyramid_protocol::{Entropy, Offset, SeededEntropy, StreamId};
+use pyramid_protocol::{Offset, StreamId};
+use pyramid_runtime::{Entropy, SeededEntropy};
 use stored::command::Command;
 
 use super::{EntryResult, ModelStream, StateModel};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pyramid_protocol::pb::v1::{self as pb, DrainState, Reason};
-use pyramid_protocol::{Entropy as _, SystemEntropy};
+use pyramid_runtime::{Entropy as _, SystemEntropy};
 use pyramid_storage::{Keks, MemoryStore, archive_object};
 use tokio::time::sleep;
 

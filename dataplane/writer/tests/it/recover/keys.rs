@@ -5,7 +5,8 @@ use std::fs;
 
 use prost::Message as _;
 use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry};
-use pyramid_protocol::{Batch, Offset, StreamId, SystemEntropy};
+use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_runtime::SystemEntropy;
 use pyramid_storage::archive_object::Sections;
 use pyramid_storage::chunk::{self, ChunkIdentity, outline};
 use pyramid_storage::key_object::{KeyObject, Origin, sealing_kek_id};

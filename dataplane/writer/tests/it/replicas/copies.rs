@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyramid_membership::plan::{self, Step};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::replicas::plan::{self, Step};
 use pyramid_storage::MemoryStore;
 use pyramid_writer::log::disk::sim::SimDisk;
 use tokio::time::sleep;

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyramid_protocol::ExitCode;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
-use pyramid_protocol::{ExitCode, SystemEntropy};
+use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
 use pyramid_writer::log::disk::sim::SimDisk;
 use tokio::time::sleep;

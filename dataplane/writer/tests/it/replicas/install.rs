@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_protocol::SystemEntropy;
 use pyramid_protocol::pb::v1::CheckLeaderRequest;
+use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
 use pyramid_writer::log::disk::Disk;
 use pyramid_writer::objects::checkpoint::STAGED_PATH;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use pyramid_membership::NewReplica;
+use pyramid_membership::plan::Step;
 use pyramid_protocol::pb::v1::{self as pb, DataState, Reason};
-use pyramid_protocol::replicas::plan::Step;
-use pyramid_protocol::replicas::{self, NewReplica};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::objects::SHORT_AGES;
@@ -28,7 +28,8 @@ impl Cluster {
     pub(super) async fn step(&self, step: Step) -> Result<(), (Reason, String)> {
         let leader = &self[self.leader().await];
         let result =
-            replicas::call(&mut leader.admin.clone(), &leader.get_info().await, step).await;
+            pyramid_membership::call(&mut leader.admin.clone(), &leader.get_info().await, step)
+                .await;
         result.map(drop).map_err(refusal).map_err(|it| (it.reason(), it.message))
     }
 
@@ -100,7 +101,7 @@ async fn shrinking_to_one_waits_for_the_claim_after_a_power_cut() {
     cluster.start(2).await;
     let started = Instant::now();
     assert_eq!(cluster.change(&[], &[1, 2]).await.unwrap(), [3]);
-    assert!(started.elapsed() > replicas::PROBLEM_TIMEOUT, "there was no challenge");
+    assert!(started.elapsed() > pyramid_membership::PROBLEM_TIMEOUT, "there was no challenge");
 }
 
 #[tokio::test(start_paused = true)]
@@ -247,7 +248,7 @@ async fn moved_replica_is_reached_at_its_new_address() {
     cluster.network.misroute(&raft_address(2), &raft_address(1));
     let mut listed = ALL_REPLICAS.map(|replica| cluster.new_replica(replica));
     listed[2] = NewReplica { raft_address: "moved:7401".to_owned(), ..listed[2].clone() };
-    let repeated = replicas::bootstrap(CLUSTER, &listed, |_| {}).await.unwrap_err();
+    let repeated = pyramid_membership::bootstrap(CLUSTER, &listed, |_| {}).await.unwrap_err();
     assert!(repeated.message().contains("replica 3 already has the addresses"), "{repeated}");
 
     let old = replicas::plan::members(&cluster[0].get_info().await).remove(2);

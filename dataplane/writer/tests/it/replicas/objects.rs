@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_protocol::SystemEntropy;
 use pyramid_protocol::pb::v1::Reason;
+use pyramid_runtime::SystemEntropy;
 use pyramid_storage::cluster_file::{self, ClusterFile};
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::{Fault, StoreOperation};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use pyramid_client::{Client, append, connection};
 use pyramid_e2e::producer::SteadyProducer;
-use pyramid_protocol::SeededEntropy;
+use pyramid_runtime::SeededEntropy;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use tokio::time::Instant;

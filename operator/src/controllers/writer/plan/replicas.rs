@@ -11,8 +11,8 @@
 
 use std::collections::BTreeSet;
 
+use pyramid_membership::plan::{Step, Volume, WantedVoter, is_changing, next_step};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::replicas::plan::{Step, Volume, WantedVoter, is_changing, next_step};
 
 use super::{Eviction, StallReason, WaitReason, WriterAction};
 use crate::controllers::writer::state::{

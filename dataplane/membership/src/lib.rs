@@ -3,24 +3,23 @@
 //! A Writer always starts with one replica. Founding, growing, shrinking and replacing then all
 //! repeat the steps of [`plan`].
 
+#![warn(missing_docs)]
+
 pub mod plan;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{join_all, select_ok};
+use pyramid_protocol::pb::DISK_ID_KEY;
+use pyramid_protocol::pb::v1::admin_client::AdminClient;
+use pyramid_protocol::pb::v1::{self as pb, DataState, Reason, Refusal};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::codegen::{Body, StdError};
 use tonic::transport::Channel;
 
 use self::plan::{Step, Volume, WantedVoter};
-use crate::pb::v1::admin_client::AdminClient;
-use crate::pb::v1::{self as pb, DataState, Reason, Refusal};
-
-/// The metadata key with which a `CheckLeader` call names the volume that it expects, or none for an
-/// empty replica. Any other replica refuses with `NOT_FOUND`.
-pub const DISK_ID_KEY: &str = "pyramid-disk-id-bin";
 
 /// A change fails when it has met nothing but problems for this long.
 pub const PROBLEM_TIMEOUT: Duration = Duration::from_secs(20);
@@ -152,7 +151,7 @@ impl MemberChange {
 
     async fn take_step(&self) -> Result<Outcome, Status> {
         let (mut rpc, leader) = self.find_leader().await?;
-        let wanted = self.wanted(&leader).await?;
+        let wanted = self.wanted_voters(&leader).await?;
         let step = plan::next_step(&leader, &wanted, |id| !self.remove.contains(&id));
         if let Step::Adopt { index, .. } = step {
             rpc = self.add.get(index).map_or(rpc, |replica| replica.admin.clone());
@@ -194,7 +193,10 @@ impl MemberChange {
     }
 
     /// Returns the replicas to add, and then the voters that stay.
-    async fn wanted(&self, leader: &pb::GetInfoResponse) -> Result<Vec<WantedVoter>, Status> {
+    async fn wanted_voters(
+        &self,
+        leader: &pb::GetInfoResponse,
+    ) -> Result<Vec<WantedVoter>, Status> {
         let mut wanted = Vec::new();
         for NewReplica { admin, raft_address, writer_address } in self.add.iter().cloned() {
             let info = fetch_info(admin).await.map_err(|status| {

@@ -16,6 +16,7 @@ use std::time::Duration;
 use hyper_util::client::legacy::connect;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use pyramid_protocol::SpiffeId;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::mpsc;
@@ -27,7 +28,6 @@ use tonic::codegen::http::{Extensions, Uri};
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Server};
 
-use crate::SpiffeId;
 use crate::fair_limit::{FairLimit, Permit};
 use crate::open_files::{self, ClientKind};
 

@@ -2,10 +2,9 @@
 //! deterministic.
 
 use parking_lot::Mutex;
+use pyramid_protocol::limits::ID_MAX;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-
-use crate::limits::ID_MAX;
 
 /// A wall clock. Durations are measured with tokio's clock instead, which tests can pause.
 pub trait Clock: Send + Sync + 'static {

@@ -9,7 +9,7 @@ use crate::environment::Entropy;
 /// ```
 /// use std::time::Duration;
 ///
-/// let mut backoff = pyramid_protocol::Backoff::new(Duration::from_secs(1), Duration::from_secs(3));
+/// let mut backoff = pyramid_runtime::Backoff::new(Duration::from_secs(1), Duration::from_secs(3));
 /// let delays = [(); 3].map(|()| backoff.next_delay().as_secs());
 /// assert_eq!(delays, [1, 2, 3]);
 /// ```

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use pyramid_protocol::net::{Accept, AcceptedConnection, TcpAccept};
-use pyramid_protocol::open_files;
+use pyramid_runtime::net::{Accept, AcceptedConnection, TcpAccept};
+use pyramid_runtime::open_files;
 use tokio::net::TcpStream;
 
 /// With this limit, 32 descriptors are reserved, 16 of them for probes.

@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-
-use crate::pb::v1::{self as pb, DataState, FaultKind};
+use pyramid_protocol::pb::v1::{self as pb, DataState, FaultKind};
 
 /// A replica that should be a voter.
 #[derive(Clone, Debug, PartialEq, Eq)]

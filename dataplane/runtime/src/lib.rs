@@ -1,0 +1,24 @@
+//! What every Pyramid program needs from its machine: connections, threads, clocks and limits.
+//!
+//! Components never use these resources directly. They receive a [`Clock`], an [`Entropy`], a
+//! [`net::Connect`], a [`net::Accept`] and [`Threads`], which simulations replace in order to be
+//! deterministic.
+//!
+//! [`open_files`] and [`fair_limit`] protect servers from their clients, and [`Backoff`] paces
+//! retries.
+
+#![warn(missing_docs)]
+
+mod backoff;
+mod directory;
+mod environment;
+pub mod fair_limit;
+pub mod net;
+pub mod open_files;
+pub mod text;
+pub mod threads;
+
+pub use backoff::Backoff;
+pub use directory::{create_directory, sync_directory};
+pub use environment::{Clock, Entropy, SeededEntropy, SystemClock, SystemEntropy, millis};
+pub use threads::{Priority, Threads};
