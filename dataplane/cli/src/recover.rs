@@ -11,10 +11,10 @@ use anyhow::{Context, anyhow, ensure};
 use pyramid_runtime::{SystemEntropy, Threads, create_directory};
 use pyramid_storage::object_store::{Error as StoreError, Occasion, ProbeError};
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
+use pyramid_wal::disk::RealDisk;
+use pyramid_wal::{self as wal, WalIdentity};
 use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};
-use pyramid_writer::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
-use pyramid_writer::log::disk::RealDisk;
-use pyramid_writer::log::wal;
+use pyramid_writer::log::data_dir::{self, DataDir, DataDirState};
 use pyramid_writer::objects::recover::{
     Error, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource, SkippedObject,
 };

@@ -35,6 +35,28 @@ pub mod stored {
     }
 }
 
+impl stored::v1::PageRef {
+    /// Returns the reference to the same object, of which only `chunks` remain. Returns `None` if
+    /// none does.
+    #[must_use]
+    pub fn with_chunks(&self, chunks: &[stored::v1::ChunkRef]) -> Option<Self> {
+        let (oldest, newest) = chunks.first().zip(chunks.last())?;
+        Some(Self {
+            base_offset: oldest.base_offset,
+            next_offset: newest.next_offset,
+            chunk_count: u32::try_from(chunks.len()).ok()?,
+            total_len: chunks.iter().map(|chunk| chunk.total_len).sum(),
+            oldest_next_offset: oldest.next_offset,
+            oldest_total_len: oldest.total_len,
+            oldest_sealed_running_ms: oldest.sealed_running_ms,
+            last_time_ms: newest.last_time_ms,
+            sealed_running_ms: newest.sealed_running_ms,
+            head_sha256: newest.head_sha256.clone(),
+            ..self.clone()
+        })
+    }
+}
+
 impl v1::PutSubscription {
     /// Returns the declaration as a Writer stores it, without its object: defaults are filled in
     /// and lists are sorted. The Writer and the operator both hash this form.

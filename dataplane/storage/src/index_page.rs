@@ -35,28 +35,8 @@ pub fn seal(
     let (content, r) = (IndexPage { chunks: chunks.to_vec() }.encode_to_vec(), entropy.u64());
     let bytes = sealed_object::seal(&identity(cluster_id, stream_id, r), &content, &keys, entropy)?;
     let (size, sha256) = (u32::try_from(bytes.len()).ok()?, Sha256::digest(&bytes).to_vec().into());
-    let page = summarize(&PageRef { intent, r, size, sha256, ..PageRef::default() }, chunks)?;
+    let page = PageRef { intent, r, size, sha256, ..PageRef::default() }.with_chunks(chunks)?;
     Some((bytes, page))
-}
-
-/// Returns the reference to the object of `page`, of which only `chunks` remain. Returns `None` if
-/// none does.
-#[must_use]
-pub fn summarize(page: &PageRef, chunks: &[ChunkRef]) -> Option<PageRef> {
-    let (oldest, newest) = chunks.first().zip(chunks.last())?;
-    Some(PageRef {
-        base_offset: oldest.base_offset,
-        next_offset: newest.next_offset,
-        chunk_count: u32::try_from(chunks.len()).ok()?,
-        total_len: chunks.iter().map(|chunk| chunk.total_len).sum(),
-        oldest_next_offset: oldest.next_offset,
-        oldest_total_len: oldest.total_len,
-        oldest_sealed_running_ms: oldest.sealed_running_ms,
-        last_time_ms: newest.last_time_ms,
-        sealed_running_ms: newest.sealed_running_ms,
-        head_sha256: newest.head_sha256.clone(),
-        ..page.clone()
-    })
 }
 
 /// Returns the chunks of `page` that are not trimmed. `bytes` is its whole object.
@@ -78,7 +58,7 @@ pub fn open(
         // Decode from a slice, so that one reference does not keep the whole page in memory.
         let mut chunks = IndexPage::decode(content.as_slice()).ok()?.chunks;
         chunks.retain(|chunk| chunk.base_offset >= page.base_offset);
-        (summarize(page, &chunks)? == *page).then_some(chunks)
+        (page.with_chunks(&chunks)? == *page).then_some(chunks)
     };
     open().ok_or_else(|| DamagedError { object: names.page_of(stream_id, page).to_string() })
 }
@@ -112,7 +92,7 @@ mod tests {
         for key in [&key, &rotated] {
             assert_eq!(open(&names, id, &page, key, &bytes).unwrap(), chunks);
         }
-        let trimmed = summarize(&page, &chunks[1..]).unwrap();
+        let trimmed = page.with_chunks(&chunks[1..]).unwrap();
         assert_eq!(open(&names, id, &trimmed, &key, &bytes).unwrap(), chunks[1..]);
 
         let (other, _) = seal(&chunks).unwrap();

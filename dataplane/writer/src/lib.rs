@@ -44,4 +44,3 @@ pub mod metrics;
 pub mod objects;
 mod ops;
 pub mod replica;
-pub mod state;

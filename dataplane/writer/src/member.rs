@@ -16,6 +16,10 @@ use std::time::Duration;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_runtime::{Entropy, Threads};
+use pyramid_state::ControlOutcome;
+use pyramid_state::view::View;
+use pyramid_wal::disk::Disk;
+use pyramid_wal::{Wal, WalIdentity, WalUsage};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -23,16 +27,11 @@ use self::attachments::Attachments;
 use self::refusals::control_refusal;
 use crate::log::admission::Admission;
 use crate::log::appender::{AppenderHandle, EntryClass};
-use crate::log::data_dir::WalIdentity;
-use crate::log::disk::Disk;
 use crate::log::raft::Consensus;
-use crate::log::wal::{Wal, WalUsage};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::shipper::ShipperHandle;
-use crate::state::ControlOutcome;
-use crate::state::view::View;
 
 /// How often the free space of the volume is sampled.
 const FREE_DISK_INTERVAL: Duration = Duration::from_secs(10);

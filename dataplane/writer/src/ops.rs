@@ -14,6 +14,7 @@ use pyramid_telemetry::metrics::{
 };
 use pyramid_telemetry::ops;
 use pyramid_tls::{RefusalReason, Tls, TlsStatus};
+use pyramid_wal::disk::Disk;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,6 @@ use tonic::transport::server::Connected;
 use self::collector::ReplicaCollector;
 use self::health::HealthSampler;
 use self::observed::{ObservedDisk, ObservedStore};
-use crate::log::disk::Disk;
 use crate::member::MemberPhase;
 use crate::metrics::{self, Metrics, Port};
 

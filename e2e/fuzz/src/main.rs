@@ -29,6 +29,8 @@ fn all_targets() -> impl Iterator<Item = (&'static str, FuzzTarget)> {
         .into_iter()
         .chain(pyramid_tls::fuzz::TARGETS)
         .chain(pyramid_storage::fuzz::TARGETS)
+        .chain(pyramid_state::fuzz::TARGETS)
+        .chain(pyramid_wal::fuzz::TARGETS)
         .chain(pyramid_writer::fuzz::TARGETS)
         .chain(pyramid_pusher::fuzz::TARGETS)
         .chain(pyramid_operator::fuzz::TARGETS)

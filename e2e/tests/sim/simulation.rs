@@ -41,15 +41,15 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use bytes::Bytes;
+use pyramid_e2e::check::Report;
+use pyramid_e2e::history::HistoryLine;
 use pyramid_storage::ObjectKey;
-use pyramid_writer::log::disk::sim::{Operation, OperationKind};
+use pyramid_wal::disk::sim::{Operation, OperationKind};
 use tokio::runtime::{Builder, RngSeed};
 
 pub(crate) use self::churn::ChurnStats;
 pub(crate) use self::plan::{Fault, Scenario};
 use self::sim_env::SimEnv;
-use pyramid_e2e::check::Report;
-use pyramid_e2e::history::HistoryLine;
 
 /// Everything that is observable about a run.
 #[derive(Debug, PartialEq, Eq)]

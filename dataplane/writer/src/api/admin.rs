@@ -15,7 +15,10 @@ use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Grantee, StreamId, StreamName};
 use pyramid_runtime::text::truncate;
+use pyramid_state::live_index::LiveIndex;
+use pyramid_state::{ControlOutcome, ControlRefusal, State, Stream, check_skips_and_parking};
 use pyramid_tls::Tls;
+use pyramid_wal::WalIdentity;
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::codegen::http::uri::Authority;
@@ -25,15 +28,12 @@ use crate::api::attach;
 use crate::api::limits::until_interrupted;
 use crate::api::streams::{ID_ATTEMPTS_MAX, page_len, stream_info, unexpected_outcome};
 use crate::log::appender::TransferError;
-use crate::log::data_dir::WalIdentity;
 use crate::log::handover;
 use crate::member::lag::LagSnapshot;
 use crate::member::refusals::{bad_request, control_refusal, stream_recreated};
 use crate::member::{Member, MemberPhase, stats};
 use crate::objects::recover;
 use crate::objects::shipper::CHUNK_BYTES_MAX;
-use crate::state::live_index::LiveIndex;
-use crate::state::{ControlOutcome, ControlRefusal, State, Stream, check_skips_and_parking};
 
 /// A request that changes which cluster or epoch a replica belongs to.
 pub struct BootstrapCall {

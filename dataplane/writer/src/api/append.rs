@@ -11,6 +11,8 @@ use futures::future::BoxFuture;
 use pyramid_protocol::limits::APPEND_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, Records, StreamId};
+use pyramid_state::entry::{Append, Expectation, Producer};
+use pyramid_state::{AppendOutcome, AppendRefusal, Stream as StoredStream, is_ended};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tonic::Status;
@@ -23,8 +25,6 @@ use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
 use crate::metrics::Call;
-use crate::state::entry::{Append, Expectation, Producer};
-use crate::state::{AppendOutcome, AppendRefusal, Stream as StoredStream, is_ended};
 
 /// The maximum bytes in flight per session. A single larger append is accepted on its own.
 const SESSION_BYTES_MAX: usize = 16 << 20;

@@ -12,6 +12,7 @@ use pyramid_protocol::limits::NAME_BYTES_MAX;
 use pyramid_protocol::pb::stored::v1::{self as stored, StoredDeliveryMode, StoredStartFrom};
 use pyramid_protocol::pb::v1::{self as pb, Refusal, attach_request, attach_response};
 use pyramid_protocol::{StreamId, StreamName};
+use pyramid_state::State;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
@@ -23,7 +24,6 @@ use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::member::{Member, lag, parking, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
 use crate::metrics::Call;
-use crate::state::State;
 
 /// The call is closed if the pusher sends nothing for this long. A pusher reports every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);

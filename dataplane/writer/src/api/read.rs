@@ -22,6 +22,8 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, FaultKind, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
 use pyramid_runtime::text::error_chain;
+use pyramid_state::view::Subscription;
+use pyramid_state::{State, Stream as StreamState};
 use pyramid_storage::chunk::{
     ChunkReader, LocateError, ReadError, StartPosition as ChunkStart, is_placeholder,
 };
@@ -37,8 +39,6 @@ use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
 use crate::metrics::{Call, ReadSource};
 use crate::objects::{chunks, index};
-use crate::state::view::Subscription;
-use crate::state::{State, Stream as StreamState};
 
 /// The maximum size of the batches in one item; a larger batch is sent alone. A stalled reader
 /// holds one or two items in memory, in buffers of up to twice their size.

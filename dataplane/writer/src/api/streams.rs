@@ -8,13 +8,13 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, StreamId, StreamName};
+use pyramid_state::live_index::LiveIndex;
+use pyramid_state::{ControlOutcome, State, Stream, producer_id};
 use tokio::time::timeout;
 
 use crate::log::appender::Leadership;
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
-use crate::state::live_index::LiveIndex;
-use crate::state::{ControlOutcome, State, Stream, producer_id};
 
 /// The maximum number of items in one page of `ListStreams` or `ListConfig`.
 const LIST_LEN_MAX: usize = 1_000;

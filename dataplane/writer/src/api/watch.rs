@@ -10,6 +10,7 @@ use futures::{Stream, stream};
 use pyramid_protocol::limits::WATCH_STREAMS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_protocol::{Position, StreamId, StreamName};
+use pyramid_state::view::Subscription;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -17,7 +18,6 @@ use crate::api::streams::parse_name;
 use crate::member::permissions::Caller;
 use crate::member::{Member, refusals};
 use crate::memory::MemoryAccount;
-use crate::state::view::Subscription;
 
 struct WatchCall {
     member: Arc<Member>,

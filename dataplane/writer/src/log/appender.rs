@@ -24,8 +24,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{Bootstrap, SetTime};
+use pyramid_state::entry::{self, Append, Entry, Stamp};
+use pyramid_state::view::View;
+use pyramid_state::{AppendOutcome, ApplyResult};
+use pyramid_wal::{self as wal, WalUsage};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -34,10 +39,6 @@ use self::backlog::Backlog;
 use crate::log::admission::Permit;
 use crate::log::log_time::{LogTime, RESYNC_INTERVAL};
 use crate::log::raft::{Consensus, Proposal, ProposeError, RaftStatus};
-use crate::log::wal::{self, WalUsage};
-use crate::state::entry::{self, Append, Entry, LogId, Stamp};
-use crate::state::view::View;
-use crate::state::{AppendOutcome, ApplyResult};
 
 /// The number of commands that may be queued. The callers of further ones wait.
 const QUEUED_COMMANDS_MAX: usize = 16_384;

@@ -31,13 +31,12 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _};
 use prost::Message as _;
+use pyramid_protocol::LogId;
 use pyramid_protocol::checksum::crc32c;
 use pyramid_protocol::pb::v1::Fence;
 use pyramid_runtime::Entropy;
-
-use crate::log::disk::{self, Disk, Volume};
-use crate::log::wal;
-pub use crate::log::wal::WalIdentity;
+use pyramid_wal::disk::{self, Disk, Volume};
+use pyramid_wal::{self as wal, WalIdentity};
 
 /// The directory of the checkpoint files.
 pub(crate) const CHECKPOINT_DIR: &str = "checkpoint";
@@ -130,7 +129,7 @@ impl DataDir {
         })?;
         let contents = match read(disk.as_ref())? {
             Some(bytes) => {
-                let identity = WalIdentity::decode(&bytes)?;
+                let identity = decode_identity(&bytes)?;
                 // A previous process may have been killed before it synced the rename.
                 disk.sync_dir("").map_err(io_error("sync", "the data directory"))?;
                 DataDirState::Member(identity)
@@ -203,7 +202,7 @@ impl DataDir {
     pub(crate) fn restore(
         &self,
         identity: &WalIdentity,
-        covers: wal::LogId,
+        covers: LogId,
         config: &wal::Config,
         write_checkpoint: impl FnOnce(&dyn Disk) -> io::Result<u64>,
     ) -> Result<(), Error> {
@@ -225,7 +224,7 @@ impl DataDir {
         let disk = self.disk.as_ref();
         let write = || -> io::Result<()> {
             let file = disk.create(TEMP_FILE)?;
-            file.write_at(&identity.encode(), 0)?;
+            file.write_at(&encode_identity(&identity), 0)?;
             file.sync()?;
             disk.rename(TEMP_FILE, IDENTITY_FILE)?;
             disk.sync_dir("")
@@ -236,48 +235,38 @@ impl DataDir {
     }
 }
 
-impl WalIdentity {
-    /// Generates the identity of a new volume and log.
-    pub(crate) fn generate(cluster_id: [u8; 16], node_id: u64, entropy: &dyn Entropy) -> Self {
-        let (mut disk_id, mut wal_id) = ([0; 16], [0; 16]);
-        entropy.fill(&mut disk_id);
-        entropy.fill(&mut wal_id);
-        Self { cluster_id, node_id, disk_id, wal_id }
-    }
+pub(crate) fn encode_identity(identity: &WalIdentity) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(IDENTITY_LEN);
+    bytes.put_slice(MAGIC);
+    bytes.put_u32_le(VERSION);
+    bytes.put_u32_le(0);
+    bytes.put_slice(&identity.cluster_id);
+    bytes.put_u64_le(identity.node_id);
+    bytes.put_slice(&identity.disk_id);
+    bytes.put_slice(&identity.wal_id);
+    bytes.put_u32_le(crc32c(&bytes));
+    bytes
+}
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(IDENTITY_LEN);
-        bytes.put_slice(MAGIC);
-        bytes.put_u32_le(VERSION);
-        bytes.put_u32_le(0);
-        bytes.put_slice(&self.cluster_id);
-        bytes.put_u64_le(self.node_id);
-        bytes.put_slice(&self.disk_id);
-        bytes.put_slice(&self.wal_id);
-        bytes.put_u32_le(crc32c(&bytes));
-        bytes
+pub(crate) fn decode_identity(bytes: &[u8]) -> Result<WalIdentity, Error> {
+    const DAMAGED_ERROR: Error = Error::Quarantined { what: "damaged" };
+    let (checked, crc) = bytes.split_at_checked(CHECKED_LEN).ok_or(DAMAGED_ERROR)?;
+    if crc != crc32c(checked).to_le_bytes() {
+        return Err(DAMAGED_ERROR);
     }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Error> {
-        const DAMAGED_ERROR: Error = Error::Quarantined { what: "damaged" };
-        let (checked, crc) = bytes.split_at_checked(CHECKED_LEN).ok_or(DAMAGED_ERROR)?;
-        if crc != crc32c(checked).to_le_bytes() {
-            return Err(DAMAGED_ERROR);
-        }
-        let mut fields = checked.strip_prefix(MAGIC.as_slice()).ok_or(DAMAGED_ERROR)?;
-        let version = fields.try_get_u32_le().map_err(|_| DAMAGED_ERROR)?;
-        let zero = fields.try_get_u32_le().map_err(|_| DAMAGED_ERROR)?;
-        if version != VERSION || zero != 0 {
-            return Err(Error::Unsupported { version });
-        }
-        let mut identity =
-            Self { cluster_id: [0; 16], node_id: 0, disk_id: [0; 16], wal_id: [0; 16] };
-        fields.try_copy_to_slice(&mut identity.cluster_id).map_err(|_| DAMAGED_ERROR)?;
-        identity.node_id = fields.try_get_u64_le().map_err(|_| DAMAGED_ERROR)?;
-        fields.try_copy_to_slice(&mut identity.disk_id).map_err(|_| DAMAGED_ERROR)?;
-        fields.try_copy_to_slice(&mut identity.wal_id).map_err(|_| DAMAGED_ERROR)?;
-        Ok(identity)
+    let mut fields = checked.strip_prefix(MAGIC.as_slice()).ok_or(DAMAGED_ERROR)?;
+    let version = fields.try_get_u32_le().map_err(|_| DAMAGED_ERROR)?;
+    let zero = fields.try_get_u32_le().map_err(|_| DAMAGED_ERROR)?;
+    if version != VERSION || zero != 0 {
+        return Err(Error::Unsupported { version });
     }
+    let mut identity =
+        WalIdentity { cluster_id: [0; 16], node_id: 0, disk_id: [0; 16], wal_id: [0; 16] };
+    fields.try_copy_to_slice(&mut identity.cluster_id).map_err(|_| DAMAGED_ERROR)?;
+    identity.node_id = fields.try_get_u64_le().map_err(|_| DAMAGED_ERROR)?;
+    fields.try_copy_to_slice(&mut identity.disk_id).map_err(|_| DAMAGED_ERROR)?;
+    fields.try_copy_to_slice(&mut identity.wal_id).map_err(|_| DAMAGED_ERROR)?;
+    Ok(identity)
 }
 
 /// Returns the fence that [`write_fence`] has stored, if any.
@@ -401,12 +390,12 @@ fn io_error(action: &'static str, path: &'static str) -> impl FnOnce(io::Error) 
 mod tests {
     use pyramid_protocol::pb::stored::v1 as stored;
     use pyramid_runtime::SeededEntropy;
+    use pyramid_state::State;
+    use pyramid_state::view::StateImage;
+    use pyramid_wal::disk::sim::{OperationKind, SimDisk};
 
     use super::*;
-    use crate::log::disk::sim::{OperationKind, SimDisk};
     use crate::objects::checkpoint::{self, Checkpoint};
-    use crate::state::State;
-    use crate::state::view::StateImage;
 
     const CLUSTER: [u8; 16] = [7; 16];
 
@@ -493,7 +482,7 @@ mod tests {
     }
 
     /// Restores the directory from a minimal checkpoint, as a recovery would.
-    fn restore(dir: &DataDir, identity: &WalIdentity, covers: wal::LogId) {
+    fn restore(dir: &DataDir, identity: &WalIdentity, covers: LogId) {
         let state = State::from_image(stored::State {
             feature_level: 1,
             applied_term: covers.term,
@@ -509,11 +498,11 @@ mod tests {
 
     #[test]
     fn restored_log_continues_after_the_checkpoint() {
-        let (disk, covers) = (SimDisk::new(), wal::LogId { term: 7, index: 1 << 40 });
+        let (disk, covers) = (SimDisk::new(), LogId { term: 7, index: 1 << 40 });
         let mut dir = open(&disk).unwrap();
         let identity = WalIdentity::generate(CLUSTER, 3, &SeededEntropy::new(1));
         // The first iteration simulates an interrupted recovery.
-        for covers in [wal::LogId { term: 6, index: 9 }, covers] {
+        for covers in [LogId { term: 6, index: 9 }, covers] {
             restore(&dir, &identity, covers);
         }
         dir.write_identity(identity).unwrap();
@@ -531,7 +520,7 @@ mod tests {
         );
         assert_eq!(opened.opened_at, Some(covers.index));
         assert_eq!(opened.vote.map(|vote| (vote.term, vote.committed)), Some((covers.term, false)));
-        let next = wal::LogId { term: 8, index: covers.index + 1 };
+        let next = LogId { term: 8, index: covers.index + 1 };
         let entry = wal::LogEntry { id: next, payload: bytes::Bytes::from_static(b"next") };
         wal.append(vec![entry], Box::new(|_| ())).unwrap();
     }
@@ -541,7 +530,7 @@ mod tests {
         let disk = SimDisk::new();
         let dir = open(&disk).unwrap();
         let identity = WalIdentity::generate(CLUSTER, 3, &SeededEntropy::new(1));
-        restore(&dir, &identity, wal::LogId { term: 7, index: 9 });
+        restore(&dir, &identity, LogId { term: 7, index: 9 });
         drop(dir);
         assert_eq!(open(&disk).unwrap().contents(), DataDirState::Empty);
         bootstrap(&disk).unwrap();

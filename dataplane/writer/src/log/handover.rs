@@ -9,13 +9,14 @@
 
 use std::time::Duration;
 
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::millis;
+use pyramid_wal::Wal;
 use tokio::time::{Instant, sleep};
 
 use crate::log::appender::{AppenderHandle, TransferError};
 use crate::log::raft::{Consensus, PeerStatus, Severity, severity};
-use crate::log::wal::{LogId, Wal};
 
 /// How often a replica checks its disk, and a leader its fitness.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -276,9 +277,9 @@ mod tests {
     use std::sync::Arc;
 
     use pyramid_protocol::pb::v1::{ReplicaFault, ReplicaReport};
+    use pyramid_wal::WalUsage;
 
     use super::*;
-    use crate::log::wal::WalUsage;
 
     fn voter(node_id: u64, faults: &[FaultKind], store_checked_at: Instant) -> PeerStatus {
         let fault = |kind: &FaultKind| ReplicaFault { kind: (*kind).into(), ..Default::default() };

@@ -6,11 +6,10 @@ use bytes::Bytes;
 use pyramid_protocol::batch::FIXED_LEN;
 use pyramid_protocol::{Batch, Offset, StreamId};
 use pyramid_runtime::Priority;
-
-use crate::log::wal::{self, Wal};
-use crate::state::entry::{self, stored_append};
-use crate::state::live_index::LiveBatch;
-use crate::state::view::View;
+use pyramid_state::entry::{self, stored_append};
+use pyramid_state::live_index::LiveBatch;
+use pyramid_state::view::View;
+use pyramid_wal::{self as wal, Wal};
 
 /// The size of the protobuf tag and length that precede a batch in a response.
 const FIELD_LEN_MAX: usize = 6;
@@ -234,12 +233,12 @@ mod tests {
     use futures::FutureExt as _;
     use prost::Message;
     use pyramid_protocol::pb::v1 as pb;
+    use pyramid_state::entry::{Append, Stamp, encode_appends};
+    use pyramid_state::fixture::{ORDERS, TestLog, id};
+    use pyramid_state::view::StateImage;
+    use pyramid_wal::fixture;
 
     use super::*;
-    use crate::log::wal::fixture;
-    use crate::state::entry::{Append, Stamp, encode_appends};
-    use crate::state::tests::fixture::{ORDERS, TestLog, id};
-    use crate::state::view::StateImage;
 
     fn batch_of(value_bytes: usize) -> Bytes {
         let record = pb::Record { value: vec![0; value_bytes].into(), headers: vec![] };

@@ -11,7 +11,7 @@
 //! | [`client`], [`window`], [`service`] | the two sides of the transport |
 //! | [`members`], [`reconfigure`] | voters and learners, and the entries that change them |
 //! | [`address`] | the check that keeps a copy of a volume from leading |
-//! | [`install`] | snapshot installation |
+//! | [`install`], [`install_step`] | snapshot installation |
 //! | [`status`] | roles, and the state of the peers |
 //! | [`report`] | what a replica announces: faults, fences and hashes |
 //!
@@ -22,6 +22,7 @@
 mod address;
 mod client;
 mod install;
+mod install_step;
 pub(crate) mod members;
 mod peers;
 mod reconfigure;
@@ -52,12 +53,15 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::{Fence, ReplicaReport};
 use pyramid_runtime::net::{Accept, Connect};
 use pyramid_runtime::{Clock, millis};
+use pyramid_state::entry::{self, Stamp};
+use pyramid_state::view::View;
+use pyramid_wal::{Wal, WalIdentity, WalUsage};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
 use self::client::ClientFactory;
 use self::install::Installer;
-pub use self::install::{InstallRequest, InstallStep};
+pub use self::install_step::{InstallRequest, InstallStep};
 pub use self::members::Members;
 use self::peers::{OutageLog, Peers};
 pub(crate) use self::reconfigure::ChangeError;
@@ -70,9 +74,6 @@ use self::store::{LogShared, LogStore, RaftNode, StateMachine};
 pub use self::store::{Proposal, ProposeError};
 pub(crate) use self::thread::RaftThread;
 use self::types::wal_log_id;
-use crate::log::wal::{Wal, WalIdentity, WalUsage};
-use crate::state::entry::{self, Stamp};
-use crate::state::view::View;
 
 /// The maximum number of entries that openraft appends to the log in one call.
 const APPEND_ENTRIES_MAX: u64 = 4096;
@@ -119,7 +120,7 @@ pub(crate) struct RaftParts {
     pub(crate) is_founder: bool,
     /// Whether to apply the whole log and never campaign.
     pub(crate) is_read_only: bool,
-    /// What the replica announces until it knows more.
+    /// The first report to the other replicas. The monitor updates it once the member runs.
     pub(crate) report: ReplicaReport,
     /// The fence from before the restart.
     pub(crate) fence: Option<Fence>,

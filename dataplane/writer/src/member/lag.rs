@@ -17,14 +17,14 @@ use pyramid_protocol::pb::stored::v1::{
     RememberedPosition, StoredDeliveryMode, StoredStartFrom, Subscription,
 };
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState};
+use pyramid_state::live_index::LiveIndex;
+use pyramid_state::{State, Stream};
 use tokio::time::Instant;
 
 use self::backlog::{Backlog, Lag};
 use crate::member::Member;
 use crate::member::attachments::{FinalReports, Pusher, is_failure};
 use crate::member::permissions::{AccessDecision, Caller, Permission, subscription_may_read};
-use crate::state::live_index::LiveIndex;
-use crate::state::{State, Stream};
 
 /// The number of listed streams per subscription, by default and at most.
 const LISTED_STREAMS: usize = 10;

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pyramid_protocol::Grantee;
 use pyramid_protocol::pb::stored::v1::Subscription;
+use pyramid_state::{State, Stream, namespace};
 
 use super::permissions::{AccessDecision, Caller, Permission};
-use crate::state::{State, Stream, namespace};
 
 /// A set of the target's readers, with one bit for each.
 type ReaderSet = u128;
@@ -153,11 +153,11 @@ mod tests {
     use pyramid_protocol::pb::stored::v1 as stored;
     use pyramid_protocol::pb::stored::v1::command::Command;
     use pyramid_protocol::pb::v1 as pb;
+    use pyramid_state::ControlOutcome;
+    use pyramid_state::fixture::{TestLog, create, object, set_closed};
 
     use super::ParkingRefusal::*;
     use super::*;
-    use crate::state::ControlOutcome;
-    use crate::state::tests::fixture::{TestLog, create, object, set_closed};
 
     const PUSHER: &str = "spiffe://td/ns/a/sa/pusher";
     const X: &str = "spiffe://td/ns/a/sa/x";

@@ -2,7 +2,7 @@
 //!
 //! Permissions are part of the replicated state. Only the leader serves, and it applies a change
 //! before acknowledging it. Streaming calls recheck their permission when
-//! [`View::configuration`](crate::state::view::View::configuration) changes, rather than for every
+//! [`View::configuration`](pyramid_state::view::View::configuration) changes, rather than for every
 //! record.
 //!
 //! A caller without any permission on a stream gets the same response as if the stream did not
@@ -17,11 +17,11 @@ use pyramid_protocol::pb::stored::v1::{ObjectRef, Subscription};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Grantee, OperatorTerm, SpiffeId};
 use pyramid_runtime::net::Peer;
+use pyramid_state::{State, Stream};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use crate::log::admission::Tenant;
-use crate::state::{State, Stream};
 
 /// The owner of producers that are created without TLS. It is not a valid SPIFFE id, so it cannot
 /// collide with one.
@@ -310,13 +310,14 @@ impl OperatorFence {
 
 #[cfg(test)]
 mod tests {
+    use pyramid_protocol::LogId;
     use pyramid_protocol::pb::stored::v1 as stored;
     use pyramid_protocol::pb::stored::v1::command::Command;
     use pyramid_protocol::pb::v1::StreamPermissions;
+    use pyramid_state::entry::{Entry, Stamp};
     use tonic::Code;
 
     use super::*;
-    use crate::state::entry::{Entry, LogId, Stamp};
 
     fn call_with_term(fence: &OperatorFence, number: u64) -> Result<(), Reason> {
         let mut metadata = MetadataMap::new();
@@ -360,7 +361,7 @@ mod tests {
     fn state(permissions: StreamPermissions, subscriptions: Vec<Subscription>) -> State {
         let object = || Some(ObjectRef { uid: "u".into(), generation: 1, ..Default::default() });
         let create = |name: &str, stream_id, permissions| {
-            let wrapped = vec![0; crate::state::WRAPPED_KEY_LEN].into();
+            let wrapped = vec![0; pyramid_state::WRAPPED_KEY_LEN].into();
             Command::CreateStream(stored::CreateStream {
                 object: object(),
                 name: name.into(),
@@ -386,7 +387,7 @@ mod tests {
             let applied =
                 state.apply(LogId { term: 1, index: number }, &Entry::Control { stamp, command });
             let outcome = applied.control.unwrap();
-            assert!(!matches!(outcome, crate::state::ControlOutcome::Refused(_)), "{outcome:?}");
+            assert!(!matches!(outcome, pyramid_state::ControlOutcome::Refused(_)), "{outcome:?}");
         }
         state
     }

@@ -4,13 +4,13 @@ use pyramid_protocol::StreamId;
 use pyramid_protocol::limits::PRODUCERS_PER_STREAM_MAX;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal, append_response};
+use pyramid_state::{AppendOutcome, AppendRefusal, ControlRefusal};
+use pyramid_wal::WalUsage;
 
 use crate::log::admission::{self, AdmissionError};
 use crate::log::appender::AppenderFailure;
 use crate::log::raft::PeerStatus;
-use crate::log::wal::WalUsage;
 use crate::member::attachments::TooManyPushers;
-use crate::state::{AppendOutcome, AppendRefusal, ControlRefusal};
 
 /// Wraps the result of an append in a response.
 pub(crate) fn append_response(result: Result<pb::Appended, Refusal>) -> pb::AppendResponse {

@@ -17,17 +17,17 @@ use std::ops::Range;
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry, ArchivedStream};
-use pyramid_protocol::{StreamId, checksum};
+use pyramid_protocol::{LogId, StreamId, checksum};
+use pyramid_state::entry::{self, BATCH_HEADER_LEN, Entry, EntryKind, OP_LEN, Op};
+use pyramid_state::view::ChunkCommit;
 use pyramid_storage::archive_object::Sections;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store;
+use pyramid_wal::LogEntry;
 use sha2::{Digest as _, Sha256};
 
-use crate::log::wal::LogEntry;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::ListPaginator;
-use crate::state::entry::{self, BATCH_HEADER_LEN, Entry, EntryKind, LogId, OP_LEN, Op};
-use crate::state::view::ChunkCommit;
 
 /// The largest size at which an object ends, in bytes of memory before compression.
 pub const OBJECT_BYTES_MAX: u64 = 64 << 20;
@@ -266,10 +266,10 @@ pub(super) fn first_missing(listed: &[ListedArchive], epochs: Range<u32>, next: 
 mod tests {
     use pyramid_protocol::Records;
     use pyramid_runtime::SeededEntropy;
+    use pyramid_state::entry::{Append, Stamp};
     use pyramid_storage::{ClusterId, Keks, archive_object};
 
     use super::*;
-    use crate::state::entry::{Append, Stamp};
 
     fn listed(ranges: &[(u32, u64, u64)]) -> Vec<ListedArchive> {
         let name = |&(epoch, first, last)| ArchiveName { epoch, first, last, term: 1, r: 0 };

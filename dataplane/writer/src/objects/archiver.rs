@@ -18,14 +18,16 @@ use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1::ArchiveIndex;
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Entropy, millis};
+use pyramid_state::entry::{self, Entry};
+use pyramid_state::view::{ChunkCommit, View, is_change};
 use pyramid_storage::DamagedError;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::Condition;
+use pyramid_wal::{ReadError, Wal};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::log::appender::AppenderFailure;
-use crate::log::wal::{ReadError, Wal};
 use crate::metrics::Metrics;
 use crate::objects::archive::{self, ArchiveBuilder};
 use crate::objects::chunks::ChunkStore;
@@ -34,8 +36,6 @@ use crate::objects::ownership;
 use crate::objects::retry::{LogLimiter, retry_delay};
 use crate::objects::shipper::ShipperSettings;
 use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
-use crate::state::entry::{self, Entry};
-use crate::state::view::{ChunkCommit, View, is_change};
 
 /// How often the archiver checks for work.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);

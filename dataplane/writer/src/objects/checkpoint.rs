@@ -24,18 +24,18 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _};
 use prost::Message as _;
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_state::State;
+use pyramid_state::entry::FEATURE_LEVEL_MAX;
+use pyramid_state::fields::{field_header, read_varint, split_field};
+use pyramid_state::live_index::LiveIndex;
+use pyramid_state::view::StateImage;
+use pyramid_wal as wal;
+use pyramid_wal::disk::{Disk, File};
 use sha2::{Digest as _, Sha256};
 
 use crate::log::data_dir::{CHECKPOINT_DIR as DIR, checkpoint_file_name as file_name};
-use crate::log::disk::{Disk, File};
-use crate::log::wal;
-use crate::state::State;
-use crate::state::entry::FEATURE_LEVEL_MAX;
-use crate::state::entry::LogId;
-use crate::state::fields::{field_header, read_varint, split_field};
-use crate::state::live_index::LiveIndex;
-use crate::state::view::StateImage;
 
 const MAGIC: &[u8; 8] = b"PYRCKPT1";
 const VERSION: u32 = 1;
@@ -461,9 +461,10 @@ fn io_error(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> Error
 mod tests {
     use std::path::Path;
 
+    use pyramid_state::fixture::*;
+    use pyramid_wal::disk::sim::SimDisk;
+
     use super::*;
-    use crate::log::disk::sim::SimDisk;
-    use crate::state::tests::fixture::*;
 
     const CLUSTER: [u8; 16] = *b"a cluster's name";
 
@@ -589,7 +590,7 @@ mod tests {
         let len = first.write(&disk, &CLUSTER).unwrap();
         disk.set_capacity(Some(len + 10));
         let error = checkpoint(4).write(&disk, &CLUSTER).unwrap_err();
-        assert!(crate::log::disk::is_full(&error), "{error}");
+        assert!(pyramid_wal::disk::is_full(&error), "{error}");
         assert_eq!(disk.list(DIR).unwrap(), [file_name(first.base.covers.index)]);
     }
 

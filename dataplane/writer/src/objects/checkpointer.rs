@@ -23,9 +23,14 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::{Canary, Offset, StreamId};
+use pyramid_protocol::{Canary, LogId, Offset, StreamId};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Threads};
+use pyramid_state::State;
+use pyramid_state::live_index::LiveIndex;
+use pyramid_state::view::{StateImage, View};
+use pyramid_wal::Wal;
+use pyramid_wal::disk::{Disk, is_full};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -34,16 +39,11 @@ use tokio_util::sync::CancellationToken;
 use self::install::Installation;
 use crate::log::appender::AppenderHandle;
 use crate::log::data_dir::retain_checkpoints;
-use crate::log::disk::{Disk, is_full};
 use crate::log::raft::{Consensus, InstallRequest};
-use crate::log::wal::{LogId, Wal};
 use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, ImageReader};
 use crate::objects::retry::LogLimiter;
 use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::snapshot::{self, Error};
-use crate::state::State;
-use crate::state::live_index::LiveIndex;
-use crate::state::view::{StateImage, View};
 
 /// How often the checkpointer checks for work.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -651,10 +651,10 @@ impl RetryTimer {
 mod tests {
     use bytes::Bytes;
     use futures::FutureExt as _;
+    use pyramid_state::fixture::{ORDERS, TestLog, commit, key_stored, op, seal};
+    use pyramid_wal::{LogEntry, fixture};
 
     use super::*;
-    use crate::log::wal::{LogEntry, fixture};
-    use crate::state::tests::fixture::{ORDERS, TestLog, commit, key_stored, op, seal};
 
     #[tokio::test]
     async fn checkpoint_waits_for_log_flush() {

@@ -6,13 +6,13 @@ use std::time::Duration;
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::Threads;
+use pyramid_state::Stream;
 use pyramid_storage::chunk::{ChunkReader, LocateError, StartPosition, location};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::{ObjectNames, ObjectStore, StreamKey};
 
 use crate::objects::index::PageCache;
 use crate::objects::keks::SharedKeks;
-use crate::state::Stream;
 
 /// The object store, the object names and the keys of one cluster.
 #[derive(Clone)]

@@ -20,7 +20,8 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{self as stored, GarbageRange};
 use pyramid_protocol::{Canary, Offset, StreamId};
 use pyramid_runtime::text::error_chain;
-use pyramid_storage::{index_page, object_store};
+use pyramid_state::{ControlRefusal, State, Stream, StreamCursor};
+use pyramid_storage::object_store;
 use tokio::time::{Instant, sleep};
 
 pub(super) use self::delete::ObjectDeleter;
@@ -31,7 +32,6 @@ use crate::objects::index::StreamObject;
 use crate::objects::key_objects;
 use crate::objects::retry::LogLimiter;
 use crate::objects::shipper::handle::{ShipperHandle, has_elapsed};
-use crate::state::{ControlRefusal, State, Stream, StreamCursor};
 
 /// The pause between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -188,7 +188,7 @@ impl ObjectCleaner {
         let first = stream.retained_in_page(&chunks, running_ms).get();
         let (trimmed, rest) = chunks.split_at(chunks.partition_point(|it| it.next_offset <= first));
         // If nothing remains, the next round trims the whole page.
-        let Some((newest, page)) = trimmed.last().zip(index_page::summarize(page, rest)) else {
+        let Some((newest, page)) = trimmed.last().zip(page.with_chunks(rest)) else {
             return Ok(());
         };
         let (page, sealed_running_ms) = (Some(page), newest.sealed_running_ms);

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use pyramid_state::{ControlRefusal, entry};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::{DamagedError, chunk, object_store};
+use pyramid_wal as wal;
 use tokio::time::timeout;
 
 use crate::log::appender::AppenderFailure;
-use crate::log::{live, wal};
+use crate::log::live;
 use crate::metrics::UploadFailure;
 use crate::objects::retry::call_timeout;
 use crate::objects::{index, ownership};
-use crate::state::{ControlRefusal, entry};
 
 /// The reason why an attempt failed. Callers retry on every variant, after a delay.
 #[derive(Debug, thiserror::Error)]

@@ -14,6 +14,7 @@ use futures::future::try_join_all;
 use pyramid_protocol::pb::stored::v1::{ChunkRef, PageRef};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
+use pyramid_state::{DIGEST_LEN, Extent as _, Stream};
 use pyramid_storage::chunk::{self, Chunk, Digests};
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::ListedObject;
@@ -23,7 +24,6 @@ use tokio::sync::Semaphore;
 
 use crate::objects::chunks::ChunkStore;
 use crate::objects::index::{Error, READS_MAX, Section, sections};
-use crate::state::{DIGEST_LEN, Extent as _, Stream};
 
 /// This many bytes cover the head of any chunk that a Writer seals.
 const HEAD_BYTES_MAX: u64 = 64 << 10;

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1::{ChunkRef, ChunksReplaced, PageRef};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
+use pyramid_state::{Extent as _, REFERENCE_BYTES, Stream};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::object_store::{self, Condition, Listing, Object};
 use pyramid_storage::{ObjectKey, ObjectNames, index_page};
@@ -21,7 +22,6 @@ use tokio::time::timeout;
 
 use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::call_timeout;
-use crate::state::{Extent as _, REFERENCE_BYTES, Stream};
 
 /// The number of chunks in a full page. One listing request covers them, with room for orphans.
 pub const PAGE_CHUNKS_MAX: usize = 900;

@@ -20,6 +20,8 @@ use pyramid_protocol::pb::stored::v1::UseKek;
 use pyramid_protocol::pb::v1::KekFingerprint;
 use pyramid_runtime::Threads;
 use pyramid_runtime::text::error_chain;
+use pyramid_state::State;
+use pyramid_state::view::View;
 use pyramid_storage::Keks;
 use pyramid_storage::keys::{LoadError, UnwrapError};
 use tokio::time::timeout;
@@ -27,8 +29,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::log::raft::{Consensus, Members, PeerStatus};
 use crate::objects::retry::LogLimiter;
-use crate::state::State;
-use crate::state::view::View;
 
 /// How often the key file is reloaded.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);

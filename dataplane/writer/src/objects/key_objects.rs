@@ -10,6 +10,7 @@ use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1::StreamKeyStored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_runtime::Entropy;
+use pyramid_state::Stream;
 use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject, Origin};
 use pyramid_storage::object_store::{self, Condition, Object};
 use pyramid_storage::{DamagedError, ObjectKey};
@@ -17,7 +18,6 @@ use pyramid_storage::{DamagedError, ObjectKey};
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::ownership::BucketParts;
-use crate::state::Stream;
 
 /// Stores a new key object. Returns the command that records it.
 pub(super) async fn store(parts: &BucketParts, stream: &Stream) -> Result<Command, Error> {

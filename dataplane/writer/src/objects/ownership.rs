@@ -38,9 +38,12 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{FaultKind, Fence};
 use pyramid_runtime::Entropy;
 use pyramid_runtime::text::error_chain;
+use pyramid_state::view::View;
+use pyramid_state::{ControlRefusal, INCARNATION_LEN, Incarnation, generation};
 use pyramid_storage::ObjectKey;
 use pyramid_storage::cluster_file::{self, ClusterFile, ClusterHolder};
 use pyramid_storage::object_store::{self, Version};
+use pyramid_wal::Wal;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -51,10 +54,7 @@ use self::claim::{
 };
 use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
 use crate::log::raft::Consensus;
-use crate::log::wal::Wal;
 use crate::objects::chunks::ChunkStore;
-use crate::state::view::View;
-use crate::state::{ControlRefusal, INCARNATION_LEN, Incarnation, generation};
 
 /// How often a running Writer reads `cluster.json`: several times per challenge timeout.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -146,7 +146,7 @@ pub struct Claimant {
     /// Whether the Writer was started with `--take-over`.
     pub take_over: bool,
     /// The last index at the first open since the last verification; see
-    /// [`crate::log::wal::InitialState::opened_at`].
+    /// [`pyramid_wal::InitialState::opened_at`].
     pub opened_at: Option<u64>,
 }
 

@@ -33,11 +33,15 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::{ChunkRef, SnapshotDescriptor};
-use pyramid_protocol::{Offset, StreamId};
+use pyramid_protocol::{LogId, Offset, StreamId};
 use pyramid_runtime::{Entropy, Priority};
+use pyramid_state::State;
+use pyramid_state::view::StateImage;
 use pyramid_storage::cluster_file::ClusterFile;
 use pyramid_storage::object_store::RetryingStore;
 use pyramid_storage::verify::{ExpectedStream, ReferencedChunk, WriterView};
+use pyramid_wal::disk::Disk;
+use pyramid_wal::{self as wal, WalIdentity};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -47,17 +51,12 @@ use self::replay::{Repair, Replay};
 pub use self::report::{Loss, RecoveredStream, RecoveryReport, SkippedObject};
 use self::scan::{BucketListing, BucketScanner, GETS_MAX};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
-use crate::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
-use crate::log::disk::Disk;
-use crate::log::wal;
+use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::objects::checkpoint::{Checkpoint, ImageReader};
 use crate::objects::chunks::ChunkStore;
 use crate::objects::index::{self, PAGE_CHUNKS_MAX, PageCache, Section, sections};
 use crate::objects::keks::SharedKeks;
 use crate::objects::snapshot;
-use crate::state::State;
-use crate::state::entry::LogId;
-use crate::state::view::StateImage;
 
 /// The number of attempts for each object store request, which spans about a minute.
 const TRIES_MAX: u32 = 12;

@@ -14,6 +14,7 @@ use futures::future::try_join_all;
 use pyramid_protocol::pb::stored::v1::RotateStreamKey;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_runtime::text::error_chain;
+use pyramid_state::{State, Stream};
 use pyramid_storage::keys::KEY_GENERATIONS_MAX;
 use tokio::time::sleep;
 
@@ -21,7 +22,6 @@ use crate::objects::error::Error;
 use crate::objects::ownership::BucketParts;
 use crate::objects::retry::LogLimiter;
 use crate::objects::shipper::handle::ShipperHandle;
-use crate::state::{State, Stream};
 
 /// How often the leader checks for a new KEK.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,9 +9,8 @@ use std::sync::Arc;
 use pyramid_runtime::Threads;
 use pyramid_storage::ObjectStore;
 use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
-
-use crate::log::disk::Disk;
-use crate::log::wal::Wal;
+use pyramid_wal::Wal;
+use pyramid_wal::disk::Disk;
 
 /// The free space that a put needs in addition to the object, for file system metadata.
 const MARGIN_BYTES: u64 = 1 << 20;

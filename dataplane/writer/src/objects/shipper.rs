@@ -26,11 +26,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use pyramid_protocol::StreamId;
+use pyramid_state::view::ChangedStreams;
+use pyramid_wal as wal;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::log::wal;
 use crate::metrics::Metrics;
 use crate::objects::cleaner::{ObjectCleaner, ObjectDeleter};
 use crate::objects::retry::LogLimiter;
@@ -43,7 +44,6 @@ use crate::objects::shipper::schedule::SealSchedule;
 pub(super) use crate::objects::shipper::upload::ChunkPermit;
 use crate::objects::shipper::upload::{BuildSlots, ChunkUploader, UploadSlots};
 use crate::objects::{archiver, rotation};
-use crate::state::view::ChangedStreams;
 
 /// The maximum number of concurrent chunk uploads.
 const UPLOADS_MAX: usize = 4;

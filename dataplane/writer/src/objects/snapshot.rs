@@ -15,9 +15,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_runtime::{Entropy, Priority};
+use pyramid_state::{ControlRefusal, State};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{self, Condition};
@@ -33,8 +35,6 @@ use crate::objects::chunks::ChunkStore;
 use crate::objects::ownership::{self, Bucket, BucketParts};
 use crate::objects::retry::{ListPaginator, call_timeout};
 use crate::objects::shipper::ChunkPermit;
-use crate::state::entry::LogId;
-use crate::state::{ControlRefusal, State};
 
 /// The number of snapshots retained in the object store.
 const RETAINED_SNAPSHOTS: usize = 3;

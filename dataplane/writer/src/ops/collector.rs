@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use pyramid_protocol::pb::v1::{self as pb, FaultKind};
 use pyramid_protocol::{Offset, StreamName};
+use pyramid_state::State;
+use pyramid_state::live_index::LiveIndex;
 use pyramid_telemetry::metrics::{Collector, Scrape, Unit};
 use tokio::sync::watch;
 
@@ -13,8 +15,6 @@ use crate::member::lag::LagSnapshot;
 use crate::member::{Member, MemberPhase};
 use crate::memory::MemoryShare;
 use crate::ops::health::HealthSampler;
-use crate::state::State;
-use crate::state::live_index::LiveIndex;
 
 /// The maximum number of series per metric of streams. Beyond it, offsets are omitted and only the
 /// largest closed streams are reported.

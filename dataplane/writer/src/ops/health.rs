@@ -10,19 +10,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_telemetry::health::{
     HEARTBEAT_INTERVAL, Health, HeartbeatCounter, OutageTimer, ProbeResult, StallMonitor,
     check_progress,
 };
+use pyramid_wal::Wal;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::log::raft::{Consensus, Severity, severity};
-use crate::log::wal::Wal;
 use crate::member::MemberPhase;
-use crate::state::entry::LogId;
 
 /// How long a replica stays ready without a leader, so that an election does not move clients.
 const LEADER_LOSS_MAX: Duration = Duration::from_secs(10);

@@ -8,9 +8,9 @@ use pyramid_storage::ObjectStore;
 use pyramid_storage::object_store::{Error, Object, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_telemetry::health::HeartbeatCounter;
 use pyramid_telemetry::metrics::Histogram;
+use pyramid_wal::disk::{Disk, File, Lock, Volume};
 use tokio::time::Instant;
 
-use crate::log::disk::{Disk, File, Lock, Volume};
 use crate::metrics::{Metrics, StoreCall, StoreResult};
 
 /// A disk that reports reads as startup progress and times the syncs of the log.
@@ -167,9 +167,9 @@ mod tests {
     use pyramid_storage::object_store::Condition;
     use pyramid_storage::{MemoryStore, ObjectKey};
     use pyramid_telemetry::metrics::{Registry, text};
+    use pyramid_wal::disk::sim::SimDisk;
 
     use super::*;
-    use crate::log::disk::sim::SimDisk;
 
     #[test]
     fn opened_files_time_their_syncs_and_report_reads() {

@@ -1,10 +1,11 @@
 //! The errors that stop a replica, and their exit codes.
 
 use pyramid_protocol::ExitCode;
+use pyramid_wal as wal;
 use tokio::task::JoinError;
 
 use crate::api::ports;
-use crate::log::{data_dir, raft, wal};
+use crate::log::{data_dir, raft};
 use crate::objects::{checkpoint, ownership};
 
 /// The reason why a replica could not start or had to stop.

@@ -5,11 +5,12 @@ use std::future::pending;
 use std::sync::Arc;
 
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_wal::WalIdentity;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::admin::{BootstrapCall, BootstrapKind, FIRST_NODE_ID};
-use crate::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
+use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::member::{Member, MemberPhase};
 use crate::replica::error::Error;
 use crate::replica::recovery::{self, RecoveryRequest};

@@ -7,10 +7,11 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::text::error_chain;
 use pyramid_storage::{ClusterId, ObjectNames};
+use pyramid_wal::WalIdentity;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::log::data_dir::{DataDir, WalIdentity};
+use crate::log::data_dir::DataDir;
 use crate::member::Member;
 use crate::objects::recover::survivor::Survivor;
 use crate::objects::recover::{

@@ -8,7 +8,10 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use pyramid_protocol::pb::v1::{self as pb, Fence};
 use pyramid_runtime::{Clock, Entropy, Threads, millis};
+use pyramid_state::view::View;
 use pyramid_storage::{ClusterId, ObjectNames, ObjectStore};
+use pyramid_wal::disk::Disk;
+use pyramid_wal::{self as wal, Wal, WalIdentity, WalUsage};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
@@ -19,11 +22,9 @@ use crate::api::admin::FIRST_NODE_ID;
 use crate::config::Config;
 use crate::log::admission::Admission;
 use crate::log::appender::Appender;
-use crate::log::data_dir::{self, WalIdentity};
-use crate::log::disk::Disk;
+use crate::log::data_dir;
 use crate::log::handover::LeadershipMonitor;
 use crate::log::raft::{self, Consensus, InstallRequest, RaftParts, RaftPort, RaftThread};
-use crate::log::wal::{self, Wal, WalUsage};
 use crate::member::attachments::Attachments;
 use crate::member::lag::recorder;
 use crate::member::{Member, free_bytes};
@@ -41,7 +42,6 @@ use crate::objects::shipper::{self, ShipperHandle};
 use crate::ops::health::HealthSampler;
 use crate::replica::error::{Error, settings};
 use crate::replica::monitor;
-use crate::state::view::View;
 
 /// How long startup waits for the object store.
 const BUCKET_WAIT: Duration = Duration::from_secs(5);
@@ -60,7 +60,7 @@ const SIMULATED_FLUSH_TIME: Duration = Duration::from_millis(1);
 pub(super) struct MemberParts {
     pub(super) config: Config,
     pub(super) wal: wal::Config,
-    /// The id of the directory lock; see [`crate::log::disk::Lock::location`].
+    /// The id of the directory lock; see [`pyramid_wal::disk::Lock::location`].
     pub(super) lock_location: String,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) store: Arc<dyn ObjectStore>,

@@ -27,7 +27,6 @@ mod retention;
 mod shipping;
 mod skips;
 mod store;
-mod wal;
 
 /// Prints a test's statistics to standard error, bypassing the output capture.
 fn print_stats(text: &str) {

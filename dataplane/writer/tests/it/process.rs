@@ -24,7 +24,7 @@ use pyramid_runtime::{SystemClock, SystemEntropy};
 use pyramid_storage::Keks;
 use pyramid_tls::authority::{IssuedCertificate, LeafUsage, Request};
 use pyramid_tls::{Authority, Tls, write_directory};
-use pyramid_writer::log::disk::sim::SimDisk;
+use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::replica::Environment;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::mpsc;

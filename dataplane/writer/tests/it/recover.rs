@@ -16,6 +16,7 @@ use pyramid_protocol::pb::{RECOVERED_UID, v1 as pb};
 use pyramid_protocol::{Batch, Offset, Records, StreamId};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{SeededEntropy, SystemEntropy, Threads};
+use pyramid_state::State;
 use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_START};
 use pyramid_storage::key_object::{KeyObject, Origin};
 use pyramid_storage::object_names::SnapshotName;
@@ -23,14 +24,13 @@ use pyramid_storage::object_store::{
     Error as StoreError, FaultRates, Listing, StoreLayer, StoreRequest,
 };
 use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore, StreamKey};
+use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::log::data_dir::DataDir;
-use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::objects::checkpoint;
 use pyramid_writer::objects::recover::{
     Error, Options, RecoveredStream, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
 };
 use pyramid_writer::replica;
-use pyramid_writer::state::State;
 use tokio::sync::{Notify, watch};
 
 use crate::harness::{CLUSTER, Writer, append, eventually, read, subscription, wait_until};

@@ -7,11 +7,11 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::{Offset, Records, StreamId};
 use pyramid_runtime::{Entropy, SeededEntropy, SystemEntropy};
+use pyramid_state::State;
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{Condition, Fault, StoreOperation};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
-use pyramid_writer::state::State;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{CLUSTER, DEADLINE, Writer, append, offsets, read, wait_until};

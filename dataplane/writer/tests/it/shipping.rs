@@ -11,6 +11,8 @@ use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::SystemEntropy;
+use pyramid_state::State;
+use pyramid_state::view::StateImage;
 use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::object_store::{
     Error, Fault, FaultRates, StoreLayer, StoreOperation, StoreRequest,
@@ -19,14 +21,12 @@ use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{
     ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, cluster_file,
 };
+use pyramid_wal::disk::{Disk, RealDisk};
+use pyramid_wal::{self as wal, LogEntry, PurgeMark, Wal};
 use pyramid_writer::config::Config;
 use pyramid_writer::log::data_dir::{DataDir, DataDirState};
-use pyramid_writer::log::disk::{Disk, RealDisk};
-use pyramid_writer::log::wal::{self, LogEntry, PurgeMark, Wal};
 use pyramid_writer::objects::checkpoint::{self, Checkpoint};
 use pyramid_writer::replica;
-use pyramid_writer::state::State;
-use pyramid_writer::state::view::StateImage;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{CLUSTER, DEADLINE, TestDir, Writer, append, eventually, offsets, wait_until};

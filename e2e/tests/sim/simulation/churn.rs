@@ -9,12 +9,12 @@ use pyramid_protocol::pb::v1::{
     DeleteStreamRequest, DeliveryMode, GetStreamRequest, ObjectRef, PutStream, PutStreamsRequest,
     SealRequest, StreamInfo, StreamPermissions, StreamSettings, TrimRequest,
 };
+use pyramid_state::State;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::FaultRates;
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_writer::objects::checkpoint;
-use pyramid_writer::state::State;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};

@@ -8,7 +8,7 @@ use anyhow::{Context, bail, ensure};
 use pyramid_e2e::history::HistoryRecorder;
 use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_storage::MemoryStore;
-use pyramid_writer::log::disk::sim::OperationKind;
+use pyramid_wal::disk::sim::OperationKind;
 use pyramid_writer::objects::shipper::IndexLimits;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

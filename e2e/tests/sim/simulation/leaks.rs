@@ -6,8 +6,8 @@ use anyhow::ensure;
 use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1::WrappedKey;
 use pyramid_protocol::{Offset, StreamId};
+use pyramid_state::State;
 use pyramid_storage::{Chunk, Keks, ObjectKey, StreamKey};
-use pyramid_writer::state::State;
 
 use super::objects;
 

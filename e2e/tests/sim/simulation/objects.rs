@@ -7,16 +7,16 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use pyramid_protocol::Offset;
 use pyramid_protocol::pb::stored::v1::ChunkRef;
+use pyramid_state::entry::Entry;
+use pyramid_state::{State, Stream};
 use pyramid_storage::verify::{self, Options};
 use pyramid_storage::{
     ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, index_page,
 };
+use pyramid_wal::disk::sim::SimDisk;
+use pyramid_wal::{self as wal, Wal};
 use pyramid_writer::log::data_dir::{DataDir, DataDirState};
-use pyramid_writer::log::disk::sim::SimDisk;
-use pyramid_writer::log::wal::{self, Wal};
 use pyramid_writer::objects::checkpoint;
-use pyramid_writer::state::entry::Entry;
-use pyramid_writer::state::{State, Stream};
 
 use super::admin::CLUSTER_ID;
 use super::machine::SimMachine;

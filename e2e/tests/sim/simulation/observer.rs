@@ -12,12 +12,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1::Membership;
-use pyramid_writer::log::disk::sim::SimDisk;
-use pyramid_writer::log::wal::{self, LogEntry, LogId, Wal};
+use pyramid_state::State;
+use pyramid_state::entry::Entry;
+use pyramid_wal::disk::sim::SimDisk;
+use pyramid_wal::{self as wal, LogEntry, Wal};
 use pyramid_writer::member::{Member, MemberPhase};
-use pyramid_writer::state::State;
-use pyramid_writer::state::entry::Entry;
 use tokio::sync::watch;
 
 use super::machine::{WallClock, serving_member};

@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures::future::select_all;
 use pyramid_membership::NewReplica;
 use pyramid_protocol::pb::v1::DeliveryMode;
+use pyramid_state::State;
 use pyramid_storage::MemoryStore;
 use pyramid_writer::member::Member;
 use pyramid_writer::replica;
-use pyramid_writer::state::State;
 use tokio::time::{Instant, sleep};
 
 use super::admin::{self, CLUSTER_ID, POLL_INTERVAL};

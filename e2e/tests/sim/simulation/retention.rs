@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use parking_lot::Mutex;
-use pyramid_writer::state::State;
+use pyramid_state::State;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1::SetTime;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::DeliveryMode;
-use pyramid_writer::log::wal::LogId;
 use pyramid_writer::member::Member;
 use pyramid_writer::objects::checkpoint;
 use pyramid_writer::objects::shipper::IndexLimits;

@@ -23,7 +23,7 @@ use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_runtime::SeededEntropy;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::object_store::{Fault as StoreFault, FaultRates, StoreOperation};
-use pyramid_writer::log::disk::Disk;
+use pyramid_wal::disk::Disk;
 use pyramid_writer::replica;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

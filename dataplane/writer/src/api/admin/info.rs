@@ -2,12 +2,12 @@
 
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 use pyramid_runtime::millis;
+use pyramid_state::State;
 use pyramid_tls::Tls;
+use pyramid_wal::WalIdentity;
 
-use crate::log::data_dir::WalIdentity;
 use crate::log::raft::PeerStatus;
 use crate::member::{Member, MemberPhase};
-use crate::state::State;
 
 pub(super) fn replica_info(phase: &MemberPhase, tls: Option<&Tls>) -> pb::GetInfoResponse {
     let info = match phase {

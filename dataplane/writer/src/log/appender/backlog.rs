@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
+use pyramid_wal::WalUsage;
 use tokio::time::Instant;
 
 use super::AppenderRequest;
 use super::fair_queue::FairQueue;
-use crate::log::wal::WalUsage;
 
 /// Throttled appends get the rate that would use up the free space in this many seconds, so they
 /// slow down as it shrinks. The space must last long, because the log is not freed chunk by chunk:

@@ -11,27 +11,14 @@
 use std::sync::Arc;
 
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
-use tokio::sync::{Mutex, mpsc, oneshot};
+use pyramid_wal::Wal;
+use tokio::sync::{Mutex, mpsc};
 use tonic::Status;
 
+use crate::log::raft::install_step::{InstallRequest, InstallStep, run_step};
 use crate::log::raft::peers::{Peers, SnapshotAttempt};
 use crate::log::raft::store::{self, RaftNode};
 use crate::log::raft::types::{VoteOf, wal_vote};
-use crate::log::wal::Wal;
-
-/// A step of an installation.
-#[derive(Clone, Debug)]
-pub enum InstallStep {
-    /// Fetch and verify this snapshot, and write it under a temporary name.
-    Stage(Arc<SnapshotDescriptor>),
-    /// Make the staged snapshot the only checkpoint and the applied state.
-    Commit,
-    /// Drop the staged snapshot, if there still is one.
-    Discard,
-}
-
-/// A step, and the channel for its error message.
-pub type InstallRequest = (InstallStep, oneshot::Sender<Result<(), String>>);
 
 /// Passes the steps of one installation at a time to the checkpointer.
 #[derive(Clone)]
@@ -39,16 +26,6 @@ pub(super) struct Installer {
     pub(super) requests: mpsc::Sender<InstallRequest>,
     pub(super) wal: Wal,
     pub(super) in_progress: Arc<Mutex<()>>,
-}
-
-pub(super) async fn run_step(
-    requests: &mpsc::Sender<InstallRequest>,
-    step: InstallStep,
-) -> Result<(), String> {
-    let (reply, result) = oneshot::channel();
-    let stopped = || "the replica is shutting down".to_owned();
-    requests.send((step, reply)).await.map_err(|_| stopped())?;
-    result.await.map_err(|_| stopped())?
 }
 
 impl Installer {

@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pyramid_protocol::Canary;
 use pyramid_protocol::pb::stored::v1::{self as stored, Node};
-
-use crate::log::wal::LogId;
+use pyramid_protocol::{Canary, LogId};
 
 /// A membership. A replica uses the newest one in its log, whether it is committed or not.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

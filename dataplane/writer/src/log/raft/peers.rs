@@ -15,15 +15,15 @@ use pyramid_protocol::Canary;
 use pyramid_protocol::pb::stored::v1::Node;
 use pyramid_protocol::pb::v1::{Fence, RaftHeader, ReplicaId, ReplicaReport};
 use pyramid_runtime::{Clock, millis};
+use pyramid_state::NODE_IDS_PER_EPOCH;
+use pyramid_state::view::View;
+use pyramid_wal::{Wal, WalIdentity, WalUsage};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::log::raft::members::Members;
-use crate::log::wal::{Wal, WalIdentity, WalUsage};
-use crate::state::NODE_IDS_PER_EPOCH;
-use crate::state::view::View;
 
 /// How long a peer's clock reading counts towards the majority's time.
 const CLOCK_READING_TTL: Duration = Duration::from_secs(10);

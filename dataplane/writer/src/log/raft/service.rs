@@ -16,11 +16,12 @@ use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
 use parking_lot::Mutex;
 use prost::Message as _;
-use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::pb::v1::raft_server::{Raft, RaftServer};
 use pyramid_protocol::pb::v1::{self as pb, RaftHeader, ReplicaId};
+use pyramid_protocol::{LogId, SpiffeId};
 use pyramid_runtime::net::{self, Accept, Peer};
+use pyramid_wal::{AvailableSpace, Wal};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -33,7 +34,6 @@ use crate::log::raft::peers::{NO_SPACE, Peers};
 use crate::log::raft::store::RaftNode;
 use crate::log::raft::types::TypeConfig;
 use crate::log::raft::wire;
-use crate::log::wal::{AvailableSpace, LogId, Wal};
 
 /// The largest HTTP/2 frame. Every frame costs the leader a system call, and the default has 16 KiB.
 const HTTP2_FRAME_BYTES: u32 = 256 << 10;

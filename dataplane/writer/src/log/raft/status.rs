@@ -15,6 +15,7 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use pyramid_protocol::Canary;
 use pyramid_protocol::pb::v1::ReplicaReport;
+use pyramid_wal::{Vote, WalUsage};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::log::raft::members::Members;
@@ -22,7 +23,6 @@ use crate::log::raft::peers::OutageLog;
 use crate::log::raft::report::severity;
 use crate::log::raft::types::{StoredMembership, stored_membership, wal_log_id, wal_vote};
 use crate::log::raft::{Consensus, RaftTiming};
-use crate::log::wal::{Vote, WalUsage};
 
 /// A follower stops naming the leader after this many missed heartbeats.
 const MISSED_HEARTBEATS_MAX: u32 = 4;

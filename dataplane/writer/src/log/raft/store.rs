@@ -18,20 +18,20 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{EntryPayload, LogState, OptionalSend, Raft, RaftLogReader, RaftSnapshotBuilder};
-use pyramid_protocol::Canary;
+use pyramid_protocol::{Canary, LogId};
+use pyramid_state::ApplyResult;
+use pyramid_state::entry::{self, Entry, Stamp};
+use pyramid_state::view::View;
+use pyramid_wal::{self as wal, ReadError, Wal, WriteThread};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::log::raft::Consensus;
-use crate::log::raft::install::{InstallRequest, InstallStep, run_step};
+use crate::log::raft::install_step::{InstallRequest, InstallStep, run_step};
 use crate::log::raft::types::{
     EntryOf, LogIdOf, Payload, SnapshotRef, StoredMembership, TypeConfig, VoteOf, from_wal, log_id,
     membership, stored_membership, to_wal, vote, wal_log_id, wal_vote,
 };
-use crate::log::wal::{self, LogId, ReadError, Wal, WriteThread};
-use crate::state::ApplyResult;
-use crate::state::entry::{self, Entry, Stamp};
-use crate::state::view::View;
 
 /// openraft's handle to the node.
 pub(super) type RaftNode = Raft<TypeConfig, StateMachine>;

@@ -14,13 +14,13 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError};
 use openraft_rt_tokio::TokioRuntime;
 use pyramid_runtime::SeededEntropy;
+use pyramid_wal::disk::RealDisk;
+use pyramid_wal::{Config, Wal};
 use tempfile::TempDir;
 
 use crate::log::data_dir::DataDir;
-use crate::log::disk::RealDisk;
 use crate::log::raft::store::LogStore;
 use crate::log::raft::types::{LogIdOf, StoredMembership, TypeConfig};
-use crate::log::wal::{Config, Wal};
 
 type TestSnapshotMeta = SnapshotMetaOf<TypeConfig>;
 

@@ -11,11 +11,11 @@ use openraft::entry::RaftEntry;
 use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft::vote::RaftLeaderId;
 use openraft_rt_tokio::TokioRuntime;
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1 as stored;
-
-use crate::log::wal;
-use crate::state::ApplyResult;
-use crate::state::entry::{self, Entry};
+use pyramid_state::ApplyResult;
+use pyramid_state::entry::{self, Entry};
+use pyramid_wal as wal;
 
 openraft::declare_raft_types!(
     /// The type configuration for both production and simulation, with seeded randomness.
@@ -61,12 +61,12 @@ pub(crate) struct Node {
     pub(crate) disk_id: Bytes,
 }
 
-pub(crate) fn log_id(id: wal::LogId) -> LogIdOf {
+pub(crate) fn log_id(id: LogId) -> LogIdOf {
     LogIdOf::new_term_index(id.term, id.index)
 }
 
-pub(crate) fn wal_log_id(id: &LogIdOf) -> wal::LogId {
-    wal::LogId { term: **id.committed_leader_id(), index: id.index() }
+pub(crate) fn wal_log_id(id: &LogIdOf) -> LogId {
+    LogId { term: **id.committed_leader_id(), index: id.index() }
 }
 
 pub(crate) fn vote(vote: wal::Vote) -> VoteOf {

@@ -6,13 +6,14 @@ use bytes::Bytes;
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse,
 };
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::append_entries_response::Result as WireResult;
+use pyramid_state::entry::{Entry, EntryKind};
+use pyramid_wal as wal;
 use tonic::Status;
 
 use crate::log::raft::types::{self, LogIdOf, TypeConfig, VoteOf, from_wal, to_wal};
-use crate::log::wal;
-use crate::state::entry::{Entry, EntryKind};
 
 /// The maximum size of a message. It fits the largest log entry.
 pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -22,12 +23,12 @@ pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
 pub(super) fn encode_log_id(id: &LogIdOf) -> pb::LogId {
-    let wal::LogId { term, index } = types::wal_log_id(id);
+    let LogId { term, index } = types::wal_log_id(id);
     pb::LogId { term, index }
 }
 
 pub(super) fn decode_log_id(pb::LogId { term, index }: pb::LogId) -> LogIdOf {
-    types::log_id(wal::LogId { term, index })
+    types::log_id(LogId { term, index })
 }
 
 pub(super) fn encode_vote(vote: &VoteOf) -> pb::RaftVote {
@@ -81,7 +82,7 @@ pub(super) fn decode_append(
         if EntryKind::of(&payload) == Ok(EntryKind::Control) {
             Entry::decode_up_to(&payload, feature_level_max).map_err(|error| invalid(&error))?;
         }
-        from_wal(wal::LogEntry { id: wal::LogId { term, index }, payload })
+        from_wal(wal::LogEntry { id: LogId { term, index }, payload })
             .map_err(|error| invalid(&error))
     });
     Ok(AppendEntriesRequest {
@@ -167,7 +168,7 @@ mod tests {
     ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
         super::decode_append(request, 1)
     }
-    use crate::state::entry::Entry;
+    use pyramid_state::entry::Entry;
 
     fn request(prev: Option<u64>, indexes: &[u64]) -> pb::AppendEntriesRequest {
         let id = |index| pb::LogId { term: 2, index };

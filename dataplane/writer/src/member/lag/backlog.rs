@@ -7,9 +7,9 @@ use std::cell::OnceCell;
 
 use pyramid_protocol::Offset;
 use pyramid_protocol::pb::stored::v1::{PageRef, RememberedPosition};
+use pyramid_state::Stream;
 
 use super::LagSnapshot;
-use crate::state::Stream;
 
 /// A record expires soon once only one part in this many is left of its retention.
 const RETENTION_PARTS: u64 = 5;

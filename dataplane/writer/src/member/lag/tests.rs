@@ -3,14 +3,14 @@ use std::time::Duration;
 use pyramid_protocol::limits::{ID_MAX, NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_state::ControlOutcome;
+use pyramid_state::fixture::{
+    ORDERS, START_MS, TestLog, commit, create, key_stored, object, op, seal, trim,
+};
 
 use super::recorder::{ENTRY_BYTES_MAX, next_round};
 use super::*;
 use crate::member::attachments::SILENCE_MAX;
-use crate::state::ControlOutcome;
-use crate::state::tests::fixture::{
-    ORDERS, START_MS, TestLog, commit, create, key_stored, object, op, seal, trim,
-};
 
 fn declaration(name: &str, streams: &[&str]) -> Subscription {
     Subscription {

@@ -9,11 +9,11 @@ use pyramid_protocol::Canary;
 use pyramid_protocol::limits::{MEMBERS_MAX, VOTERS_MAX};
 use pyramid_protocol::pb::stored::v1::Node;
 use pyramid_protocol::pb::v1::{FaultKind, Reason, Refusal, ReplicaFault};
+use pyramid_state::{NODE_IDS_PER_EPOCH, State};
 
 use crate::log::raft::{Members, PeerStatus};
 use crate::member::refusals::bad_request;
 use crate::objects::keks;
-use crate::state::{NODE_IDS_PER_EPOCH, State};
 
 /// What the leader knows while no change is under way.
 pub(super) struct ClusterView {
@@ -212,9 +212,9 @@ impl ClusterView {
 #[cfg(test)]
 mod tests {
     use pyramid_protocol::pb::v1::ReplicaReport;
+    use pyramid_wal::WalUsage;
 
     use super::*;
-    use crate::log::wal::WalUsage;
 
     fn node(id: u64) -> Node {
         let address = format!("replica-{id}:1");

@@ -7,19 +7,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::Canary;
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
+use pyramid_protocol::{Canary, LogId};
 use pyramid_runtime::text::error_chain;
+use pyramid_state::view::StateImage;
+use pyramid_wal::disk::{Disk, is_full};
 use tokio::time::Instant;
 
 use super::{Checkpointer, CheckpointerParts, LastCheckpoint};
 use crate::log::data_dir::retain_checkpoints;
-use crate::log::disk::{Disk, is_full};
 use crate::log::raft::InstallStep;
-use crate::log::wal::LogId;
 use crate::objects::checkpoint::{Checkpoint, STAGED_PATH};
 use crate::objects::snapshot;
-use crate::state::view::StateImage;
 
 /// How long a failure is repeated to the leader before the snapshot is fetched again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -25,6 +25,7 @@ use pyramid_protocol::pb::stored::v1::{self as stored, ChunkRef};
 use pyramid_protocol::{Canary, StreamId};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Entropy};
+use pyramid_state::{DeletingStream, State, Stream};
 use pyramid_storage::{ObjectKey, object_store};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -36,7 +37,6 @@ use crate::objects::index::{self, StreamObject, chunk_at};
 use crate::objects::retry::{ListPaginator, LogLimiter, retry_delay};
 use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::{gaps, key_objects};
-use crate::state::{DeletingStream, State, Stream};
 
 /// The backoff between attempts to delete a stream's objects.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));

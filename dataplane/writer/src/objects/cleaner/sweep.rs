@@ -17,6 +17,7 @@ use std::time::Duration;
 use pyramid_protocol::pb::stored::v1::SweepAdvanced;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Canary, StreamId};
+use pyramid_state::{State, Stream};
 use pyramid_storage::{ObjectKey, ObjectNames};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -27,7 +28,6 @@ use crate::objects::gaps::SectionChecker;
 use crate::objects::index::{self, Section, StreamObject, sections};
 use crate::objects::retry::LogLimiter;
 use crate::objects::shipper::ShipperHandle;
-use crate::state::{State, Stream};
 
 /// The delay before the first step. A Writer in a crash loop should not list the bucket on every
 /// start, but a short-lived one should still repair and report lost objects.

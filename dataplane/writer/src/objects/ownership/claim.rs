@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use pyramid_runtime::Entropy;
+use pyramid_state::{INCARNATION_LEN, Incarnation, generation};
 use pyramid_storage::cluster_file::{ClusterFile, ClusterHolder};
-
-use crate::state::{INCARNATION_LEN, Incarnation, generation};
 
 /// A random value that identifies an incarnation or a challenge.
 pub(crate) type RandomId = [u8; INCARNATION_LEN];

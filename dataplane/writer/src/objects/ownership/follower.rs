@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::text::error_chain;
+use pyramid_state::Incarnation;
 use pyramid_storage::cluster_file::ClusterFile;
 use pyramid_storage::object_store;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +19,6 @@ use super::claim::{FileOwner, RandomId};
 use super::{BucketParts, CHECK_INTERVAL, Error, StopReason};
 use crate::log::raft::{Members, PeerStatus};
 use crate::objects::retry::ListPaginator;
-use crate::state::Incarnation;
 
 /// How often a follower checks whether a read is due, and the shortest time between two reads.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

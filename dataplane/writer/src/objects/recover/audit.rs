@@ -13,6 +13,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
+use pyramid_state::{State, Stream};
 use pyramid_storage::object_names::ChunkName;
 
 use super::replay::{Repair, Replay};
@@ -21,7 +22,6 @@ use super::scan::{BucketListing, BucketScanner, GETS_MAX, StreamObjects};
 use super::types::{Error, RecoveryPhase};
 use crate::objects::gaps::SectionChecker;
 use crate::objects::index::{Section, sections};
-use crate::state::{State, Stream};
 
 /// How much longer than the archive interval the chunks may continue after the archive, in
 /// milliseconds. It covers the upload of an archive object, with some retries.

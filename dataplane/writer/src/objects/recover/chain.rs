@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use pyramid_protocol::pb::stored::v1::ChunkRef;
-
-use crate::state::DIGEST_LEN;
+use pyramid_state::DIGEST_LEN;
 
 pub(super) type Digest = [u8; DIGEST_LEN];
 

@@ -6,20 +6,19 @@
 
 use std::collections::BTreeMap;
 
-use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::RECOVERED_UID;
 use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::{LogId, StreamId};
 use pyramid_runtime::Entropy;
+use pyramid_state::{NODE_IDS_PER_EPOCH, State, history_id};
+use pyramid_wal::WalIdentity;
 use stored::{ChunkRef, GarbageRange, SafeOffset};
 
 use super::fence::RecoveryFence;
 use super::scan::BucketListing;
 use super::ship::ShippedStream;
 use super::types::Error;
-use crate::log::data_dir::WalIdentity;
 use crate::objects::chunks::ChunkStore;
-use crate::state::entry::LogId;
-use crate::state::{NODE_IDS_PER_EPOCH, State, history_id};
 
 /// How far the new log starts after the highest index in the bucket. The old log had more entries.
 const INDEX_GAP: u64 = 1 << 32;

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use pyramid_runtime::Entropy;
+use pyramid_state::generation;
 use pyramid_storage::cluster_file::{self, ClusterFile, ClusterHolder};
 use pyramid_storage::object_store::Version;
 use tokio::time::{Instant, sleep};
@@ -16,7 +17,6 @@ use crate::objects::ownership::{
     self, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, CHECK_TTL, FileVersion,
 };
 use crate::objects::recover::types::Error;
-use crate::state::generation;
 
 /// The maximum number of reads to get two identical results in a row.
 const READS_MAX: u32 = 10;

@@ -13,6 +13,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
+use pyramid_state::{FIRST_DIGEST, FIRST_REVISION, State};
 use pyramid_storage::chunk;
 use pyramid_storage::key_object::OpenError;
 
@@ -21,7 +22,6 @@ use super::replay::{self, Replay};
 use super::report::{Loss, RecoveryReport, SkippedObject};
 use super::scan::{BucketListing, BucketScanner, FoundKey, GETS_MAX, StreamObjects};
 use super::types::{Error, RecoveryPhase};
-use crate::state::{FIRST_DIGEST, FIRST_REVISION, State};
 
 /// The uid of a stream whose Kubernetes object is unknown. It may be from a deleted namespace, so the
 /// operator asks the Writer's owner before it hands the stream to a tenant.

@@ -9,6 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Offset, StreamId};
+use pyramid_state::State;
+use pyramid_state::entry::{self, Entry, is_known_feature_level};
+use pyramid_state::live_index::LiveIndex;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::cluster_file::ClusterFile;
 use pyramid_storage::key_object::OpenError;
@@ -17,9 +20,6 @@ use super::report::{Loss, RecoveryReport, SkippedObject};
 use super::scan::{ArchiveReader, BucketListing, BucketScanner, ReadArchive};
 use super::types::{Error, RecoveryPhase};
 use crate::objects::archive::{self, Archive, EntryDigest, ListedArchive, ReplayEntry};
-use crate::state::State;
-use crate::state::entry::{self, Entry, is_known_feature_level};
-use crate::state::live_index::LiveIndex;
 
 /// The number of unused archive objects that are read to name the streams in them.
 const INSPECTED_OBJECTS_MAX: usize = 32;

@@ -3,9 +3,8 @@
 use std::ops::Range;
 
 use pyramid_protocol::{Offset, StreamId};
+use pyramid_state::{State, Stream};
 use pyramid_storage::ObjectKey;
-
-use crate::state::{State, Stream};
 
 /// The number of losses that the text of an error names.
 const SUMMARY_LOSSES_MAX: usize = 3;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use pyramid_protocol::StreamId;
+use pyramid_state::State;
 use pyramid_storage::chunk::{self, Chunk, Digests};
 use pyramid_storage::key_object::{self, KEY_OBJECT_BYTES_MAX, KeyObject, OpenError};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
@@ -18,7 +19,6 @@ use super::types::{Error, RecoveryPhase, RecoveryProgress};
 use crate::objects::archive::{self, Archive, ListedArchive};
 use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::ListPaginator;
-use crate::state::State;
 
 /// The maximum number of concurrent reads.
 pub(super) const GETS_MAX: usize = 64;

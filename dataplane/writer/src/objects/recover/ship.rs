@@ -12,6 +12,9 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::{Batch, StreamId};
 use pyramid_runtime::{Entropy, Priority};
+use pyramid_state::entry::Entry;
+use pyramid_state::live_index::LiveBatch;
+use pyramid_state::{DIGEST_LEN, Stream};
 use pyramid_storage::chunk::{self, ChunkIdentity};
 use pyramid_storage::object_store::Condition;
 
@@ -24,9 +27,6 @@ use crate::objects::archive::ReplayEntry;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::Error as UploadError;
 use crate::objects::key_objects;
-use crate::state::entry::Entry;
-use crate::state::live_index::LiveBatch;
-use crate::state::{DIGEST_LEN, Stream};
 
 /// A stream's batches become a chunk at this size. It is the default of a Writer.
 const CHUNK_BYTES: u64 = 8 << 20;

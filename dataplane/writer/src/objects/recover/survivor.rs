@@ -15,16 +15,19 @@ use std::sync::Arc;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{self as stored, UncertainStream};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Offset, StreamId};
+use pyramid_protocol::{LogId, Offset, StreamId};
 use pyramid_runtime::Entropy;
+use pyramid_state::State;
+use pyramid_state::entry::{Entry, Stamp};
+use pyramid_state::view::View;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::RetryingStore;
+use pyramid_wal::{LogEntry, Vote, Wal, WalIdentity};
 use tokio::sync::oneshot;
 
 use crate::log::raft::Members;
-use crate::log::wal::{LogEntry, LogId, Vote, Wal, WalIdentity};
 use crate::objects::archive::ArchiveBuilder;
 use crate::objects::archiver::ArchiveUploader;
 use crate::objects::chunks::ChunkStore;
@@ -36,9 +39,6 @@ use crate::objects::recover::fence::{Fencer, RecoveryFence};
 use crate::objects::recover::{self, TRIES_MAX};
 use crate::objects::retry::ListPaginator;
 use crate::objects::shipper::ShipperSettings;
-use crate::state::State;
-use crate::state::entry::{Entry, Stamp};
-use crate::state::view::View;
 
 /// The maximum bytes of entries that are read at a time.
 const READ_BYTES_MAX: u64 = 8 << 20;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Entropy, Threads};
+use pyramid_state::ImageError;
 use pyramid_storage::key_object::OpenError;
 use pyramid_storage::{Keks, ObjectKey, ObjectNames, ObjectStore, cluster_file, object_store};
 
@@ -12,7 +13,6 @@ use super::report::RecoveryReport;
 use crate::log::data_dir;
 use crate::objects::index;
 use crate::objects::{self, snapshot};
-use crate::state::ImageError;
 
 /// The inputs of a recovery.
 pub struct RecoverySource {

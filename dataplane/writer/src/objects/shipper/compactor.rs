@@ -22,6 +22,7 @@ use pyramid_protocol::pb::stored::v1::{ChunkRef, ChunksReplaced};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Priority;
 use pyramid_runtime::text::error_chain;
+use pyramid_state::{ControlRefusal, Extent, State, Stream, StreamCursor};
 use pyramid_storage::chunk;
 use tokio::time::{Instant, sleep};
 
@@ -30,7 +31,6 @@ use super::upload::{ChunkContent, ChunkUploader};
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::index::{self, Section, sections};
 use crate::objects::retry::LogLimiter;
-use crate::state::{ControlRefusal, Extent, State, Stream, StreamCursor};
 
 /// The pause between two rounds, and its maximum after failures.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);

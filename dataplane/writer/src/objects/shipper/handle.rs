@@ -14,21 +14,21 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::millis;
+use pyramid_state::view::View;
+use pyramid_state::{ControlOutcome, ControlRefusal, DeletingStream, State};
 use pyramid_storage::Keks;
 use pyramid_storage::keys::UnwrapError;
+use pyramid_wal::{self as wal, Wal};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
-use crate::log::wal::{self, Wal};
 use crate::objects::archiver::ArchiveProgress;
 use crate::objects::ownership::{Bucket, BucketParts};
 use crate::objects::shipper::plan::{self, ShipperSettings};
 use crate::objects::shipper::upload::ChunkMemory;
 use crate::objects::snapshot::SnapshotRetention;
-use crate::state::view::View;
-use crate::state::{ControlOutcome, ControlRefusal, DeletingStream, State};
 
 /// The maximum number of open seals, not counting explicit seal requests. Each one needs space in a
 /// log that may already be full.

@@ -6,10 +6,10 @@ use pyramid_protocol::Offset;
 use pyramid_protocol::pb::stored::v1::OpenSeal;
 use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_runtime::millis;
+use pyramid_state::live_index::UnsealedTail;
+use pyramid_state::{REFERENCE_BYTES, Stream};
 
 use crate::objects::index::PAGE_CHUNKS_MAX;
-use crate::state::live_index::UnsealedTail;
-use crate::state::{REFERENCE_BYTES, Stream};
 
 /// The largest configurable chunk size, in record bytes. With little memory the effective limit is
 /// lower; see [`ShipperSettings::chunk_bytes_max`].
@@ -170,9 +170,9 @@ pub(super) fn next_build(stream: &Stream, built: Option<Offset>) -> NextBuild {
 #[cfg(test)]
 pub(super) mod tests {
     use pyramid_protocol::pb::stored::v1::command::Command;
+    use pyramid_state::fixture::{ORDERS, TestLog, commit, id, key_stored, op, seal};
 
     use super::*;
-    use crate::state::tests::fixture::{ORDERS, TestLog, commit, id, key_stored, op, seal};
 
     pub(crate) const DEFAULTS: ShipperSettings = ShipperSettings {
         index: IndexLimits::new(1 << 20),

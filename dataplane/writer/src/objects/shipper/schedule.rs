@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pyramid_protocol::{Offset, StreamId};
+use pyramid_state::State;
+use pyramid_state::live_index::{LiveIndex, UnsealedTail};
 
 use super::plan::{SealExtent, SealThresholds, ShipperSettings};
-use crate::state::State;
-use crate::state::live_index::{LiveIndex, UnsealedTail};
 
 /// The streams with unsealed records.
 pub(super) struct SealSchedule {
@@ -80,9 +80,10 @@ impl SealSchedule {
 
 #[cfg(test)]
 mod tests {
+    use pyramid_state::fixture::{ORDERS, TestLog, id, op, seal};
+
     use super::*;
     use crate::objects::shipper::plan::tests::DEFAULTS;
-    use crate::state::tests::fixture::{ORDERS, TestLog, id, op, seal};
 
     #[test]
     fn stream_is_queued_from_its_append_until_its_seal() {

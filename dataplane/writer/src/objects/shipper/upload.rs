@@ -23,8 +23,10 @@ use pyramid_protocol::{Batch, Offset, StreamId};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::threads::Priority;
 use pyramid_runtime::{Backoff, Entropy, millis};
+use pyramid_state::{ControlRefusal, Stream};
 use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN, SealedChunk};
 use pyramid_storage::object_store::Condition;
+use pyramid_wal::Wal;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio::try_join;
@@ -35,7 +37,6 @@ pub(super) use self::limits::{BuildSlots, ChunkContent, UploadSlots};
 pub(in crate::objects) use self::limits::{ChunkMemory, ChunkPermit};
 use crate::log::appender::AppenderFailure;
 use crate::log::live;
-use crate::log::wal::Wal;
 use crate::metrics::{Metrics, UploadFailure};
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
@@ -45,7 +46,6 @@ use crate::objects::retry::{LogLimiter, retry_delay};
 use crate::objects::rotation;
 use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::shipper::plan::{self, NextBuild, TICK_INTERVAL};
-use crate::state::{ControlRefusal, Stream};
 
 /// The backoff between upload attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));

@@ -7,13 +7,13 @@ use prost::Message as _;
 use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry};
 use pyramid_protocol::{Batch, Offset, StreamId};
 use pyramid_runtime::SystemEntropy;
+use pyramid_state::entry::Entry;
 use pyramid_storage::archive_object::Sections;
 use pyramid_storage::chunk::{self, ChunkIdentity, outline};
 use pyramid_storage::key_object::{KeyObject, Origin, sealing_kek_id};
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::{Chunk, Keks, ObjectKey, StreamKey};
 use pyramid_writer::objects::recover::RecoveryReport;
-use pyramid_writer::state::entry::Entry;
 
 use super::losses::refused;
 use super::{

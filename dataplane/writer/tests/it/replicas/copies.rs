@@ -6,7 +6,7 @@ use std::time::Duration;
 use pyramid_membership::plan::{self, Step};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_storage::MemoryStore;
-use pyramid_writer::log::disk::sim::SimDisk;
+use pyramid_wal::disk::sim::SimDisk;
 use tokio::time::sleep;
 
 use super::Cluster;

@@ -8,7 +8,7 @@ use pyramid_protocol::ExitCode;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
-use pyramid_writer::log::disk::sim::SimDisk;
+use pyramid_wal::disk::sim::SimDisk;
 use tokio::time::sleep;
 use tonic_health::pb::health_check_response::ServingStatus::{NotServing, Serving};
 

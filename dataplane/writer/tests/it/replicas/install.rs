@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pyramid_protocol::pb::v1::CheckLeaderRequest;
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
-use pyramid_writer::log::disk::Disk;
+use pyramid_wal::disk::Disk;
 use pyramid_writer::objects::checkpoint::STAGED_PATH;
 use tokio::time::sleep;
 

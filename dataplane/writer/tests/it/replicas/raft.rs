@@ -5,7 +5,7 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1::raft_client::RaftClient;
 use pyramid_protocol::pb::v1::{self as pb, DataState, Effect, Reason};
 use pyramid_runtime::net::channel;
-use pyramid_writer::log::disk::sim::SimDisk;
+use pyramid_wal::disk::sim::SimDisk;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 

@@ -2,9 +2,9 @@
 
 use pyramid_protocol::ExitCode;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_state::State;
+use pyramid_state::entry::{FEATURE_LEVEL_MAX, TEST_FEATURE_LEVEL};
 use pyramid_writer::objects::checkpoint;
-use pyramid_writer::state::State;
-use pyramid_writer::state::entry::{FEATURE_LEVEL_MAX, TEST_FEATURE_LEVEL};
 
 use super::objects::SHORT_AGES;
 use super::{ALL_REPLICAS, Cluster};

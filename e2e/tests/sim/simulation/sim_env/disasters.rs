@@ -15,7 +15,7 @@ use pyramid_e2e::history::HistoryLine;
 use pyramid_storage::object_store::FaultRates;
 use pyramid_storage::verify::{self, FindingKind};
 use pyramid_storage::{MemoryStore, ObjectKey};
-use pyramid_writer::log::disk::sim::SimDisk;
+use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::objects::checkpoint;
 use pyramid_writer::objects::recover::{Error, Loss, Options, Recovery, RecoveryReport};
 use rand::RngExt;

@@ -1,0 +1,353 @@
+//! The fields of [`State`] and its read-only queries.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::{LogId, SpiffeId, StreamId, StreamName};
+
+use super::stream::{DeletingStream, Stream, StreamCursor, StreamShards};
+use super::subscriptions::Subscriptions;
+
+/// The positions by subscription name. Each list is sorted by stream id, and none is empty.
+type Positions = BTreeMap<String, Arc<stored::SubscriptionPositions>>;
+
+/// The length of a cluster id in bytes.
+pub const CLUSTER_ID_LEN: usize = 16;
+
+/// About this many streams are visited in one round of a background task.
+const STREAMS_PER_ROUND: usize = 1_000;
+
+/// The feature level of a new cluster.
+const FIRST_FEATURE_LEVEL: u32 = 1;
+
+/// The distance between the first node ids of two epochs.
+pub const NODE_IDS_PER_EPOCH: u64 = 1_000;
+
+/// The replicated state machine. See the [module documentation](crate).
+#[derive(Clone, Debug, PartialEq)]
+pub struct State {
+    pub(super) cluster_id: Option<[u8; CLUSTER_ID_LEN]>,
+    pub(super) epoch: u32,
+    pub(super) feature_level: u32,
+    pub(super) time_ms: u64,
+    pub(super) running_ms: u64,
+    /// The term and number of the last accepted entry.
+    pub(super) entry_term: u64,
+    pub(super) entry_number: u64,
+    pub(super) applied: Option<LogId>,
+    pub(super) membership: Option<(LogId, Arc<stored::Membership>)>,
+    pub(super) removed_node_ids: Arc<BTreeSet<u64>>,
+    pub(super) streams: StreamShards,
+    pub(super) subscriptions: Arc<Subscriptions>,
+    pub(super) positions: Arc<Positions>,
+    pub(super) snapshot: Option<Arc<stored::SnapshotDescriptor>>,
+    pub(super) incarnation: Option<Incarnation>,
+    pub(super) kek_id: String,
+    pub(super) kek_fingerprint: Bytes,
+    pub(super) retired_kek_ids: Arc<BTreeSet<String>>,
+    pub(super) keys_changed_index: u64,
+    pub(super) epoch_starts: Arc<Vec<stored::EpochStart>>,
+    pub(super) drained_index: Option<u64>,
+    pub(super) swept_after: String,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            cluster_id: None,
+            epoch: 0,
+            feature_level: FIRST_FEATURE_LEVEL,
+            time_ms: 0,
+            running_ms: 0,
+            entry_term: 0,
+            entry_number: 0,
+            applied: None,
+            membership: None,
+            removed_node_ids: Arc::default(),
+            streams: StreamShards::default(),
+            subscriptions: Arc::default(),
+            positions: Arc::default(),
+            snapshot: None,
+            incarnation: None,
+            kek_id: String::new(),
+            kek_fingerprint: Bytes::new(),
+            retired_kek_ids: Arc::default(),
+            keys_changed_index: 0,
+            epoch_starts: Arc::default(),
+            drained_index: None,
+            swept_after: String::new(),
+        }
+    }
+}
+
+impl State {
+    /// Returns the cluster id, or `None` before bootstrap.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<[u8; CLUSTER_ID_LEN]> {
+        self.cluster_id
+    }
+
+    /// Returns the epoch, which rises with each recovery that may have lost records.
+    #[must_use]
+    pub fn epoch(&self) -> u32 {
+        self.epoch
+    }
+
+    /// Returns where each recovery started its epoch, oldest first.
+    #[must_use]
+    pub fn epoch_starts(&self) -> &[stored::EpochStart] {
+        &self.epoch_starts
+    }
+
+    /// Returns the index of the entry that stopped all appends, or `None` if they are accepted.
+    #[must_use]
+    pub fn drained_index(&self) -> Option<u64> {
+        self.drained_index
+    }
+
+    /// Returns the object key after which the sweep continues, without the prefix of all chunks.
+    #[must_use]
+    pub fn swept_after(&self) -> &str {
+        &self.swept_after
+    }
+
+    /// Returns the index of the next entry to apply.
+    #[must_use]
+    pub fn next_index(&self) -> u64 {
+        self.applied.map_or(0, |applied| applied.index + 1)
+    }
+
+    /// Returns the feature level, which limits the commands that may be proposed.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
+
+    /// Returns the log time in milliseconds since the Unix epoch, or 0 before the first entry. It
+    /// never decreases.
+    #[must_use]
+    pub fn time_ms(&self) -> u64 {
+        self.time_ms
+    }
+
+    /// Returns the total time for which leaders have run, in milliseconds. All ages are measured
+    /// with this clock. It never decreases.
+    #[must_use]
+    pub fn running_ms(&self) -> u64 {
+        self.running_ms
+    }
+
+    /// Returns the id of the last applied entry.
+    #[must_use]
+    pub fn applied(&self) -> Option<LogId> {
+        self.applied
+    }
+
+    /// Returns the number of the last entry accepted in `term`. The appender continues after it.
+    #[must_use]
+    pub fn last_number(&self, term: u64) -> u64 {
+        if self.entry_term == term { self.entry_number } else { 0 }
+    }
+
+    /// Returns the latest membership and the id of the entry that set it.
+    #[must_use]
+    pub fn membership(&self) -> Option<(LogId, &Arc<stored::Membership>)> {
+        self.membership.as_ref().map(|(at, membership)| (*at, membership))
+    }
+
+    /// Returns the ids of former members. They are never reused.
+    #[must_use]
+    pub fn removed_node_ids(&self) -> &BTreeSet<u64> {
+        &self.removed_node_ids
+    }
+
+    /// Returns whether the latest membership includes this node.
+    #[must_use]
+    pub fn is_member(&self, node_id: u64) -> bool {
+        self.membership.iter().flat_map(|(_, it)| &it.nodes).any(|node| node.id == node_id)
+    }
+
+    /// Returns a node id that no member has had. The ids of each epoch start at its own multiple of
+    /// 1,000, because a lost log may have assigned ids that this State does not know.
+    #[must_use]
+    pub fn next_node_id(&self) -> u64 {
+        let members = self.membership.iter().flat_map(|(_, it)| &it.nodes).map(|node| node.id);
+        let used = members.chain(self.removed_node_ids.last().copied());
+        used.fold(u64::from(self.epoch) * NODE_IDS_PER_EPOCH, u64::max).saturating_add(1)
+    }
+
+    /// Returns the fingerprint of the active KEK, which is empty if there is none yet.
+    #[must_use]
+    pub fn kek_fingerprint(&self) -> &[u8] {
+        &self.kek_fingerprint
+    }
+
+    /// Returns whether this KEK was active before the current one.
+    #[must_use]
+    pub fn is_kek_retired(&self, kek_id: &str) -> bool {
+        self.retired_kek_ids.contains(kek_id)
+    }
+
+    /// Returns whether any KEK was active before the current one.
+    #[must_use]
+    pub fn has_retired_keks(&self) -> bool {
+        !self.retired_kek_ids.is_empty()
+    }
+
+    /// Returns the stream with this id.
+    #[must_use]
+    pub fn stream(&self, id: StreamId) -> Option<&Arc<Stream>> {
+        self.streams.stream(id)
+    }
+
+    /// Returns the stream that currently has this name.
+    #[must_use]
+    pub fn stream_by_name(&self, name: &StreamName) -> Option<&Arc<Stream>> {
+        self.streams.stream(self.streams.id(name)?)
+    }
+
+    /// Returns the streams whose names start with `prefix` and sort after `after`, in name order.
+    pub fn streams_by_name(
+        &self,
+        prefix: &str,
+        after: Option<&StreamName>,
+    ) -> impl Iterator<Item = &Arc<Stream>> {
+        self.streams.by_name(prefix, after)
+    }
+
+    /// Returns all streams in unspecified order.
+    pub fn streams(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.streams.iter()
+    }
+
+    /// Returns the next streams for a background task that visits all of them in turn, so that the
+    /// work of one round has a bound.
+    #[must_use]
+    pub fn next_streams(&self, cursor: &mut StreamCursor) -> Vec<Arc<Stream>> {
+        self.streams.next_slice(cursor, STREAMS_PER_ROUND)
+    }
+
+    /// Returns the streams with open seals, in unspecified order. Other streams
+    /// are not visited, so background tasks can call this on every tick.
+    pub fn streams_with_open_seals(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.streams.pending()
+    }
+
+    /// Returns the number of streams.
+    #[must_use]
+    pub fn stream_count(&self) -> usize {
+        self.streams.len()
+    }
+
+    /// Returns the number of sealed but unshipped ranges across all streams.
+    #[must_use]
+    pub fn open_seal_count(&self) -> usize {
+        self.streams.pending().map(|stream| stream.open_seals.len()).sum()
+    }
+
+    /// Returns whether a stream with this id was ever created. Such an id is never accepted again.
+    #[must_use]
+    pub fn is_id_used(&self, id: StreamId) -> bool {
+        self.streams.stream(id).is_some() || self.streams.is_deleted(id)
+    }
+
+    /// Returns the pending object deletion of a deleted stream, if there is one.
+    #[must_use]
+    pub fn deleting(&self, id: StreamId) -> Option<&DeletingStream> {
+        self.streams.deleting(id)
+    }
+
+    /// Returns the deleted streams that may still have objects, in unspecified order.
+    pub fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &DeletingStream)> {
+        self.streams.all_deleting()
+    }
+
+    /// Returns the subscription with this name.
+    #[must_use]
+    pub fn subscription(&self, name: &str) -> Option<&Arc<stored::Subscription>> {
+        self.subscriptions.get(name)
+    }
+
+    /// Returns the subscriptions whose names sort after `after`, in name order.
+    pub fn subscriptions(&self, after: &str) -> impl Iterator<Item = &Arc<stored::Subscription>> {
+        self.subscriptions.after(after)
+    }
+
+    /// Returns the subscriptions in a stream's namespace. Only these can grant access to it.
+    pub(crate) fn subscriptions_beside(
+        &self,
+        stream: &str,
+    ) -> impl Iterator<Item = &Arc<stored::Subscription>> {
+        self.subscriptions.beside(stream)
+    }
+
+    /// Returns whether a subscription in the stream's namespace allows the identity to read it.
+    #[must_use]
+    pub fn subscription_allows_read(&self, identity: &SpiffeId, stream: &StreamName) -> bool {
+        self.subscriptions.allows_read(identity, stream)
+    }
+}
+
+/// The length of an incarnation in bytes.
+pub const INCARNATION_LEN: usize = 16;
+
+/// The values that `cluster.json` may hold while this log owns the objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Incarnation {
+    /// The value after the change is complete.
+    pub current: [u8; INCARNATION_LEN],
+    /// The previous value, until `current` has been read back. It always differs from `current`.
+    pub before: Option<[u8; INCARNATION_LEN]>,
+}
+
+/// Returns the id of the history that starts with an incarnation.
+#[must_use]
+pub fn history_id(incarnation: [u8; INCARNATION_LEN]) -> u64 {
+    let (halves, _) = incarnation.as_chunks();
+    halves.iter().fold(0, |id, half| id ^ u64::from_le_bytes(*half))
+}
+
+/// Returns the generation of an incarnation. It rises with every new value of `cluster.json`, so a
+/// file with a lower one is an outdated copy.
+#[must_use]
+pub fn generation(incarnation: [u8; INCARNATION_LEN]) -> u64 {
+    u64::try_from(u128::from_be_bytes(incarnation) >> 64).unwrap_or(u64::MAX)
+}
+
+impl Incarnation {
+    /// Returns the generation that `cluster.json` is known to have reached.
+    #[must_use]
+    pub fn confirmed_generation(self) -> u64 {
+        generation(self.before.unwrap_or(self.current))
+    }
+
+    /// Returns whether `cluster.json` may hold this value.
+    #[must_use]
+    pub fn accepts(self, found: [u8; INCARNATION_LEN]) -> bool {
+        found == self.current || self.before == Some(found)
+    }
+
+    /// Returns this incarnation as it is after `current` has been read back.
+    #[must_use]
+    pub fn confirmed(self) -> Self {
+        Self { before: None, ..self }
+    }
+
+    /// Parses the two fields of a command or an image. Returns `None` if a length is wrong or both
+    /// are equal.
+    #[must_use]
+    pub fn from_bytes(current: &[u8], before: &[u8]) -> Option<Self> {
+        let current = current.try_into().ok()?;
+        let before = if before.is_empty() { None } else { Some(before.try_into().ok()?) };
+        (before != Some(current)).then_some(Self { current, before })
+    }
+
+    /// Returns the two fields of a command or an image.
+    #[must_use]
+    pub fn to_bytes(self) -> (Bytes, Bytes) {
+        let bytes = |id: [u8; INCARNATION_LEN]| Bytes::copy_from_slice(&id);
+        (bytes(self.current), self.before.map_or_else(Bytes::new, bytes))
+    }
+}

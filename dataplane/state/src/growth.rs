@@ -1,0 +1,180 @@
+//! Reports the memory of State, and how much a command would add to it.
+//!
+//! `State::apply` keeps the [estimate](super::size) up to date but never acts on it, because
+//! replicas may have different memory limits. The leader compares it with its own limit before it
+//! proposes an entry.
+
+use pyramid_protocol::limits::PRODUCERS_PER_STREAM_MAX;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{InitProducer, PutStream};
+
+use super::data::State;
+use super::size::{
+    PRODUCER_BYTES, REFERENCE_BYTES, STREAM_BYTES, permissions_bytes, subscription_bytes,
+};
+use super::stream::Stream;
+
+impl State {
+    /// Returns the estimated memory of this state in bytes, without the references to chunks and
+    /// pages. This takes constant time.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.streams.size().memory_bytes + self.subscriptions.memory_bytes()
+    }
+
+    /// Returns the estimated memory of the references to chunks and pages, in bytes.
+    #[must_use]
+    pub fn index_bytes(&self) -> usize {
+        let size = self.streams.size();
+        (size.chunks + size.pages) * REFERENCE_BYTES
+    }
+
+    /// Returns the number of chunks of all streams that are in no page.
+    #[must_use]
+    pub fn unpaged_chunk_count(&self) -> usize {
+        self.streams.size().chunks
+    }
+
+    /// Returns how many bytes a client's command would add to [`State::memory_bytes`].
+    #[must_use]
+    pub fn growth_bytes(&self, command: &Command) -> usize {
+        if let Command::CreateStream(create) = command {
+            STREAM_BYTES + create.permissions.as_ref().map_or(0, permissions_bytes)
+        } else if let Command::PutStream(PutStream {
+            stream_id,
+            permissions: Some(permissions),
+            ..
+        }) = command
+            && let Ok(stream) = self.existing_stream(*stream_id)
+        {
+            permissions_bytes(permissions).saturating_sub(permissions_bytes(&stream.permissions))
+        } else if let Command::PutSubscription(put) = command
+            && let Some(new) = &put.subscription
+        {
+            let before = self.subscription(&new.name).map_or(0, |old| subscription_bytes(old));
+            subscription_bytes(new).saturating_sub(before)
+        } else if let Command::InitProducer(init) = command
+            && self.existing_stream(init.stream_id).is_ok_and(|stream| adds_producer(stream, init))
+        {
+            PRODUCER_BYTES
+        } else {
+            0
+        }
+    }
+}
+
+/// A stream at its producer limit replaces an idle producer or refuses the command.
+fn adds_producer(stream: &Stream, init: &InitProducer) -> bool {
+    let mut producers = stream.producers.iter();
+    init.resume_sequence.is_none()
+        && stream.producers.len() < PRODUCERS_PER_STREAM_MAX
+        && !producers.any(|(_, known)| known.identity == init.identity && known.name == init.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::pb::stored::v1 as stored;
+    use pyramid_protocol::pb::stored::v1::Subscription;
+    use pyramid_protocol::pb::v1::{Parking, Position, Skip, StreamPermissions};
+
+    use super::*;
+    use crate::ControlOutcome;
+    use crate::fixture::{
+        ORDERS, TestLog, commit, create, delete, init_producer, key_stored, object, seal, trim,
+    };
+    use crate::size::{
+        DELETED_STREAM_BYTES, GRANT_BYTES, POSITION_BYTES, SKIP_BYTES, STRING_BYTES,
+        SUBSCRIPTION_BYTES,
+    };
+
+    fn to_strings(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(|text| (*text).to_owned()).collect()
+    }
+
+    fn put_readers(readers: &[&str]) -> Command {
+        let permissions = Some(StreamPermissions {
+            readers: to_strings(readers),
+            ..StreamPermissions::default()
+        });
+        let put =
+            PutStream { object: object(1), stream_id: ORDERS, permissions, ..Default::default() };
+        Command::PutStream(put)
+    }
+
+    fn put_subscription(streams: &[&str]) -> Command {
+        let subscription = Subscription {
+            object: object(1),
+            name: "s".into(),
+            streams: to_strings(streams),
+            service_accounts: to_strings(&["x"]),
+            start_from: 1,
+            mode: 1,
+            ..Subscription::default()
+        };
+        let subscription = Some(subscription);
+        Command::PutSubscription(stored::PutSubscription { subscription, expected: None })
+    }
+
+    fn with_skip_and_parking(mut command: Command) -> Command {
+        let Command::PutSubscription(put) = &mut command else { panic!("not a subscription") };
+        let subscription = put.subscription.as_mut().unwrap();
+        let at = Some(Position { stream_id: ORDERS, epoch: 0, offset: 0 });
+        subscription.skips =
+            vec![Skip { stream: "b".into(), at, resume_at: None, reason: "r".into() }];
+        subscription.retry_token = "t".into();
+        subscription.parking = Some(Parking { stream: "p".into(), in_a_row_max: 1 });
+        command
+    }
+
+    #[test]
+    fn growth_is_predicted_exactly() {
+        let mut log = TestLog::with_orders(0);
+        let string = STRING_BYTES + 1;
+        for (command, expected) in [
+            (create("second", 12), STREAM_BYTES),
+            (put_readers(&["x", "y"]), 2 * string),
+            (put_readers(&["x", "z"]), 0),
+            (put_readers(&["x"]), 0),
+            (
+                put_subscription(&["a"]),
+                SUBSCRIPTION_BYTES + 2 * string + GRANT_BYTES + POSITION_BYTES,
+            ),
+            (put_subscription(&["a", "b"]), string + POSITION_BYTES),
+            (put_subscription(&["b"]), 0),
+            (with_skip_and_parking(put_subscription(&["b"])), SKIP_BYTES + 4),
+            (init_producer(ORDERS, "p", 70, Some(0)), 0),
+            (init_producer(ORDERS, "p", 70, None), PRODUCER_BYTES),
+            (init_producer(ORDERS, "p", 71, None), 0),
+            (init_producer(99, "p", 72, None), 0),
+            (delete(12), 0),
+        ] {
+            let (before, predicted) = (log.state.memory_bytes(), log.state.growth_bytes(&command));
+            log.command(command.clone());
+            let grown = log.state.memory_bytes().saturating_sub(before);
+            assert_eq!((predicted, grown), (expected, expected), "{command:?}");
+        }
+    }
+
+    #[test]
+    fn trimming_and_deleting_release_memory() {
+        let mut log = TestLog::with_orders(1);
+        log.command(key_stored(ORDERS, 3));
+        let ControlOutcome::Sealed { intent } = log.command(seal(ORDERS, 0, 1)) else {
+            panic!("not sealed");
+        };
+        for (command, expected) in [
+            (
+                Command::ChunkCommitted(commit(intent, 0, 1, (0, 1))),
+                (STREAM_BYTES, REFERENCE_BYTES),
+            ),
+            (trim(ORDERS, 1), (STREAM_BYTES, 0)),
+            (delete(ORDERS), (DELETED_STREAM_BYTES, 0)),
+        ] {
+            assert_eq!(log.state.growth_bytes(&command), 0, "{command:?}");
+            log.command(command);
+            let restored = State::decode(&log.state.encode()).unwrap();
+            let sizes = [&log.state, &restored].map(|it| (it.memory_bytes(), it.index_bytes()));
+            assert_eq!(sizes, [expected; 2]);
+        }
+    }
+}

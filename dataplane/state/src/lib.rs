@@ -1,0 +1,251 @@
+//! The Writer's log [entries](entry), and [`State`], the replicated state machine that applies them.
+//!
+//! [`State::apply`] makes every decision. It uses no clock, randomness or I/O, so replicas that
+//! apply the same entries are equal. A refusal is an [`AppendOutcome`] and changes nothing.
+//!
+//! An append is checked in this order: stream id, duplicate, drained flag, revision and closed flag,
+//! producer, expectation. If all checks pass, it is written.
+//!
+//! State knows a stream's offsets, but only the live index knows the batch boundaries. So apply
+//! does **not** check that a `Seal` covers whole batches; the proposer takes the range from
+//! `LiveIndex::seal_range`. Apply cannot check it, because a replica that started from a published
+//! snapshot has no live index for the snapshot's records and would decide differently from the
+//! others. Such a replica must not lead before it has applied `complete_at`, so the proposer always
+//! knows the boundaries. This never affects a single replica, which starts from its own checkpoint.
+//! Batch boundaries never change once applied, so what the proposer saw still holds in apply.
+//!
+//! Cloning is cheap: a clone shares all parts with the original until they change.
+
+mod control;
+mod data;
+pub mod entry;
+mod extents;
+pub mod fields;
+#[cfg(feature = "testing")]
+pub mod fixture;
+#[cfg(feature = "testing")]
+pub mod fuzz;
+mod growth;
+mod image;
+mod index;
+pub mod live_index;
+mod outcome;
+mod positions;
+mod producers;
+mod size;
+mod skips;
+mod stream;
+mod subscriptions;
+pub mod view;
+
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use pyramid_protocol::pb::stored::v1::{self as stored, ProducerBatch};
+use pyramid_protocol::{LogId, Offset, StreamId};
+
+pub use self::control::IDENTITY_BYTES_MAX;
+pub use self::data::{
+    CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, NODE_IDS_PER_EPOCH, State, generation, history_id,
+};
+use self::entry::{Entry, Op, Stamp};
+pub use self::extents::{Extent, Extents};
+pub use self::image::ImageError;
+pub use self::outcome::{
+    AppendOutcome, AppendPosition, AppendRefusal, ApplyResult, ControlOutcome, ControlRefusal,
+    ProducerSession, StateChange, StreamEndUpdate, WrittenBatch,
+};
+use self::producers::DuplicateCheck;
+pub use self::producers::{Producer, Producers, is_ended, producer_id};
+pub use self::size::REFERENCE_BYTES;
+pub use self::skips::check_skips_and_parking;
+pub use self::stream::{
+    DIGEST_LEN, DeletingStream, FIRST_DIGEST, FIRST_REVISION, Stream, StreamCursor, WRAPPED_KEY_LEN,
+};
+pub use self::subscriptions::namespace;
+
+impl State {
+    /// Applies the next entry of the log.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `at` does not directly follow the last applied entry.
+    pub fn apply(&mut self, at: LogId, entry: &Entry) -> ApplyResult {
+        if let Some(last) = self.applied {
+            assert!(
+                at.term >= last.term && last.index.checked_add(1) == Some(at.index),
+                "entry {at:?} does not follow {last:?}"
+            );
+        }
+        self.applied = Some(at);
+        let mut applied = ApplyResult {
+            at,
+            voided: false,
+            outcomes: Vec::new(),
+            control: None,
+            written: Vec::new(),
+            grown: Vec::new(),
+            change: None,
+        };
+        match entry {
+            Entry::Batch { stamp, ops, .. } => {
+                if self.accept(at, *stamp) {
+                    self.append_all(ops, &mut applied);
+                } else {
+                    applied.voided = true;
+                    applied.outcomes =
+                        vec![AppendOutcome::Refused(AppendRefusal::Voided); ops.len()];
+                }
+            }
+            Entry::Control { stamp, command } => {
+                let outcome = if self.accept(at, *stamp) {
+                    self.control(at, command, &mut applied.change)
+                } else {
+                    applied.voided = true;
+                    Err(ControlRefusal::Voided)
+                };
+                if let Some(change) = &applied.change {
+                    self.prune_positions(change);
+                }
+                applied.control = Some(outcome.unwrap_or_else(ControlOutcome::Refused));
+            }
+            Entry::Blank => {}
+            Entry::Membership(membership) => self.set_membership(at, membership),
+        }
+        applied
+    }
+
+    /// Accepts an entry if it is the next one in the appender's numbering, and returns whether it
+    /// was. Log time and running time then advance to the entry's, but never move backwards.
+    fn accept(&mut self, at: LogId, stamp: Stamp) -> bool {
+        let number = self.last_number(at.term).checked_add(1);
+        if stamp.term != at.term || number != Some(stamp.number) {
+            return false;
+        }
+        self.time_ms = self.time_ms.max(stamp.time_ms);
+        self.running_ms = self.running_ms.max(stamp.running_ms);
+        self.entry_term = at.term;
+        self.entry_number = stamp.number;
+        true
+    }
+
+    fn set_membership(&mut self, at: LogId, membership: &stored::Membership) {
+        if let Some((_, before)) = &self.membership {
+            let kept: BTreeSet<u64> = membership.nodes.iter().map(|node| node.id).collect();
+            let removed = before.nodes.iter().map(|node| node.id).filter(|id| !kept.contains(id));
+            let removed: Vec<u64> = removed.collect();
+            if !removed.is_empty() {
+                Arc::make_mut(&mut self.removed_node_ids).extend(removed);
+            }
+        }
+        self.membership = Some((at, Arc::new(membership.clone())));
+    }
+
+    fn append_all(&mut self, ops: &[Op], applied: &mut ApplyResult) {
+        applied.outcomes.reserve_exact(ops.len());
+        let mut ends: BTreeMap<StreamId, Offset> = BTreeMap::new();
+        for (place, op) in (0..).zip(ops) {
+            let outcome = self.append(op);
+            if let AppendOutcome::Appended(AppendPosition { first, next, time_ms, .. }) = outcome {
+                applied.written.push(WrittenBatch {
+                    stream_id: op.stream_id,
+                    op: place,
+                    base: first,
+                    record_count: op.record_count,
+                    len_bytes: op.data_len,
+                    time_ms,
+                });
+                ends.insert(op.stream_id, next);
+            }
+            applied.outcomes.push(outcome);
+        }
+        applied.grown =
+            ends.into_iter().map(|(stream_id, next)| StreamEndUpdate { stream_id, next }).collect();
+    }
+
+    fn append(&mut self, op: &Op) -> AppendOutcome {
+        let (epoch, time_ms, running_ms) = (self.epoch, self.time_ms, self.running_ms);
+        let Some(stream) = self.streams.stream(op.stream_id) else {
+            return AppendOutcome::Refused(AppendRefusal::NoStream);
+        };
+        match op.producer.map(|producer| stream.producers.check_duplicate(producer, op)) {
+            Some(DuplicateCheck::Recent(batch)) => {
+                return AppendOutcome::Duplicate(Some(AppendPosition {
+                    first: Offset::new(batch.first_offset),
+                    next: Offset::new(batch.first_offset.saturating_add(batch.record_count.into())),
+                    // The batch has survived every recovery, so its position is valid now.
+                    epoch,
+                    time_ms: batch.append_time_ms,
+                }));
+            }
+            Some(DuplicateCheck::Expired) => return AppendOutcome::Duplicate(None),
+            Some(DuplicateCheck::New) | None => {}
+        }
+        if self.drained_index.is_some() {
+            return AppendOutcome::Refused(AppendRefusal::Drained);
+        }
+        let next = match check_append(stream, op, epoch) {
+            Ok(next) => next,
+            Err(refused) => return AppendOutcome::Refused(refused),
+        };
+        let Some(stream) = self.streams.stream_mut(op.stream_id) else {
+            return AppendOutcome::Refused(AppendRefusal::NoStream);
+        };
+        let first = stream.next;
+        stream.next = next;
+        stream.last_time_ms = time_ms;
+        if let Some(producer) = op.producer {
+            let batch = ProducerBatch {
+                epoch: producer.epoch(),
+                first_sequence: producer.first_sequence(),
+                record_count: op.record_count,
+                first_offset: first.get(),
+                append_time_ms: time_ms,
+                records_crc32c: op.records_crc32c,
+            };
+            Arc::make_mut(&mut stream.producers).record_batch(producer.id(), op, batch, running_ms);
+        }
+        AppendOutcome::Appended(AppendPosition { first, next, epoch, time_ms })
+    }
+}
+
+/// Checks an append that is not a duplicate, and returns the offset at which the stream would end.
+/// The order of the checks determines which refusal is returned.
+fn check_append(stream: &Stream, op: &Op, epoch: u32) -> Result<Offset, AppendRefusal> {
+    if op.stream_revision != stream.revision {
+        return Err(AppendRefusal::StaleRevision { revision: stream.revision });
+    }
+    if stream.closed {
+        return Err(AppendRefusal::Closed);
+    }
+    if let Some(producer) = op.producer {
+        if is_ended(producer.id(), epoch) {
+            return Err(AppendRefusal::Recovered);
+        }
+        stream.producers.check(producer, op)?;
+        producer
+            .first_sequence()
+            .checked_add(op.record_count.into())
+            .ok_or(AppendRefusal::Overflow)?;
+    }
+    if let Some(expectation) = op.expectation {
+        if expectation.epoch() > epoch {
+            return Err(AppendRefusal::EpochAhead { epoch, expected: expectation.epoch() });
+        }
+        match stream.safe_since(expectation.epoch()) {
+            Some(safe) if expectation.offset() > safe => {
+                return Err(AppendRefusal::EpochChanged { safe });
+            }
+            Some(_) | None => {}
+        }
+        if expectation.offset() != stream.next {
+            return Err(AppendRefusal::WrongOffset { next: stream.next });
+        }
+    }
+    stream.next.advance(op.record_count.into()).ok_or(AppendRefusal::Overflow)
+}

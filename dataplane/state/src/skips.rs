@@ -1,0 +1,191 @@
+//! The rules for a subscription's skips, retry token and parking stream.
+
+use pyramid_protocol::limits::{
+    PARKED_IN_A_ROW_MAX, RETRY_TOKEN_BYTES_MAX, SKIP_REASON_BYTES_MAX, SKIPS_MAX,
+};
+use pyramid_protocol::pb::stored::v1::Subscription;
+use pyramid_protocol::pb::v1::{self as pb, Skip};
+use pyramid_protocol::{Position, PositionToken, StreamName};
+
+use super::stream::Stream;
+
+/// Validates the skips, the retry token and the parking stream of a subscription.
+///
+/// # Errors
+///
+/// Returns a message for the user.
+pub(crate) fn check_skips_and_parking(subscription: &Subscription) -> Result<(), String> {
+    let Subscription { streams, skips, retry_token, parking, .. } = subscription;
+    if skips.len() > SKIPS_MAX {
+        return Err(format!(
+            "the subscription has reached its limit of {SKIPS_MAX} skips; remove one that is no \
+             longer needed with `pyramid sub unskip`"
+        ));
+    }
+    let mut previous: Option<&Skip> = None;
+    for skip in skips {
+        let at = PositionToken(check_skip(skip).map_err(|error| format!("skips: {error}"))?);
+        if previous.replace(skip).is_some_and(|previous| previous.sort_key() >= skip.sort_key()) {
+            return Err(format!(
+                "there is already a skip at position {at}; to replace it, first remove it with \
+                 `pyramid sub unskip`"
+            ));
+        }
+    }
+    if retry_token.len() > RETRY_TOKEN_BYTES_MAX {
+        return Err(format!("retry_token: must be at most {RETRY_TOKEN_BYTES_MAX} bytes long"));
+    }
+    let Some(pb::Parking { stream, in_a_row_max }) = parking else { return Ok(()) };
+    stream.parse::<StreamName>().map_err(|error| format!("parking: {error}"))?;
+    if streams.contains(stream) {
+        return Err(format!(
+            "the subscription cannot park records in its own stream {stream:?}; choose another one"
+        ));
+    }
+    if !(1..=PARKED_IN_A_ROW_MAX).contains(in_a_row_max) {
+        return Err(format!("parking: in_a_row_max must be from 1 to {PARKED_IN_A_ROW_MAX}"));
+    }
+    Ok(())
+}
+
+/// Validates a skip, and returns its position.
+fn check_skip(skip: &Skip) -> Result<Position, String> {
+    skip.stream.parse::<StreamName>().map_err(|error| error.to_string())?;
+    if skip.reason.len() > SKIP_REASON_BYTES_MAX {
+        return Err(format!("a reason must be at most {SKIP_REASON_BYTES_MAX} bytes long"));
+    }
+    let position = |it: pb::Position| Position::try_from(it).map_err(|error| error.to_string());
+    skip.resume_at.map(position).transpose()?;
+    position(skip.at.ok_or("a skip needs the position `at`")?)
+}
+
+impl Stream {
+    /// Returns the skips that a pusher applies to this stream, if `epoch` is the current one.
+    pub(crate) fn assigned_skips(&self, skips: &[Skip], epoch: u32) -> Vec<Skip> {
+        let mut assigned = Vec::new();
+        for skip in skips.iter().filter(|skip| skip.stream == self.name.as_str()) {
+            let (Some(at), resume_at) = (skip.at, skip.resume_at) else { continue };
+            let skip_at = |at| Skip { at: Some(at), resume_at, ..Skip::default() };
+            if resume_at.is_some() {
+                // It names a position that this stream does not contain, possibly with another id.
+                assigned.push(skip_at(at));
+            } else if self.can_contain_record(at, epoch) {
+                assigned.extend([at, pb::Position { epoch, ..at }].map(skip_at));
+            }
+        }
+        assigned.sort_by_key(|skip| (skip.sort_key(), skip.resume_at.is_some()));
+        assigned.dedup();
+        assigned
+    }
+
+    /// Returns whether the offset of `at` still names the same record. The safe offset is a valid
+    /// position, but the record there was lost, and another one may have replaced it.
+    fn can_contain_record(&self, at: pb::Position, epoch: u32) -> bool {
+        at.stream_id == self.id.get()
+            && at.epoch <= epoch
+            && self.safe_since(at.epoch).is_none_or(|safe| at.offset < safe.get())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::pb::stored::v1::SafeOffset;
+
+    use super::*;
+    use crate::fixture::{ORDERS, TestLog};
+
+    fn position(stream_id: u64, epoch: u32, offset: u64) -> pb::Position {
+        pb::Position { stream_id, epoch, offset }
+    }
+
+    fn skip(at: pb::Position) -> Skip {
+        Skip { stream: "orders".into(), at: Some(at), resume_at: None, reason: "bad".into() }
+    }
+
+    /// Returns the assigned skips in epoch 2. Recoveries have kept 5 and then 8 records.
+    fn assigned(skips: &[Skip]) -> Vec<Skip> {
+        let log = TestLog::with_orders(10).recovered(|image| {
+            image.epoch = 2;
+            image.streams[0].safe_offsets =
+                vec![SafeOffset { epoch: 1, offset: 5 }, SafeOffset { epoch: 2, offset: 8 }];
+        });
+        log.orders().assigned_skips(skips, log.state.epoch())
+    }
+
+    #[test]
+    fn skip_applies_only_while_it_names_the_same_record() {
+        for (epoch, offset, epochs) in [
+            (0, 4, &[0, 2][..]),
+            (0, 5, &[]),
+            (0, 7, &[]),
+            (1, 7, &[1, 2]),
+            (1, 8, &[]),
+            (2, 9, &[2]),
+            (3, 0, &[]),
+        ] {
+            let at = |epoch| position(ORDERS, epoch, offset);
+            let expected = epochs.iter().map(|it| Skip { at: Some(at(*it)), ..Skip::default() });
+            let expected: Vec<_> = expected.collect();
+            assert_eq!(assigned(&[skip(at(epoch))]), expected, "{epoch}:{offset}");
+        }
+        assert_eq!(assigned(&[skip(position(ORDERS + 1, 2, 0))]), []);
+        assert_eq!(
+            assigned(&[Skip { stream: "other".into(), ..skip(position(ORDERS, 2, 0)) }]),
+            []
+        );
+    }
+
+    #[test]
+    fn record_that_is_skipped_in_two_epochs_is_listed_once_per_epoch() {
+        let skips = [0, 2].map(|epoch| skip(position(ORDERS, epoch, 1)));
+        let positions: Vec<_> = assigned(&skips).iter().map(|skip| skip.at).collect();
+        assert_eq!(positions, skips.map(|skip| skip.at));
+    }
+
+    #[test]
+    fn move_keeps_its_exact_position() {
+        let resume_at = Some(position(ORDERS, 2, 5));
+        for at in [position(ORDERS + 1, 0, 3), position(ORDERS, 0, 9), position(ORDERS, 0, 1)] {
+            let expected = Skip { at: Some(at), resume_at, ..Skip::default() };
+            assert_eq!(assigned(&[Skip { resume_at, ..skip(at) }]), [expected]);
+        }
+    }
+
+    #[test]
+    fn skips_retry_token_and_parking_are_limited() {
+        let skips = (0..SKIPS_MAX as u64).map(|offset| Skip {
+            reason: "r".repeat(SKIP_REASON_BYTES_MAX),
+            ..skip(position(ORDERS, 0, offset))
+        });
+        let largest = Subscription {
+            streams: vec!["orders".into()],
+            skips: skips.collect(),
+            retry_token: "t".repeat(RETRY_TOKEN_BYTES_MAX),
+            parking: Some(pb::Parking { stream: "p".into(), in_a_row_max: PARKED_IN_A_ROW_MAX }),
+            ..Subscription::default()
+        };
+        let check = |change: fn(&mut Subscription)| {
+            let mut subscription = largest.clone();
+            change(&mut subscription);
+            check_skips_and_parking(&subscription)
+        };
+        let refused = |change: fn(&mut Subscription), expected: &str| {
+            let error = check(change).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        };
+        assert_eq!(check(|_| {}), Ok(()));
+        assert_eq!(check(|it| it.parking.as_mut().unwrap().in_a_row_max = 1), Ok(()));
+        refused(|it| it.skips.push(skip(position(ORDERS, 1, 0))), "limit of 100 skips");
+        refused(|it| it.skips[1].at = it.skips[0].at, "already a skip at position");
+        refused(|it| it.skips[0].reason.push('r'), "at most 256 bytes");
+        refused(|it| it.skips[0].stream.clear(), "must not be empty");
+        refused(|it| it.skips[0].at = None, "needs the position");
+        refused(|it| it.skips[0].at = Some(position(0, 0, 0)), "invalid stream id");
+        refused(|it| it.skips[0].resume_at = Some(position(0, 0, 0)), "invalid stream id");
+        refused(|it| it.retry_token.push('t'), "at most 64 bytes");
+        refused(|it| it.parking.as_mut().unwrap().stream.clear(), "must not be empty");
+        refused(|it| it.parking.as_mut().unwrap().stream = "orders".into(), "its own stream");
+        refused(|it| it.parking.as_mut().unwrap().in_a_row_max = 0, "from 1 to 1000");
+        refused(|it| it.parking.as_mut().unwrap().in_a_row_max += 1, "from 1 to 1000");
+    }
+}

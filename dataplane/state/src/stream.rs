@@ -1,0 +1,395 @@
+//! The state of one [`Stream`], and the sharded map of all streams.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use pyramid_protocol::checksum::crc32c;
+use pyramid_protocol::pb::stored::v1::{
+    ChunkRef, GarbageRange, ObjectRef, OpenSeal, PageRef, SafeOffset, WrappedKey,
+};
+use pyramid_protocol::pb::v1::{StreamPermissions, StreamSettings};
+use pyramid_protocol::{Offset, StreamId, StreamName};
+
+use super::extents::Extents;
+use super::producers::Producers;
+use super::size::{DELETED_STREAM_BYTES, PRODUCER_BYTES, STREAM_BYTES, permissions_bytes};
+
+/// The length in bytes of a 32-byte key after AES-256 key wrap.
+pub const WRAPPED_KEY_LEN: usize = 40;
+
+/// The length of a stream's running digest in bytes.
+pub const DIGEST_LEN: usize = 32;
+
+/// The digest before the first batch.
+pub const FIRST_DIGEST: [u8; DIGEST_LEN] = [0; DIGEST_LEN];
+
+/// The revision of a new stream.
+pub const FIRST_REVISION: u32 = 1;
+
+/// The replicated state of one stream.
+///
+/// `first <= next` and `shipped <= sealed() <= next`. `first` may be above `shipped`, because a
+/// trimmed range is shipped like any other.
+///
+/// Only `State::apply` changes a stream. An `Arc<Stream>` is an immutable snapshot.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Stream {
+    /// The stream id, which is never reused.
+    pub id: StreamId,
+    /// The name, which is unique among existing streams.
+    pub name: StreamName,
+    /// The Kubernetes object that last declared the stream.
+    pub object: ObjectRef,
+    /// The epoch in which the stream was created.
+    pub created_epoch: u32,
+    /// The log index of the entry that created the stream.
+    pub created_index: u64,
+    /// Whether appends are refused.
+    pub closed: bool,
+    /// A counter that is incremented whenever the stream is closed or reopened.
+    pub revision: u32,
+    /// The offset of the oldest retained record.
+    pub first: Offset,
+    /// The offset that the next record gets.
+    pub next: Offset,
+    /// Records below this offset are in committed chunks. All others are live.
+    pub shipped: Offset,
+    /// The log time of the newest append in milliseconds since the Unix epoch, or 0 if none.
+    pub last_time_ms: u64,
+    /// The chunking and retention settings.
+    pub settings: StreamSettings,
+    /// The access control lists.
+    pub permissions: Arc<StreamPermissions>,
+    /// All generations of the stream key, wrapped by the KEK that also encrypts the key object.
+    pub wrapped_key: WrappedKey,
+    /// The random name suffix (`r`) of the key object. If it is `None`, the key object must be
+    /// stored before the next chunk.
+    pub key_object_r: Option<u64>,
+    /// The random name suffix (`r`) of the previous key object, until that object is deleted.
+    pub replaced_key_r: Option<u64>,
+    /// The index pages, which refer to the older chunks.
+    pub pages: Extents<PageRef>,
+    /// The committed chunks after the last page.
+    pub chunks: Extents<ChunkRef>,
+    /// The number of times that a part of `pages` or `chunks` was replaced.
+    pub index_revision: u64,
+    /// The ranges with objects that await deletion, sorted by index. Apply adds at most four.
+    pub garbage: Vec<GarbageRange>,
+    /// The sealed ranges that are not committed yet. They are contiguous and start at `shipped`.
+    pub open_seals: Vec<OpenSeal>,
+    /// The idempotent producers.
+    pub producers: Arc<Producers>,
+    /// The stream digest after the newest chunk.
+    pub last_digest: [u8; DIGEST_LEN],
+    /// The offsets at which recoveries have cut the stream, sorted by epoch.
+    pub safe_offsets: Vec<SafeOffset>,
+}
+
+impl Stream {
+    fn size(&self) -> StreamsSize {
+        let memory_bytes = STREAM_BYTES
+            + self.wrapped_key.wrapped.len().saturating_sub(WRAPPED_KEY_LEN)
+            + permissions_bytes(&self.permissions)
+            + self.producers.len() * PRODUCER_BYTES;
+        StreamsSize { memory_bytes, chunks: self.chunks.len(), pages: self.pages.len() }
+    }
+
+    /// Returns the offset up to which the stream is sealed. The next seal starts there.
+    #[must_use]
+    pub fn sealed(&self) -> Offset {
+        self.open_seals.last().map_or(self.shipped, |seal| Offset::new(seal.next_offset))
+    }
+
+    /// Returns the offset up to which a position from `epoch` is valid: the smallest safe offset
+    /// recorded since. `None` means that no record was lost since, so every position is valid.
+    #[must_use]
+    pub fn safe_since(&self, epoch: u32) -> Option<Offset> {
+        let since = self.safe_offsets.iter().filter(|safe| safe.epoch > epoch);
+        since.map(|safe| safe.offset).min().map(Offset::new)
+    }
+
+    /// Returns the open seal with this intent.
+    #[must_use]
+    pub fn open_seal(&self, intent: u64) -> Option<&OpenSeal> {
+        self.open_seals.iter().find(|seal| seal.intent == intent)
+    }
+
+    /// Commits a chunk. The caller has verified that it matches the first open seal.
+    pub(super) fn commit(&mut self, chunk: ChunkRef, digest_after: [u8; DIGEST_LEN]) {
+        self.open_seals.remove(0);
+        self.shipped = Offset::new(chunk.next_offset);
+        self.chunks.push(chunk);
+        self.last_digest = digest_after;
+    }
+}
+
+/// The number of shards. A clone copies this many pointers, and the first change after it copies
+/// one shard.
+const SHARDS: u32 = 256;
+
+/// The position of a background task that visits all streams in turn.
+#[derive(Debug, Default)]
+pub struct StreamCursor(u8);
+
+/// A deleted stream that may still have objects in the object store.
+///
+/// State no longer has its chunks, so no new reader gets their locations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeletingStream {
+    /// The log index of the deletion.
+    pub index: u64,
+    /// The [running time](super::State::running_ms) at the deletion.
+    pub deleted_ms: u64,
+    /// The number of objects that State knew of: chunks, pages and the key object.
+    pub object_count: u64,
+    /// Whether an upload may have started. If not, the stream has no objects and no chunk readers.
+    pub had_uploads: bool,
+    /// Whether the stream had records, which the archive may hold.
+    pub had_records: bool,
+}
+
+/// All streams by id and by name, and the ids of deleted streams, in copy-on-write shards.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct StreamShards {
+    shards: Vec<Arc<StreamShard>>,
+    size: StreamsSize,
+}
+
+/// What some streams keep in memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct StreamsSize {
+    /// The estimated memory of the streams and of deleted ids, without chunks and pages.
+    pub(super) memory_bytes: usize,
+    /// The number of chunks that are in no page.
+    pub(super) chunks: usize,
+    pub(super) pages: usize,
+}
+
+impl StreamsSize {
+    fn update(&mut self, before: Self, after: Self) {
+        self.memory_bytes = self.memory_bytes - before.memory_bytes + after.memory_bytes;
+        self.chunks = self.chunks - before.chunks + after.chunks;
+        self.pages = self.pages - before.pages + after.pages;
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+struct StreamShard {
+    /// The streams whose id maps to this shard.
+    streams: BTreeMap<StreamId, Arc<Stream>>,
+    /// The subset of `streams` with open seals.
+    pending: BTreeSet<StreamId>,
+    /// The ids of deleted streams that map to this shard.
+    deleted: BTreeSet<StreamId>,
+    /// The subset of `deleted` that may still have objects.
+    deleting: BTreeMap<StreamId, DeletingStream>,
+    /// The names that map to this shard. Their streams may be in any shard.
+    names: BTreeMap<StreamName, StreamId>,
+}
+
+impl Default for StreamShards {
+    fn default() -> Self {
+        Self {
+            shards: (0..SHARDS).map(|_| Arc::new(StreamShard::default())).collect(),
+            size: StreamsSize::default(),
+        }
+    }
+}
+
+impl StreamShards {
+    pub(super) fn stream(&self, id: StreamId) -> Option<&Arc<Stream>> {
+        self.shard(id).streams.get(&id)
+    }
+
+    /// Returns the stream for modification. It is copied first if a clone or a reader shares it.
+    /// Changes to its key, permissions, seals, chunks or number of producers must use
+    /// [`StreamShards::resize`].
+    pub(super) fn stream_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
+        self.shard_mut(id).streams.get_mut(&id).map(Arc::make_mut)
+    }
+
+    /// Modifies a stream, and updates the memory estimate and the set of pending streams.
+    pub(super) fn resize<T>(
+        &mut self,
+        id: StreamId,
+        change: impl FnOnce(&mut Stream) -> T,
+    ) -> Option<T> {
+        let stream = self.stream_mut(id)?;
+        let before = stream.size();
+        let result = change(stream);
+        let (after, is_pending) = (stream.size(), !stream.open_seals.is_empty());
+        self.size.update(before, after);
+        self.set_pending(id, is_pending);
+        Some(result)
+    }
+
+    fn set_pending(&mut self, id: StreamId, is_pending: bool) {
+        let pending = &mut self.shard_mut(id).pending;
+        if is_pending {
+            pending.insert(id);
+        } else {
+            pending.remove(&id);
+        }
+    }
+
+    pub(super) fn size(&self) -> StreamsSize {
+        self.size
+    }
+
+    pub(super) fn id(&self, name: &StreamName) -> Option<StreamId> {
+        self.shards.get(name_shard(name)).and_then(|shard| shard.names.get(name)).copied()
+    }
+
+    pub(super) fn is_deleted(&self, id: StreamId) -> bool {
+        self.shard(id).deleted.contains(&id)
+    }
+
+    /// Adds a stream whose id and name are free.
+    pub(super) fn insert(&mut self, stream: Stream) {
+        let (id, name) = (stream.id, stream.name.clone());
+        self.size.update(StreamsSize::default(), stream.size());
+        self.names_mut(&name).insert(name, id);
+        self.set_pending(id, !stream.open_seals.is_empty());
+        self.shard_mut(id).streams.insert(id, Arc::new(stream));
+    }
+
+    /// Removes a stream, and records its id and whether it had objects.
+    pub(super) fn delete(
+        &mut self,
+        id: StreamId,
+        index: u64,
+        deleted_ms: u64,
+    ) -> Option<Arc<Stream>> {
+        // Look it up first, so that an unknown id does not copy the shard.
+        self.stream(id)?;
+        let stream = self.shard_mut(id).streams.remove(&id)?;
+        self.size.update(stream.size(), StreamsSize::default());
+        self.names_mut(&stream.name).remove(&stream.name);
+        self.set_pending(id, false);
+        self.insert_deleted(id);
+        let objects =
+            stream.chunk_count() + stream.pages.len() as u64 + u64::from(stream.has_key_object());
+        let deleting = DeletingStream {
+            index,
+            deleted_ms,
+            object_count: objects,
+            had_uploads: objects > 0 || !stream.open_seals.is_empty(),
+            had_records: stream.next > Offset::START,
+        };
+        self.insert_deleting(id, deleting);
+        Some(stream)
+    }
+
+    pub(super) fn insert_deleting(&mut self, id: StreamId, deleting: DeletingStream) {
+        self.shard_mut(id).deleting.insert(id, deleting);
+    }
+
+    /// Records that all objects of a deleted stream are gone. Returns whether that is a change.
+    pub(super) fn objects_deleted(&mut self, id: StreamId) -> bool {
+        // Look it up first, so that a repeated command does not copy the shard.
+        self.deleting(id).is_some() && self.shard_mut(id).deleting.remove(&id).is_some()
+    }
+
+    pub(super) fn deleting(&self, id: StreamId) -> Option<&DeletingStream> {
+        self.shard(id).deleting.get(&id)
+    }
+
+    pub(super) fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &DeletingStream)> {
+        self.shards.iter().flat_map(|shard| shard.deleting.iter().map(|(id, item)| (*id, item)))
+    }
+
+    pub(super) fn insert_deleted(&mut self, id: StreamId) {
+        self.size.memory_bytes += DELETED_STREAM_BYTES;
+        self.shard_mut(id).deleted.insert(id);
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.shards.iter().flat_map(|shard| shard.streams.values())
+    }
+
+    /// Returns the streams of the shards from `cursor` on, until there are `len_min` of them or all.
+    pub(super) fn next_slice(&self, cursor: &mut StreamCursor, len_min: usize) -> Vec<Arc<Stream>> {
+        let mut slice = Vec::new();
+        for shard in self.shards.iter().cycle().skip(cursor.0.into()).take(self.shards.len()) {
+            slice.extend(shard.streams.values().cloned());
+            cursor.0 = cursor.0.wrapping_add(1);
+            if slice.len() >= len_min {
+                break;
+            }
+        }
+        slice
+    }
+
+    pub(super) fn pending(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.shards.iter().flat_map(|shard| &shard.pending).filter_map(|id| self.stream(*id))
+    }
+
+    pub(super) fn deleted(&self) -> impl Iterator<Item = StreamId> {
+        self.shards.iter().flat_map(|shard| shard.deleted.iter().copied())
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.shards.iter().map(|shard| shard.streams.len()).sum()
+    }
+
+    /// Returns the streams whose names start with `prefix` and sort after `after`, in name order.
+    pub(super) fn by_name(
+        &self,
+        prefix: &str,
+        after: Option<&StreamName>,
+    ) -> impl Iterator<Item = &Arc<Stream>> {
+        // A prefix that is not a valid name is either empty or matches no name.
+        let first: Option<StreamName> = prefix.parse().ok();
+        let from = match (&first, after) {
+            (Some(first), Some(after)) if after < first => Bound::Included(first),
+            (_, Some(after)) => Bound::Excluded(after),
+            (Some(first), None) => Bound::Included(first),
+            (None, None) => Bound::Unbounded,
+        };
+        let mut parts: Vec<_> = self
+            .shards
+            .iter()
+            .map(|shard| shard.names.range::<StreamName, _>((from, Bound::Unbounded)))
+            .collect();
+        let mut heads: BinaryHeap<_> = parts
+            .iter_mut()
+            .enumerate()
+            .filter_map(|(part, names)| names.next().map(|(name, id)| Reverse((name, *id, part))))
+            .collect();
+        let prefix = prefix.to_owned();
+        std::iter::from_fn(move || {
+            let Reverse((name, id, part)) = heads.pop()?;
+            if let Some((name, id)) = parts.get_mut(part).and_then(Iterator::next) {
+                heads.push(Reverse((name, *id, part)));
+            }
+            Some((name, id))
+        })
+        .take_while(move |(name, _)| name.as_str().starts_with(&prefix))
+        .filter_map(|(_, id)| self.stream(id))
+    }
+
+    fn shard(&self, id: StreamId) -> &StreamShard {
+        self.shards.get(id_shard(id)).expect("there is a shard for every number below SHARDS")
+    }
+
+    fn shard_mut(&mut self, id: StreamId) -> &mut StreamShard {
+        let shard = self.shards.get_mut(id_shard(id));
+        Arc::make_mut(shard.expect("there is a shard for every number below SHARDS"))
+    }
+
+    fn names_mut(&mut self, name: &StreamName) -> &mut BTreeMap<StreamName, StreamId> {
+        let shard = self.shards.get_mut(name_shard(name));
+        &mut Arc::make_mut(shard.expect("there is a shard for every number below SHARDS")).names
+    }
+}
+
+/// Ids are random, so their low byte works as a hash.
+fn id_shard(id: StreamId) -> usize {
+    usize::from(id.get().to_le_bytes()[0])
+}
+
+fn name_shard(name: &StreamName) -> usize {
+    usize::from(crc32c(name.as_str().as_bytes()).to_le_bytes()[0])
+}

@@ -1,0 +1,6 @@
+//! These tests cover each rule of State, together with the closest case that is refused.
+
+mod append;
+mod control;
+mod images;
+mod shipping;

@@ -1,7 +1,0 @@
-//! These tests cover each rule of State, together with the closest case that is refused.
-
-mod append;
-mod control;
-pub(crate) mod fixture;
-mod images;
-mod shipping;
