@@ -1,6 +1,6 @@
 //! `pyramid recover`: rebuilds a data directory from the object store and the key file.
 //!
-//! The recovery itself is in `pyramid_writer::objects::recover`. This module adds the files that
+//! The recovery itself is in `pyramid_writer::recover`. This module adds the files that
 //! `pyramid dev` needs: the key file and the recorded object store.
 
 use std::fs;
@@ -15,7 +15,7 @@ use pyramid_wal::disk::RealDisk;
 use pyramid_wal::{self as wal, WalIdentity};
 use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};
 use pyramid_writer::log::data_dir::{self, DataDir, DataDirState};
-use pyramid_writer::objects::recover::{
+use pyramid_writer::recover::{
     Error, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource, SkippedObject,
 };
 use serde_json::{Value, json};

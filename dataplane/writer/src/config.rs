@@ -16,7 +16,9 @@ use crate::log::raft::RaftTiming;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
 use crate::objects::archive;
 use crate::objects::checkpointer::CHECKPOINT_BYTES;
-use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY_FACTOR, IndexLimits, ShipperSettings};
+use crate::objects::settings::{
+    CHUNK_BYTES_MAX, CHUNK_MEMORY_FACTOR, IndexLimits, ShipperSettings,
+};
 
 /// The minimum WAL budget. A smaller log would be full before the first stream is created.
 const WAL_BYTES_MIN: u64 = 1 << 20;

@@ -3,14 +3,16 @@
 //!
 //! # Modules
 //!
-//! Each module depends only on the ones above it.
+//! The state machine is in [`pyramid_state`], and the write-ahead log in [`pyramid_wal`]. Each module
+//! here depends only on them and on the modules above it.
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | [`state`] | log entries and the deterministic state machine, without I/O |
-//! | [`log`] | admission, the appender, Raft, the write-ahead log and the disk |
+//! | [`task`] | the names of the background tasks |
+//! | [`log`] | admission, the appender, Raft and the data directory |
 //! | [`metrics`], [`memory`] | counters and histograms; the division of the memory limit |
-//! | [`objects`] | chunks, checkpoints, snapshots, deletion and recovery |
+//! | [`objects`] | chunks, checkpoints, snapshots, the archive and deletion |
+//! | [`recover`] | recovery from the bucket, or from one surviving replica |
 //! | [`member`] | a running replica as the services see it; permissions and leases |
 //! | [`ops`] | health probes and metrics collection |
 //! | [`api`] | the gRPC services and their ports |
@@ -21,9 +23,11 @@
 //!
 //! - `api::append` reads the request from its session, validates it once, and reserves its bytes
 //!   from [`log::admission`].
-//! - [`log::appender`] lets it wait for its turn, and packs it with other appends into one [entry](state::entry).
-//! - [`log::raft`] orders the entry, and [`log::wal`] makes it durable.
-//! - [`state`] applies the entry and decides the outcome, and [`state::view`] wakes readers.
+//! - [`log::appender`] lets it wait for its turn, and packs it with other appends into one
+//!   [entry](pyramid_state::entry).
+//! - [`log::raft`] orders the entry, and [`pyramid_wal`] makes it durable.
+//! - [`pyramid_state`] applies the entry and decides the outcome, and its [view](pyramid_state::view)
+//!   wakes readers.
 //! - The appender returns the outcome to the session, which responds in request order.
 //!
 //! Readers are served from the log ([`log::live`]) until [`objects`] has shipped the records as
@@ -31,7 +35,7 @@
 //! purged.
 //!
 //! The Writer deliberately has no per-reader queue of records and no second copy of the log, and
-//! only [`state`] decides outcomes.
+//! only [`pyramid_state`] decides outcomes.
 
 pub mod api;
 pub mod config;
@@ -43,4 +47,6 @@ pub mod memory;
 pub mod metrics;
 pub mod objects;
 mod ops;
+pub mod recover;
 pub mod replica;
+pub mod task;

@@ -31,7 +31,7 @@ use crate::log::raft::Consensus;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::objects::chunks::ChunkStore;
-use crate::objects::shipper::ShipperHandle;
+use crate::objects::handle::ShipperHandle;
 
 /// How often the free space of the volume is sampled.
 const FREE_DISK_INTERVAL: Duration = Duration::from_secs(10);

@@ -57,6 +57,7 @@ use crate::member::MemberPhase;
 use crate::memory::Memory;
 use crate::objects::keks::SharedKeks;
 use crate::ops::Ops;
+use crate::task::Task;
 
 /// How long shutdown waits for connections to drain.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -133,7 +134,7 @@ async fn serve(
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let Environment { disk, store, keks, clock, entropy, threads, phase, .. } = environment;
-    let Environment { writer, admin, ops, raft, tls, .. } = environment;
+    let Environment { writer, admin, ops, raft, tls, tasks, .. } = environment;
     let directory = DataDir::open(Arc::clone(&disk)).map_err(Error::DataDir)?;
     phase.send_replace(initial_phase(directory.contents()));
     let phases = phase.subscribe();
@@ -152,6 +153,7 @@ async fn serve(
         metrics: Arc::clone(&ops.metrics),
         health_sampler: Arc::clone(&ops.health_sampler),
         raft_port: raft,
+        tasks,
     };
 
     let (requests, mut bootstrap_calls) = mpsc::channel(1);
@@ -265,6 +267,8 @@ pub struct Environment {
     pub tls: Option<Tls>,
     /// The replica publishes its phase here, so that the caller can observe the running member.
     pub phase: watch::Sender<MemberPhase>,
+    /// The background tasks to run. Only tests leave any out.
+    pub tasks: &'static [Task],
 }
 
 /// The addresses on which a replica listens.
@@ -359,6 +363,7 @@ impl Environment {
             raft,
             tls,
             phase: watch::Sender::default(),
+            tasks: Task::ALL,
         };
         Ok((environment, addresses))
     }

@@ -32,8 +32,8 @@ use crate::log::handover;
 use crate::member::lag::LagSnapshot;
 use crate::member::refusals::{bad_request, control_refusal, stream_recreated};
 use crate::member::{Member, MemberPhase, stats};
-use crate::objects::recover;
-use crate::objects::shipper::CHUNK_BYTES_MAX;
+use crate::objects::settings::CHUNK_BYTES_MAX;
+use crate::recover;
 
 /// A request that changes which cluster or epoch a replica belongs to.
 pub struct BootstrapCall {
@@ -212,7 +212,7 @@ impl Admin for AdminService {
         let member = self.member()?;
         let name = parse_name(&name)?;
         member.ensure_leader().await?;
-        let recovery_point_ms = member.shipper.recovery_point_ms();
+        let recovery_point_ms = member.shipper.recovery_point_ms().await;
         let found = member.view.read(|state, live| {
             let stream = state.stream_by_name(&name)?;
             Some(pb::GetStreamConfigResponse {
@@ -302,7 +302,8 @@ impl Admin for AdminService {
         let pb::ListConfigRequest { after, limit } = request.into_inner();
         let member = self.member()?;
         member.ensure_leader().await?;
-        let (limit, recovery_point_ms) = (page_len(limit), member.shipper.recovery_point_ms());
+        let (limit, recovery_point_ms) =
+            (page_len(limit), member.shipper.recovery_point_ms().await);
         let list = member
             .view
             .read(|state, live| list_page(state, live, recovery_point_ms, &after, limit))?;
@@ -516,8 +517,8 @@ fn check_whitespace(name: &str) -> Result<(), Refusal> {
     Err(bad_request(format!("the name {name:?} starts or ends with a space; remove it")))
 }
 
-fn describe_stream(member: &Member, name: &StreamName) -> Option<pb::StreamInfo> {
-    let recovery_point_ms = member.shipper.recovery_point_ms();
+async fn describe_stream(member: &Member, name: &StreamName) -> Option<pb::StreamInfo> {
+    let recovery_point_ms = member.shipper.recovery_point_ms().await;
     member.view.read(|state, live| {
         state.stream_by_name(name).map(|stream| stream_info(state, live, stream, recovery_point_ms))
     })
@@ -572,7 +573,7 @@ async fn put_stream(
         };
         let outcome = outcome?;
         if matches!(outcome, ControlOutcome::Created | ControlOutcome::StreamPut) {
-            let info = describe_stream(member, &name);
+            let info = describe_stream(member, &name).await;
             // A concurrent request may have deleted the stream.
             let info = info.ok_or_else(|| {
                 Refusal::new(Reason::NotFound, "the stream was deleted concurrently")

@@ -137,19 +137,20 @@ pub(super) async fn get(
 ) -> Result<pb::StreamInfo, Refusal> {
     let name = parse_name(&request.stream)?;
     let leadership = member.ensure_readable().await?;
-    let recovery_point_ms = member.shipper.recovery_point_ms();
+    let recovery_point_ms = member.shipper.recovery_point_ms().await;
     // Any permission on a stream allows the caller to see its offsets.
-    let describe = |state: &State, live: &LiveIndex| {
+    let describe = |state: &State, live: &LiveIndex, recovery_point_ms| {
         let stream = state.stream_by_name(&name).filter(|stream| caller.can_see(stream, state));
         let stream = stream.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
         Ok::<_, Refusal>((stream.id, stream_info(state, live, stream, recovery_point_ms)))
     };
-    let (id, info) = member.view.read(describe)?;
+    let (id, info) = member.view.read(|state, live| describe(state, live, recovery_point_ms))?;
     if request.min_next_offset.is_none() {
         return Ok(info);
     }
     wait_for_offset(member, &leadership, id, request.min_next_offset).await?;
-    member.view.read(describe).map(|(_, info)| info)
+    let recovery_point_ms = member.shipper.recovery_point_ms().await;
+    member.view.read(|state, live| describe(state, live, recovery_point_ms)).map(|(_, info)| info)
 }
 
 pub(super) async fn list(
@@ -163,7 +164,7 @@ pub(super) async fn list(
         "" => None,
         name => Some(parse_name(name)?),
     };
-    let (mut streams, recovery_point_ms) = (Vec::new(), member.shipper.recovery_point_ms());
+    let (mut streams, recovery_point_ms) = (Vec::new(), member.shipper.recovery_point_ms().await);
     loop {
         // Scan in slices, because the caller may be allowed to see only a few of many streams.
         let (last, more) = member.view.read(|state, live| {

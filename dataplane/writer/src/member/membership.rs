@@ -151,7 +151,7 @@ impl Member {
             return Ok(());
         }
         let period = self.shipper.period().ok_or_else(|| self.not_leader())?;
-        period.bucket.claim().await.map_err(|error| {
+        period.ownership.claim().await.map_err(|error| {
             let causes = error_chain(&error);
             let refusal =
                 wait(format!("the last replica must first use the object store: {causes}"));

@@ -39,13 +39,13 @@ const ITEM_BYTES: usize = 160;
 const SHARED_BYTES_MIN: usize = entry::ENTRY_BYTES_MAX / 4 * 3;
 
 /// Identifies an entry within its history: its stamp has the leader's clocks in milliseconds.
-pub(super) type EntryDigest = [u8; 32];
+pub(crate) type EntryDigest = [u8; 32];
 
 const MALFORMED: entry::Error = entry::Error::Malformed { what: "the archive object is invalid" };
 
 /// Collects consecutive entries for one object.
 #[derive(Default)]
-pub(super) struct ArchiveBuilder {
+pub(crate) struct ArchiveBuilder {
     entries: Vec<ArchivedEntry>,
     streams: BTreeMap<StreamId, StreamAppends>,
     last: Option<LogId>,
@@ -61,7 +61,7 @@ struct StreamAppends {
 
 impl ArchiveBuilder {
     /// Adds the next entry, which this replica has applied.
-    pub(super) fn push(&mut self, LogEntry { id, payload }: &LogEntry) -> Result<(), entry::Error> {
+    pub(crate) fn push(&mut self, LogEntry { id, payload }: &LogEntry) -> Result<(), entry::Error> {
         let head = Bytes::copy_from_slice(head(payload));
         let mut stream_ids = Vec::new();
         if let Entry::Batch { ops, data, .. } = Entry::decode_up_to(payload, u32::MAX)? {
@@ -97,12 +97,12 @@ impl ArchiveBuilder {
         self.streams.keys().copied().collect()
     }
 
-    pub(super) fn last(&self) -> Option<LogId> {
+    pub(crate) fn last(&self) -> Option<LogId> {
         self.last
     }
 
     /// Returns the memory in use, which exceeds the length of the content.
-    pub(super) fn len_bytes(&self) -> u64 {
+    pub(crate) fn len_bytes(&self) -> u64 {
         self.len_bytes as u64
     }
 
@@ -139,25 +139,25 @@ fn head(payload: &Bytes) -> &[u8] {
 }
 
 /// Returns the digest of an entry. `payload` may be only its head.
-pub(super) fn digest(term: u64, payload: &Bytes) -> EntryDigest {
+pub(crate) fn digest(term: u64, payload: &Bytes) -> EntryDigest {
     Sha256::new().chain_update(term.to_le_bytes()).chain_update(head(payload)).finalize().into()
 }
 
 /// The decoded content of an object.
-pub(super) struct Archive {
-    pub(super) entries: Vec<ReplayEntry>,
-    pub(super) previous_digest: Option<EntryDigest>,
-    pub(super) interval_ms: u64,
+pub(crate) struct Archive {
+    pub(crate) entries: Vec<ReplayEntry>,
+    pub(crate) previous_digest: Option<EntryDigest>,
+    pub(crate) interval_ms: u64,
 }
 
 /// An entry of an object.
-pub(super) struct ReplayEntry {
-    pub(super) id: LogId,
-    pub(super) head: Bytes,
+pub(crate) struct ReplayEntry {
+    pub(crate) id: LogId,
+    pub(crate) head: Bytes,
     /// The entry for `State::apply`. A batch has no data.
-    pub(super) entry: Entry,
+    pub(crate) entry: Entry,
     /// The records of each append in a batch, unless they are omitted.
-    pub(super) records: Vec<Option<Bytes>>,
+    pub(crate) records: Vec<Option<Bytes>>,
 }
 
 impl Archive {
@@ -166,7 +166,7 @@ impl Archive {
     /// # Errors
     ///
     /// Fails if the content is invalid or from a newer version.
-    pub(super) fn decode(
+    pub(crate) fn decode(
         name: &ArchiveName,
         mut content: Bytes,
     ) -> Result<Option<Self>, entry::Error> {
@@ -221,13 +221,13 @@ fn take(content: &mut Bytes, len: usize) -> Result<Bytes, entry::Error> {
 
 /// An object in a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ListedArchive {
-    pub(super) name: ArchiveName,
-    pub(super) len: u64,
+pub(crate) struct ListedArchive {
+    pub(crate) name: ArchiveName,
+    pub(crate) len: u64,
 }
 
 /// Lists all objects, by epoch and then by their first index.
-pub(super) async fn list(chunks: &ChunkStore) -> Result<Vec<ListedArchive>, object_store::Error> {
+pub(crate) async fn list(chunks: &ChunkStore) -> Result<Vec<ListedArchive>, object_store::Error> {
     let prefix = chunks.names.archive_prefix();
     let (mut found, mut pages) = (Vec::new(), ListPaginator::new(&*chunks.store, &prefix));
     while let Some(page) = pages.next().await? {
@@ -241,7 +241,7 @@ pub(super) async fn list(chunks: &ChunkStore) -> Result<Vec<ListedArchive>, obje
 /// Returns the objects of these epochs that have an entry at `next` or later, in the order in which
 /// they are applied. An epoch ends where the first object of a later one starts, which excludes the
 /// late uploads of the replicas that a survivor has fenced.
-pub(super) fn continuing(
+pub(crate) fn continuing(
     listed: &[ListedArchive],
     epochs: Range<u32>,
     next: u64,
@@ -257,7 +257,7 @@ pub(super) fn continuing(
 }
 
 /// Returns the first index from `next` on that the objects of these epochs do not have.
-pub(super) fn first_missing(listed: &[ListedArchive], epochs: Range<u32>, next: u64) -> u64 {
+pub(crate) fn first_missing(listed: &[ListedArchive], epochs: Range<u32>, next: u64) -> u64 {
     let names = continuing(listed, epochs, next).into_iter().map(|it| it.name);
     names.fold(next, |next, it| if it.first <= next { next.max(it.last + 1) } else { next })
 }

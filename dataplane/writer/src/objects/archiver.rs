@@ -14,28 +14,28 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1::ArchiveIndex;
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Entropy, millis};
-use pyramid_state::entry::{self, Entry};
-use pyramid_state::view::{ChunkCommit, View, is_change};
+use pyramid_state::entry;
+use pyramid_state::view::{ChunkCommit, View};
 use pyramid_storage::DamagedError;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::Condition;
 use pyramid_wal::{ReadError, Wal};
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::log::appender::AppenderFailure;
 use crate::metrics::Metrics;
 use crate::objects::archive::{self, ArchiveBuilder};
+use crate::objects::archive_progress::Positions;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
+use crate::objects::handle::ShipperHandle;
 use crate::objects::ownership;
+use crate::objects::period::LeaderPeriod;
 use crate::objects::retry::{LogLimiter, retry_delay};
-use crate::objects::shipper::ShipperSettings;
-use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
+use crate::objects::settings::ShipperSettings;
 
 /// How often the archiver checks for work.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
@@ -58,63 +58,6 @@ const UPLOAD_RATE_MIN: u64 = 1 << 20;
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_ATTEMPTS_MAX: u32 = 3;
 
-/// How far the archive reaches, as one leader knows it.
-#[derive(Debug, Default)]
-pub(super) struct ArchiveProgress {
-    positions: Mutex<Positions>,
-    /// Signals that an object was archived.
-    advanced: Notify,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Positions {
-    /// The first entry that is not archived, or `None` before the first listing.
-    next: Option<u64>,
-    /// The log time of the first change that is not archived, once it has been read.
-    since_ms: Option<u64>,
-    /// The newest entry that a snapshot waits for.
-    required: Option<u64>,
-    /// The newest entry that should not wait for the interval.
-    urgent: Option<u64>,
-}
-
-impl ArchiveProgress {
-    /// Returns whether the entry at `index` is known to be archived.
-    pub(super) fn covers(&self, index: u64) -> bool {
-        self.positions.lock().next.is_some_and(|next| next > index)
-    }
-
-    /// Waits until the entry at `index` is archived. This method is cancel safe.
-    pub(super) async fn wait_for(&self, index: u64) {
-        loop {
-            let advanced = self.advanced.notified();
-            if self.covers(index) {
-                return;
-            }
-            advanced.await;
-        }
-    }
-
-    /// Asks for the entries up to `index`, even if none of them is a change.
-    pub(super) fn require(&self, index: u64, is_urgent: bool) {
-        let mut positions = self.positions.lock();
-        positions.required = positions.required.max(Some(index));
-        positions.urgent = positions.urgent.max(is_urgent.then_some(index));
-    }
-
-    /// Returns the log time of the oldest change that may not be archived, if there is one.
-    pub(super) fn recovery_point_ms(&self, view: &View) -> Option<u64> {
-        let Positions { next, since_ms, .. } = *self.positions.lock();
-        let is_behind = view.changed_index() >= Some(next.unwrap_or_else(|| surely_archived(view)));
-        is_behind.then(|| since_ms.unwrap_or_else(|| view.read(|state, _| state.time_ms())))
-    }
-}
-
-/// Returns the index below which all entries were archived when the newest snapshot was published.
-fn surely_archived(view: &View) -> u64 {
-    view.snapshot().map_or(0, |snapshot| snapshot.complete_at + 1)
-}
-
 /// Archives during one period of leadership. Never returns.
 pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metrics: Arc<Metrics>) {
     let (view, progress) = (&*handle.view, &period.archive);
@@ -122,7 +65,7 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metric
     let (mut backoff, mut log_limiter) = (BACKOFF, LogLimiter::new());
     let (mut round_at, mut list_at) = (Instant::now(), Instant::now());
     loop {
-        let Positions { next, required, urgent, .. } = *progress.positions.lock();
+        let Positions { next, required, urgent, .. } = progress.positions();
         archiver.find_recovery_point().await;
         let now = Instant::now();
         let drained = view.read(|state, _| state.drained_index());
@@ -141,7 +84,7 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metric
             continue;
         };
         // The check of the store reports a failed claim, which may only be waiting for a challenge.
-        if !matches!(error, Error::Bucket(_) | Error::Log(AppenderFailure::NotLeader)) {
+        if !matches!(error, Error::Ownership(_) | Error::Log(AppenderFailure::NotLeader)) {
             metrics.archive_failures.inc();
             period.errors.lock().record_archive(Some(error_chain(&error)));
             if log_limiter.admit(()) {
@@ -173,7 +116,7 @@ pub(crate) async fn finish(handle: &ShipperHandle, metrics: &Metrics) {
     let finished = timeout(STOP_TIMEOUT, attempts).await;
     match finished.unwrap_or(Err(Error::Timeout)) {
         // The next leader has claimed the objects, and archives these entries.
-        Ok(()) | Err(Error::Bucket(ownership::Error::Log(_))) => {}
+        Ok(()) | Err(Error::Ownership(ownership::Error::Log(_))) => {}
         Err(error) => tracing::warn!(
             error = error_chain(&error),
             "the last entries are not archived; keep the volume until the Writer has run again"
@@ -210,19 +153,14 @@ impl<'a> Archiver<'a> {
         let epoch = view.read(|state, _| state.epoch());
         if lists {
             let listed = self.uploader.first_missing(epoch).await?;
-            let mut positions = progress.positions.lock();
-            // An object that failed its check may be in the listing.
-            let next = positions.next.map_or(listed, |next| next.min(listed));
-            if positions.next.replace(next) != Some(next) {
-                positions.since_ms = None;
-            }
+            progress.record_listing(listed);
         }
-        let Positions { next, required, .. } = *progress.positions.lock();
+        let Positions { next, required, .. } = progress.positions();
         if view.changed_index().max(required) < next {
             return Ok(());
         }
         // A later leader would take an object with entries of its own term for a rollback.
-        let (mut next, term) = (next.unwrap_or(0), self.period.bucket.leadership.term);
+        let (mut next, term) = (next.unwrap_or(0), self.period.ownership.leadership.term);
         let end = view.read(|state, _| state.next_index());
         let own = self.handle.parts.wal.last_of_terms(next..=end.saturating_sub(1));
         let end = own.iter().rfind(|id| id.term <= term).map_or(next, |id| id.index + 1);
@@ -233,67 +171,43 @@ impl<'a> Archiver<'a> {
             self.metrics.archive_bytes.inc_by(len_bytes);
             self.check_owner(true).await?;
             next = name.last + 1;
-            let since_ms = self.first_change_ms(next).await;
-            let mut positions = progress.positions.lock();
-            (positions.next, positions.since_ms) = (Some(next), since_ms);
-            progress.advanced.notify_waiters();
+            progress.advance(next, view, &self.handle.parts.wal).await;
         }
         Ok(())
     }
 
     async fn check_owner(&self, is_after_upload: bool) -> Result<(), Error> {
-        let bucket = &self.period.bucket;
+        let ownership = &self.period.ownership;
         let checked = if self.is_stopping {
-            bucket.check_after_leadership().await
+            ownership.check_after_leadership().await
         } else if is_after_upload {
-            bucket.check().await
+            ownership.check().await
         } else {
-            bucket.claim().await.map_err(Error::Bucket)?;
-            bucket.check_if_expired().await
+            ownership.claim().await.map_err(Error::Ownership)?;
+            ownership.check_if_expired().await
         };
-        checked.map_err(Error::Bucket)
+        checked.map_err(Error::Ownership)
     }
 
-    /// Records the time of the oldest change that is not archived, unless it is known.
     async fn find_recovery_point(&self) {
-        let progress = &self.period.archive;
-        let Positions { next, since_ms, .. } = *progress.positions.lock();
-        if since_ms.is_none() {
-            let next = next.unwrap_or_else(|| surely_archived(&self.handle.view));
-            let since_ms = self.first_change_ms(next).await;
-            progress.positions.lock().since_ms = since_ms;
-        }
-    }
-
-    /// Returns the log time of the first change from `next` on, if there is one and it can be read.
-    async fn first_change_ms(&self, next: u64) -> Option<u64> {
-        let last = self.handle.view.changed_index().filter(|changed| *changed >= next)?;
-        let wal = self.uploader.wal.clone();
-        let reading = wal.threads().spawn_blocking(move || {
-            (next..=last).find_map(|index| {
-                let payload = wal.entries(index..index + 1, None).ok()?.pop()?.payload;
-                let entry = Entry::decode_up_to(&payload, u32::MAX).ok()?;
-                entry::stamp_of(&payload).filter(|_| is_change(&entry)).map(|it| it.time_ms)
-            })
-        });
-        reading.await.ok().flatten()
+        self.period.archive.find_recovery_point(&self.handle.view, &self.handle.parts.wal).await;
     }
 }
 
 /// Turns applied entries into archive objects.
-pub(super) struct ArchiveUploader {
-    pub(super) wal: Wal,
-    pub(super) view: Arc<View>,
-    pub(super) chunks: ChunkStore,
-    pub(super) entropy: Arc<dyn Entropy>,
-    pub(super) settings: ShipperSettings,
+pub(crate) struct ArchiveUploader {
+    pub(crate) wal: Wal,
+    pub(crate) view: Arc<View>,
+    pub(crate) chunks: ChunkStore,
+    pub(crate) entropy: Arc<dyn Entropy>,
+    pub(crate) settings: ShipperSettings,
     /// The number of uploads in a row that have timed out.
-    pub(super) timeouts: u32,
+    pub(crate) timeouts: u32,
 }
 
 impl ArchiveUploader {
     /// Returns the first entry after the newest snapshot that the archive lacks in `epoch`.
-    pub(super) async fn first_missing(&self, epoch: u32) -> Result<u64, Error> {
+    pub(crate) async fn first_missing(&self, epoch: u32) -> Result<u64, Error> {
         let snapshot = self.view.snapshot();
         let (oldest, next) = snapshot.map_or((0, 0), |it| (it.epoch, it.index + 1));
         let listed = within_timeout(0, archive::list(&self.chunks)).await?.map_err(Error::Store)?;
@@ -302,7 +216,7 @@ impl ArchiveUploader {
     }
 
     /// Uploads one object with the first entries of `range`. Returns its name and its length.
-    pub(super) async fn upload(
+    pub(crate) async fn upload(
         &mut self,
         epoch: u32,
         range: Range<u64>,
@@ -314,7 +228,7 @@ impl ArchiveUploader {
     }
 
     /// Seals and stores the entries from `first` on.
-    pub(super) async fn store(
+    pub(crate) async fn store(
         &mut self,
         epoch: u32,
         first: u64,

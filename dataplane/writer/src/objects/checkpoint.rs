@@ -329,21 +329,21 @@ pub fn open(
 /// A valid image of State that is read on demand, so that it need not fit in memory.
 pub(crate) struct ImageReader {
     /// The State in the image. It may lack the streams and subscriptions.
-    pub(super) summary: State,
-    pub(super) len: usize,
+    pub(crate) summary: State,
+    pub(crate) len: usize,
     pub(super) sha256: [u8; 32],
-    pub(super) bytes: Box<dyn Read + Send>,
+    pub(crate) bytes: Box<dyn Read + Send>,
 }
 
 impl ImageReader {
-    pub(super) fn of(state: &State) -> Self {
+    pub(crate) fn of(state: &State) -> Self {
         let image = state.encode();
         let (len, sha256) = (image.len(), Sha256::digest(&image).into());
         Self { summary: state.clone(), len, sha256, bytes: Box::new(image.reader()) }
     }
 
     /// Verifies the checkpoint with this index. Returns `None` if it is damaged.
-    pub(super) fn open(
+    pub(crate) fn open(
         disk: &dyn Disk,
         cluster_id: &[u8; 16],
         index: u64,

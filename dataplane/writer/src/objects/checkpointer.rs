@@ -41,8 +41,9 @@ use crate::log::appender::AppenderHandle;
 use crate::log::data_dir::retain_checkpoints;
 use crate::log::raft::{Consensus, InstallRequest};
 use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, ImageReader};
+use crate::objects::handle::ShipperHandle;
+use crate::objects::period::LeaderPeriod;
 use crate::objects::retry::LogLimiter;
-use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::snapshot::{self, Error};
 
 /// How often the checkpointer checks for work.
@@ -409,8 +410,8 @@ impl SnapshotPublisher {
         let snapshots = &self.period.snapshots;
         let used = self.forced_until.saturating_duration_since(Instant::now());
         let is_allowed = used <= forced_interval(shipper) * (FORCED_SNAPSHOTS_BURST - 1);
-        shipper.rotation_waits_for(snapshots)
-            || (is_allowed && shipper.deletion_waits_for(snapshots))
+        shipper.rotation_needs_snapshot(snapshots)
+            || (is_allowed && shipper.deletion_needs_snapshot(snapshots))
     }
 
     /// Returns whether a publication may start.
@@ -430,7 +431,9 @@ impl SnapshotPublisher {
                 !snapshots.is_known() || self.listed_at.elapsed() >= shipper.sweep_interval();
             if is_due && view.snapshot().is_some() {
                 let (period, is_on_hold) = (Arc::clone(&self.period), shipper.is_on_hold());
-                self.spawn(async move { snapshot::remove_old(&period.bucket, is_on_hold).await });
+                self.spawn(
+                    async move { snapshot::remove_old(&period.ownership, is_on_hold).await },
+                );
             }
             return;
         };
@@ -460,7 +463,7 @@ impl SnapshotPublisher {
 
     fn publish(&mut self, parts: &CheckpointerParts, candidate: u64, complete_at: u64) {
         if self.is_forced(&parts.shipper)
-            && parts.shipper.deletion_waits_for(&self.period.snapshots)
+            && parts.shipper.deletion_needs_snapshot(&self.period.snapshots)
         {
             self.forced_until =
                 self.forced_until.max(Instant::now()) + forced_interval(&parts.shipper);
@@ -476,8 +479,8 @@ impl SnapshotPublisher {
                 threads.spawn_blocking(move || ImageReader::open(&*disk, &cluster_id, candidate));
             let read = reading.await.expect("reading a checkpoint does not panic");
             let state = read.map_err(Error::Checkpoint)?.ok_or(Error::Damaged)?;
-            snapshot::publish(&period.bucket, state, complete_at, priority, permit).await?;
-            snapshot::remove_old(&period.bucket, is_on_hold).await
+            snapshot::publish(&period.ownership, state, complete_at, priority, permit).await?;
+            snapshot::remove_old(&period.ownership, is_on_hold).await
         });
     }
 

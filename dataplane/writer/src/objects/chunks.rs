@@ -11,8 +11,8 @@ use pyramid_storage::chunk::{ChunkReader, LocateError, StartPosition, location};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::{ObjectNames, ObjectStore, StreamKey};
 
-use crate::objects::index::PageCache;
 use crate::objects::keks::SharedKeks;
+use crate::objects::page_cache::PageCache;
 
 /// The object store, the object names and the keys of one cluster.
 #[derive(Clone)]

@@ -28,10 +28,10 @@ pub(super) use self::delete::ObjectDeleter;
 use self::sweep::Sweep;
 use crate::log::appender::AppenderFailure;
 use crate::objects::error::Error;
+use crate::objects::handle::{ShipperHandle, has_elapsed};
 use crate::objects::index::StreamObject;
 use crate::objects::key_objects;
 use crate::objects::retry::LogLimiter;
-use crate::objects::shipper::handle::{ShipperHandle, has_elapsed};
 
 /// The pause between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,11 +43,16 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 const LOGGED_FAILURES_MAX: usize = 10;
 
 /// Garbage stays for the delete wait, but at most this long, after the last snapshot that needed it
-/// is gone. A replica of the bucket thereby gets the newer objects before the deletions.
-const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(3_600);
+/// is gone. A copy of the bucket thereby gets the newer objects before the deletions.
+const BUCKET_COPY_WAIT_MAX: Duration = Duration::from_secs(3_600);
+
+/// Cleans during one period of leadership. Never returns.
+pub(super) async fn run(handle: ShipperHandle, deleter: Arc<ObjectDeleter>) {
+    ObjectCleaner::new(handle, deleter).run().await;
+}
 
 /// The background task that applies retention, replaces key objects and sweeps the object store.
-pub(super) struct ObjectCleaner {
+struct ObjectCleaner {
     handle: ShipperHandle,
     deleter: Arc<ObjectDeleter>,
     cursor: StreamCursor,
@@ -59,12 +64,12 @@ pub(super) struct ObjectCleaner {
 }
 
 impl ObjectCleaner {
-    pub(super) fn new(handle: ShipperHandle, deleter: Arc<ObjectDeleter>) -> Self {
+    fn new(handle: ShipperHandle, deleter: Arc<ObjectDeleter>) -> Self {
         let (sweep, cursor) = (Sweep::new(&handle), StreamCursor::default());
         Self { handle, deleter, cursor, barriers: VecDeque::new(), sweep, failures: Vec::new() }
     }
 
-    pub(super) async fn run(mut self) {
+    async fn run(mut self) {
         let (mut wait, mut log_limiter) = (ROUND_INTERVAL, LogLimiter::new());
         loop {
             sleep(wait).await;
@@ -155,13 +160,13 @@ impl ObjectCleaner {
         self.sweep_if_due().await
     }
 
-    /// Returns the newest log index that no snapshot has predated for the replication wait.
+    /// Returns the newest log index that no snapshot has predated for the bucket copy wait.
     fn settled_barrier(&mut self) -> Option<u64> {
         let barrier = self.deleter.period.snapshots.barrier()?;
         if self.barriers.back().is_none_or(|(newest, _)| *newest < barrier) {
             self.barriers.push_back((barrier, Instant::now()));
         }
-        let wait = self.handle.defaults.delete_wait.min(REPLICATION_WAIT_MAX);
+        let wait = self.handle.defaults.delete_wait.min(BUCKET_COPY_WAIT_MAX);
         let settled = self.barriers.partition_point(|(_, since)| since.elapsed() >= wait);
         self.barriers.drain(..settled.checked_sub(1)?);
         self.barriers.front().map(|(index, _)| barrier.min(*index))

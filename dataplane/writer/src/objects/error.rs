@@ -36,7 +36,7 @@ pub enum Error {
     #[error("access the object store")]
     Store(#[source] object_store::Error),
     #[error("claim the objects of this cluster")]
-    Bucket(#[source] ownership::Error),
+    Ownership(#[source] ownership::Error),
     #[error("the object store did not respond in time")]
     Timeout,
     #[error("objects reappeared after they were deleted {0} times")]
@@ -66,8 +66,8 @@ impl Error {
             }
             Self::Key(_) => UploadFailure::Key,
             Self::Seal(_) | Self::Damaged(_) | Self::LostPage(_) => UploadFailure::Chunk,
-            Self::Bucket(ownership::Error::OtherStore) => UploadFailure::OtherStore,
-            Self::Store(_) | Self::Bucket(_) | Self::Reappeared(_) => UploadFailure::Store,
+            Self::Ownership(ownership::Error::OtherStore) => UploadFailure::OtherStore,
+            Self::Store(_) | Self::Ownership(_) | Self::Reappeared(_) => UploadFailure::Store,
             Self::Timeout => UploadFailure::Timeout,
             Self::Log(_) | Self::Refused(_) => UploadFailure::Log,
         }
@@ -83,20 +83,20 @@ impl Error {
     /// unavailable or this replica is not the leader.
     pub(super) fn affects_all(&self) -> bool {
         self.is_overload()
-            || matches!(self, Self::Bucket(_) | Self::Log(AppenderFailure::NotLeader))
+            || matches!(self, Self::Ownership(_) | Self::Log(AppenderFailure::NotLeader))
     }
 
     /// Returns whether the error persists until an administrator fixes it.
     pub(super) fn is_permanent(&self) -> bool {
         matches!(self, Self::Store(object_store::Error::Refused { .. }))
-            || matches!(self, Self::Bucket(error) if error.is_permanent())
+            || matches!(self, Self::Ownership(error) if error.is_permanent())
     }
 
     /// Returns the retry delay that the object store requested, or zero.
     pub(super) fn retry_after(&self) -> Duration {
         match self {
             Self::Store(error) => error.wait().unwrap_or_default(),
-            Self::Bucket(error) => error.retry_after().unwrap_or_default(),
+            Self::Ownership(error) => error.retry_after().unwrap_or_default(),
             Self::Read(_)
             | Self::RecordsMissing
             | Self::Entries(_)

@@ -40,26 +40,26 @@ type ListedLengths = BTreeMap<ObjectKey, u64>;
 /// What the object store has of one section of an index.
 pub(super) struct CheckedSection {
     /// The chunks, with replacements for the lost ones and placeholders for what remains of gaps.
-    pub(super) chunks: Vec<ChunkRef>,
+    pub(crate) chunks: Vec<ChunkRef>,
     /// The lost objects that have replacements. If there are any, `chunks` should replace the section.
-    pub(super) repaired: Vec<ObjectKey>,
+    pub(crate) repaired: Vec<ObjectKey>,
     /// The objects that could not be replaced, each with the retained offsets that are lost.
-    pub(super) lost: Vec<(ObjectKey, Range<u64>)>,
+    pub(crate) lost: Vec<(ObjectKey, Range<u64>)>,
 }
 
 /// Checks the sections of one stream.
-pub(super) struct SectionChecker<'a> {
-    pub(super) chunks: &'a ChunkStore,
-    pub(super) stream: &'a Stream,
-    pub(super) entropy: &'a dyn Entropy,
+pub(crate) struct SectionChecker<'a> {
+    pub(crate) chunks: &'a ChunkStore,
+    pub(crate) stream: &'a Stream,
+    pub(crate) entropy: &'a dyn Entropy,
     /// Limits the number of concurrent reads of heads.
-    pub(super) gets: &'a Semaphore,
+    pub(crate) gets: &'a Semaphore,
 }
 
 impl SectionChecker<'_> {
     /// Compares a section with a listing. The heads of the chunks from the log index `first_intent`
     /// on are verified too.
-    pub(super) async fn check(
+    pub(crate) async fn check(
         &self,
         section: &Section,
         first_intent: u64,

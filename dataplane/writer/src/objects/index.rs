@@ -3,37 +3,27 @@
 //! Readers share a cache. Background tasks read past it, so that they notice a lost page and do not
 //! evict what readers need.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use lru::LruCache;
-use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1::{ChunkRef, ChunksReplaced, PageRef};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
-use pyramid_state::{Extent as _, REFERENCE_BYTES, Stream};
+use pyramid_state::{Extent as _, Stream};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::object_store::{self, Condition, Listing, Object};
 use pyramid_storage::{ObjectKey, ObjectNames, index_page};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::objects::chunks::ChunkStore;
+use crate::objects::page_cache::CachedPage;
 use crate::objects::retry::call_timeout;
 
 /// The number of chunks in a full page. One listing request covers them, with room for orphans.
 pub const PAGE_CHUNKS_MAX: usize = 900;
 
 /// How often a missing or damaged object is read, because a bit may be flipped in transit.
-pub(super) const READS_MAX: u32 = 4;
-
-/// The maximum number of pages that are fetched for readers at a time.
-const FETCHES_MAX: usize = 4;
-
-/// The maximum number of losses that wait for the cleaner. The sweep finds the others.
-const SUSPECTS_MAX: usize = 100;
+pub(crate) const READS_MAX: u32 = 4;
 
 /// The reason why a part of an index cannot be read or stored.
 #[derive(Debug, thiserror::Error)]
@@ -54,72 +44,16 @@ pub enum Error {
     },
 }
 
-/// The pages that readers have used last, and the losses that they have met.
-pub struct PageCache {
-    pages: Mutex<CachedPages>,
-    fetches: Semaphore,
-    suspects: Mutex<BTreeSet<(StreamId, Offset)>>,
-}
-
-/// The chunks of a page.
-pub(crate) type CachedPage = Arc<Vec<ChunkRef>>;
-
-/// The stream, `r` and base offset of a page.
-type PageId = (StreamId, u64, u64);
-
-struct CachedPages {
-    by_id: LruCache<PageId, CachedPage>,
-    chunk_count: usize,
-    chunk_count_max: usize,
-}
-
-impl CachedPages {
-    /// Adds a page, and evicts others until the rest fits.
-    fn insert(&mut self, id: PageId, page: CachedPage) {
-        self.chunk_count += page.len();
-        self.chunk_count -= self.by_id.put(id, page).map_or(0, |same| same.len());
-        while self.chunk_count > self.chunk_count_max && self.by_id.len() > 1 {
-            self.chunk_count -= self.by_id.pop_lru().map_or(0, |(_, oldest)| oldest.len());
-        }
-    }
-}
-
-impl PageCache {
-    /// Creates a cache for as many pages as fit in `bytes_max`, and at least one.
-    #[must_use]
-    pub fn new(bytes_max: u64) -> Self {
-        let chunk_count_max = usize::try_from(bytes_max).unwrap_or(0) / REFERENCE_BYTES;
-        let pages = CachedPages { by_id: LruCache::unbounded(), chunk_count: 0, chunk_count_max };
-        Self {
-            pages: Mutex::new(pages),
-            fetches: Semaphore::new(FETCHES_MAX),
-            suspects: Mutex::default(),
-        }
-    }
-
-    /// Asks the cleaner to check the page or chunk at `offset`, and to repair it if it is lost.
-    pub(crate) fn suspect(&self, stream_id: StreamId, offset: Offset) {
-        let mut suspects = self.suspects.lock();
-        if suspects.len() < SUSPECTS_MAX {
-            suspects.insert((stream_id, offset));
-        }
-    }
-
-    pub(super) fn take_suspects(&self) -> BTreeSet<(StreamId, Offset)> {
-        std::mem::take(&mut self.suspects.lock())
-    }
-}
-
 /// A part of a stream's index that is small enough to handle at once.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Section {
+pub(crate) enum Section {
     Page(PageRef),
     /// Consecutive chunks that are in no page. There is at least one.
     Chunks(Vec<ChunkRef>),
 }
 
 impl Section {
-    pub(super) fn offsets(&self) -> Range<u64> {
+    pub(crate) fn offsets(&self) -> Range<u64> {
         match self {
             Self::Page(page) => page.offsets(),
             Self::Chunks(chunks) => {
@@ -131,7 +65,7 @@ impl Section {
 }
 
 /// Returns the sections of a stream that have any of these offsets, in offset order.
-pub(super) fn sections(stream: &Stream, offsets: Range<u64>) -> impl Iterator<Item = Section> {
+pub(crate) fn sections(stream: &Stream, offsets: Range<u64>) -> impl Iterator<Item = Section> {
     let (from, end) = (Offset::new(offsets.start), offsets.end);
     let pages = stream.pages.from(from).take_while(move |page| page.base_offset < end);
     let mut chunks = stream.chunks.from(from).take_while(move |chunk| chunk.base_offset < end);
@@ -151,15 +85,15 @@ pub(crate) fn chunk_at(chunks: &[ChunkRef], offset: Offset) -> Option<&ChunkRef>
 /// The name of a chunk or an index page.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StreamObject {
-    pub(super) stream_id: StreamId,
+    pub(crate) stream_id: StreamId,
     /// The first offset of a chunk, or the last one of a page.
-    pub(super) offset: Offset,
-    pub(super) intent: u64,
-    pub(super) is_page: bool,
+    pub(crate) offset: Offset,
+    pub(crate) intent: u64,
+    pub(crate) is_page: bool,
 }
 
 impl StreamObject {
-    pub(super) fn parse(names: &ObjectNames, key: &ObjectKey) -> Option<Self> {
+    pub(crate) fn parse(names: &ObjectNames, key: &ObjectKey) -> Option<Self> {
         let chunk = names.parse_chunk(key).map(|it| (it.stream_id, it.base_offset, it.intent));
         let page = || names.parse_page(key).map(|it| (it.stream_id, it.last_offset, it.intent));
         let (stream_id, offset, intent) = chunk.or_else(page)?;
@@ -174,22 +108,7 @@ impl ChunkStore {
     ///
     /// See [`Error`]. A lost page is reported to the cleaner, which rebuilds it.
     pub async fn cached_page(&self, stream: &Stream, page: &PageRef) -> Result<CachedPage, Error> {
-        let id = (stream.id, page.r, page.base_offset);
-        let cached = || self.pages.pages.lock().by_id.get(&id).cloned();
-        if let Some(chunks) = cached() {
-            return Ok(chunks);
-        }
-        // The semaphore is never closed.
-        let _permit = self.pages.fetches.acquire().await.ok();
-        // Another reader may have fetched the page in the meantime.
-        if let Some(chunks) = cached() {
-            return Ok(chunks);
-        }
-        let mut chunks = self.read_page(stream, page).await?;
-        chunks.shrink_to_fit();
-        let chunks = Arc::new(chunks);
-        self.pages.pages.lock().insert(id, Arc::clone(&chunks));
-        Ok(chunks)
+        self.pages.get_or_fetch(stream.id, page, self.read_page(stream, page)).await
     }
 
     /// Fetches and verifies a page, and returns its chunks that are not trimmed.
@@ -212,7 +131,7 @@ impl ChunkStore {
         Err(Error::LostPage { key, offsets: page.offsets() })
     }
 
-    pub(super) async fn read_section(
+    pub(crate) async fn read_section(
         &self,
         stream: &Stream,
         section: &Section,
@@ -226,7 +145,7 @@ impl ChunkStore {
     /// Returns the command that puts `chunks` in place of the part of the index with their offsets.
     /// With `is_page`, they are first stored as a page and read back. `intent` is the last applied
     /// log index.
-    pub(super) async fn replacement(
+    pub(crate) async fn replacement(
         &self,
         stream: &Stream,
         (chunks, is_page): (Vec<ChunkRef>, bool),
@@ -252,7 +171,7 @@ impl ChunkStore {
     }
 
     /// Returns the first `len` bytes of an object, or `None` if it does not exist.
-    pub(super) async fn get(&self, key: &ObjectKey, len: u64) -> Result<Option<Object>, Error> {
+    pub(crate) async fn get(&self, key: &ObjectKey, len: u64) -> Result<Option<Object>, Error> {
         match request(key, len, self.store.get(key, 0..len)).await {
             Err(Error::Store(object_store::Error::NotFound { .. })) => Ok(None),
             found => found.map(Some),
@@ -285,20 +204,4 @@ async fn request<T>(
         Err(object_store::Error::Unavailable { action: "access", key, reason, wait: None })
     };
     timeout(call_timeout(len), call).await.unwrap_or_else(timed_out).map_err(Error::Store)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cache_is_bounded_by_the_chunks_in_its_pages() {
-        let mut pages = PageCache::new(10 * REFERENCE_BYTES as u64).pages.into_inner();
-        let cached = [(1, 4), (2, 6), (2, 6), (3, 1), (4, 11)].map(|(r, len)| {
-            let page = Arc::new(vec![ChunkRef::default(); len]);
-            pages.insert((StreamId::new(1).unwrap(), r, 0), page);
-            pages.chunk_count
-        });
-        assert_eq!(cached, [4, 10, 10, 7, 11]);
-    }
 }

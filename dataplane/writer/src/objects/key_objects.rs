@@ -20,7 +20,7 @@ use crate::objects::error::{Error, within_timeout};
 use crate::objects::ownership::BucketParts;
 
 /// Stores a new key object. Returns the command that records it.
-pub(super) async fn store(parts: &BucketParts, stream: &Stream) -> Result<Command, Error> {
+pub(crate) async fn store(parts: &BucketParts, stream: &Stream) -> Result<Command, Error> {
     let (r, epoch) = (parts.entropy.u64(), parts.view.read(|state, _| state.epoch()));
     put(&parts.chunks, &*parts.entropy, epoch, stream, r, Condition::Absent).await?;
     let (stream_id, key_generation) = (stream.id.get(), stream.key_generation());
@@ -29,7 +29,7 @@ pub(super) async fn store(parts: &BucketParts, stream: &Stream) -> Result<Comman
 
 /// Checks that the key object `r` of a stream exists and is readable. If not, returns the condition
 /// under which to [`put`] it again.
-pub(super) async fn verify(
+pub(crate) async fn verify(
     chunks: &ChunkStore,
     stream_id: StreamId,
     r: u64,
@@ -54,7 +54,7 @@ pub(super) async fn verify(
 }
 
 /// Stores the key object `r` of a stream, and reads it back.
-pub(super) async fn put(
+pub(crate) async fn put(
     chunks: &ChunkStore,
     entropy: &dyn Entropy,
     epoch: u32,

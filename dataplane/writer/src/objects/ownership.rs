@@ -126,7 +126,7 @@ pub struct StoreFindings {
 }
 
 /// Tracks this Writer's ownership of the cluster's objects, for one period of leadership.
-pub struct Bucket {
+pub struct Ownership {
     pub(super) parts: Arc<BucketParts>,
     pub(super) leadership: Leadership,
     claim: Mutex<ClaimProgress>,
@@ -401,7 +401,7 @@ pub(crate) fn survivor_place(disk_id: &[u8; 16]) -> [u8; 32] {
     Sha256::digest([b"survivor".as_slice(), disk_id].concat()).into()
 }
 
-impl Bucket {
+impl Ownership {
     /// Creates the tracker for a leader that has not claimed the objects yet.
     pub(super) fn new(parts: Arc<BucketParts>, leadership: Leadership) -> Self {
         Self {

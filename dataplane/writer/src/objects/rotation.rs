@@ -19,9 +19,9 @@ use pyramid_storage::keys::KEY_GENERATIONS_MAX;
 use tokio::time::sleep;
 
 use crate::objects::error::Error;
+use crate::objects::handle::ShipperHandle;
 use crate::objects::ownership::BucketParts;
 use crate::objects::retry::LogLimiter;
-use crate::objects::shipper::handle::ShipperHandle;
 
 /// How often the leader checks for a new KEK.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

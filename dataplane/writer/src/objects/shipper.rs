@@ -1,7 +1,6 @@
 //! The shipper seals streams into chunks and uploads them to the object store.
 //!
-//! It also runs the tasks that archive the log, rotate keys, merge chunks, and delete the objects of
-//! deleted streams, trimmed chunks, and orphaned objects.
+//! It also starts the deletion of a deleted stream's objects, because that must wait for its uploads.
 //!
 //! The shipper is active only on the leader. A seal is a replicated command. Its log index, called
 //! the intent, permanently identifies the range. Open seals are uploaded in offset order per
@@ -14,93 +13,28 @@
 //! again. Each upload has its own object name, and State accepts one chunk per intent, so an upload
 //! of a former leader that still arrives leaves only an orphaned object.
 
-mod compactor;
-pub(super) mod handle;
-mod merges;
 mod plan;
 mod schedule;
-mod upload;
+pub(super) mod upload;
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use pyramid_protocol::StreamId;
 use pyramid_state::view::ChangedStreams;
-use pyramid_wal as wal;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
 
-use crate::metrics::Metrics;
-use crate::objects::cleaner::{ObjectCleaner, ObjectDeleter};
-use crate::objects::retry::LogLimiter;
-pub use crate::objects::shipper::handle::ShipperHandle;
-use crate::objects::shipper::handle::{LeaderPeriod, is_due, is_unreferenced};
-pub(crate) use crate::objects::shipper::plan::CHUNK_BYTES_MAX;
-use crate::objects::shipper::plan::TICK_INTERVAL;
-pub use crate::objects::shipper::plan::{CHUNK_MEMORY_FACTOR, IndexLimits, ShipperSettings};
-use crate::objects::shipper::schedule::SealSchedule;
-pub(super) use crate::objects::shipper::upload::ChunkPermit;
-use crate::objects::shipper::upload::{BuildSlots, ChunkUploader, UploadSlots};
-use crate::objects::{archiver, rotation};
+use self::plan::TICK_INTERVAL;
+use self::schedule::SealSchedule;
+use self::upload::ChunkUploader;
+use crate::objects::cleaner::ObjectDeleter;
+use crate::objects::handle::{ShipperHandle, is_due, is_unreferenced};
+use crate::objects::period::LeaderPeriod;
 
-/// The maximum number of concurrent chunk uploads.
-const UPLOADS_MAX: usize = 4;
-
-/// Seals, uploads and deletes whenever this replica leads, until `shutdown`. Uploads in flight are
-/// cancelled when leadership ends; their seals stay open and are uploaded later.
-pub async fn run(handle: ShipperHandle, metrics: Arc<Metrics>, shutdown: CancellationToken) {
-    let shipping = async {
-        loop {
-            let period = handle.wait_for_period().await;
-            let shipper = Shipper::new(&handle, &period, &metrics);
-            tokio::select! {
-                biased;
-                () = period.ended().cancelled() => {}
-                () = shipper.run() => return,
-            }
-            metrics.chunks_lost.set(0);
-        }
-    };
-    tokio::select! {
-        biased;
-        () = shutdown.cancelled() => {}
-        () = log_usage_changes(&handle) => {}
-        () = shipping => {}
-    }
-}
-
-/// Logs when the WAL comes under pressure, becomes full, or recovers. Never returns.
-async fn log_usage_changes(handle: &ShipperHandle) {
-    let mut tick = interval(TICK_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut logged = (false, false);
-    loop {
-        tick.tick().await;
-        let usage = handle.local_usage();
-        let status = (usage.is_under_pressure(), usage.refuses_appends());
-        if status == std::mem::replace(&mut logged, status) {
-            continue;
-        }
-        let wal::WalUsage { used_bytes, max_bytes, is_disk_full } = usage;
-        match status {
-            (_, true) => tracing::error!(
-                used_bytes,
-                max_bytes,
-                is_disk_full,
-                "the write-ahead log is full; refusing appends"
-            ),
-            (true, false) => tracing::warn!(
-                used_bytes,
-                max_bytes,
-                "the write-ahead log is filling up; throttling appends and sealing chunks earlier"
-            ),
-            (false, false) => {
-                tracing::info!(used_bytes, max_bytes, "the write-ahead log has free space again");
-            }
-        }
-    }
+/// Ships during one period of leadership. Returns only if an upload or a deletion panics.
+pub(super) async fn run(uploader: Arc<ChunkUploader>, deleter: Arc<ObjectDeleter>) {
+    Shipper::new(uploader, deleter).run().await;
 }
 
 /// The work of one period of leadership. Dropping it aborts all of its tasks.
@@ -118,19 +52,8 @@ struct Shipper {
 }
 
 impl Shipper {
-    fn new(handle: &ShipperHandle, period: &Arc<LeaderPeriod>, metrics: &Arc<Metrics>) -> Self {
-        let uploader = ChunkUploader {
-            wal: handle.parts.wal.clone(),
-            chunks: handle.parts.chunks.clone(),
-            entropy: Arc::clone(&handle.parts.entropy),
-            metrics: Arc::clone(metrics),
-            memory: handle.memory.clone(),
-            build_slots: BuildSlots::new(handle.parts.chunks.threads.cores()),
-            upload_slots: UploadSlots::new(UPLOADS_MAX),
-            log_limiter: Mutex::new(LogLimiter::new()),
-            period: Arc::clone(period),
-            handle: handle.clone(),
-        };
+    fn new(uploader: Arc<ChunkUploader>, deleter: Arc<ObjectDeleter>) -> Self {
+        let ChunkUploader { handle, period, .. } = &*uploader;
         let changed = handle.view.track_changes();
         changed.extend(handle.view.read(|_, live| live.stream_ids().collect::<Vec<_>>()));
         Self {
@@ -138,25 +61,16 @@ impl Shipper {
             period: Arc::clone(period),
             changed,
             schedule: SealSchedule::new(handle.defaults),
-            uploader: Arc::new(uploader),
+            uploader,
             uploads: JoinSet::new(),
             uploading: HashSet::new(),
-            deleter: Arc::new(ObjectDeleter::new(handle, period, metrics)),
+            deleter,
             deletions: JoinSet::new(),
             deleting: HashSet::new(),
         }
     }
 
-    /// Runs until it is dropped, or until one of its tasks panics.
     async fn run(mut self) {
-        // Dropping the set aborts these tasks.
-        let mut background = JoinSet::new();
-        background.spawn(Arc::clone(&self.uploader).watch_store());
-        let (period, metrics) = (Arc::clone(&self.period), Arc::clone(&self.uploader.metrics));
-        background.spawn(archiver::run(self.handle.clone(), period, metrics));
-        background.spawn(compactor::run(Arc::clone(&self.uploader)));
-        background.spawn(rotation::run(self.handle.clone()));
-        background.spawn(ObjectCleaner::new(self.handle.clone(), Arc::clone(&self.deleter)).run());
         let mut tick = interval(TICK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

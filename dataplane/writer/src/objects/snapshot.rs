@@ -31,10 +31,10 @@ use tokio::time::timeout;
 use crate::log::appender::AppenderFailure;
 use crate::objects::archive::{self, ListedArchive};
 use crate::objects::checkpoint::{self, ImageReader};
+use crate::objects::chunk_memory::ChunkPermit;
 use crate::objects::chunks::ChunkStore;
-use crate::objects::ownership::{self, Bucket, BucketParts};
+use crate::objects::ownership::{self, BucketParts, Ownership};
 use crate::objects::retry::{ListPaginator, call_timeout};
-use crate::objects::shipper::ChunkPermit;
 
 /// The number of snapshots retained in the object store.
 const RETAINED_SNAPSHOTS: usize = 3;
@@ -81,7 +81,7 @@ pub enum Error {
     },
     /// Ownership of the objects could not be verified.
     #[error("claim the objects of this cluster")]
-    Bucket(#[source] ownership::Error),
+    Ownership(#[source] ownership::Error),
     /// An object store request failed.
     #[error("store a snapshot")]
     Store(#[source] object_store::Error),
@@ -114,7 +114,7 @@ impl Error {
             | Self::Io(_)
             | Self::Sealed(_)
             | Self::ReadBackMismatch { .. }
-            | Self::Bucket(_)
+            | Self::Ownership(_)
             | Self::Store(_)
             | Self::Fetch(_)
             | Self::Timeout
@@ -131,14 +131,14 @@ impl Error {
 ///
 /// Fails if the snapshot cannot be stored or committed. At most an unreferenced object remains.
 pub(super) async fn publish(
-    bucket: &Bucket,
+    ownership: &Ownership,
     state: ImageReader,
     complete_at: u64,
     priority: Priority,
     mut memory: ChunkPermit,
 ) -> Result<(), Error> {
-    let BucketParts { chunks, entropy, appender, .. } = &*bucket.parts;
-    bucket.check().await.map_err(Error::Bucket)?;
+    let BucketParts { chunks, entropy, appender, .. } = &*ownership.parts;
+    ownership.check().await.map_err(Error::Ownership)?;
     let stored = store(chunks, entropy, state, complete_at, priority, Some(&mut memory)).await?;
     drop(memory);
     // An empty log has nothing to publish.
@@ -160,12 +160,12 @@ pub(super) async fn publish(
 /// # Errors
 ///
 /// Fails if an object store request fails or the newest snapshot is missing. Safe to retry.
-pub(super) async fn remove_old(bucket: &Bucket, is_on_hold: bool) -> Result<u64, Error> {
-    let BucketParts { chunks, view, .. } = &*bucket.parts;
+pub(super) async fn remove_old(ownership: &Ownership, is_on_hold: bool) -> Result<u64, Error> {
+    let BucketParts { chunks, view, .. } = &*ownership.parts;
     let names = list(chunks).await?;
     let archived = within_timeout(0, archive::list(chunks)).await?.map_err(Error::Store)?;
     // Check after listing: a later leader, or a Writer that took over, may have stored snapshots.
-    bucket.check_before_deleting().await.map_err(Error::Bucket)?;
+    ownership.check_before_deleting().await.map_err(Error::Ownership)?;
     let Some(newest) = view.snapshot() else { return Ok(0) };
     let applied = view.read(|state, _| (state.epoch(), state.applied().map_or(0, |at| at.index)));
     let stored::SnapshotDescriptor { epoch, index, term, r, .. } = *newest;
@@ -192,7 +192,7 @@ pub(super) async fn remove_old(bucket: &Bucket, is_on_hold: bool) -> Result<u64,
         }
     }
     let deletions = obsolete.into_iter().map(async |key| {
-        bucket.check_if_expired().await.map_err(Error::Bucket)?;
+        ownership.check_if_expired().await.map_err(Error::Ownership)?;
         within_timeout(0, chunks.store.delete(&key)).await?.map_err(Error::Store)
     });
     stream::iter(deletions).buffered(DELETES_MAX).try_collect::<()>().await?;
@@ -257,7 +257,7 @@ pub(super) enum FetchError {
 }
 
 /// Fetches a published snapshot, and verifies it against its descriptor.
-pub(super) async fn fetch(
+pub(crate) async fn fetch(
     chunks: &ChunkStore,
     snapshot: &stored::SnapshotDescriptor,
     feature_level_max: u32,
@@ -365,7 +365,7 @@ fn is_obsolete(
 }
 
 /// Lists all snapshots in the store, oldest first.
-pub(super) async fn list(chunks: &ChunkStore) -> Result<Vec<(ObjectKey, SnapshotName)>, Error> {
+pub(crate) async fn list(chunks: &ChunkStore) -> Result<Vec<(ObjectKey, SnapshotName)>, Error> {
     let prefix = chunks.names.snapshots_prefix();
     let (mut found, mut pages) = (Vec::new(), ListPaginator::new(&*chunks.store, &prefix));
     while let Some(page) = within_timeout(0, pages.next()).await?.map_err(Error::Store)? {

@@ -195,7 +195,7 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
     let purged = member.and_then(|member| member.wal.log_state().purged);
     let log_time_ms = member.and_then(|member| member.appender.log_time_ms());
     let recovery_point_age = member.zip(log_time_ms).map(|(member, now_ms)| {
-        seconds(now_ms.saturating_sub(member.shipper.recovery_point_ms().unwrap_or(now_ms)))
+        seconds(now_ms.saturating_sub(member.shipper.cached_recovery_point_ms().unwrap_or(now_ms)))
     });
     gauges! { scrape;
         "wal_used" in Bytes = usage.map(|usage| usage.used_bytes),

@@ -45,7 +45,7 @@ pub enum Error {
     },
     /// The objects belong to another Writer, or are newer than the volume.
     #[error("use the object store")]
-    Bucket(#[source] ownership::StopReason),
+    Ownership(#[source] ownership::StopReason),
     /// The data needs a newer version.
     #[error(
         "the data has feature level {level}, but this version supports at most {level_max}; run \
@@ -88,7 +88,7 @@ impl Error {
             Self::OpenCheckpoint(checkpoint::Error::Io { .. })
             | Self::Log(wal::FatalError::Io { .. }) => ExitCode::Io,
             Self::DamagedLog { .. } => ExitCode::Damaged,
-            Self::Bucket(_) => ExitCode::Fenced,
+            Self::Ownership(_) => ExitCode::Fenced,
             Self::OpenCheckpoint(checkpoint::Error::Unsupported { .. })
             | Self::FeatureLevel { .. }
             | Self::Raft(raft::Error::Unsupported(_)) => ExitCode::Unsupported,

@@ -13,8 +13,8 @@ use tokio::time::sleep;
 
 use crate::log::data_dir::DataDir;
 use crate::member::Member;
-use crate::objects::recover::survivor::Survivor;
-use crate::objects::recover::{
+use crate::recover::survivor::Survivor;
+use crate::recover::{
     self, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource, SkippedObject,
 };
 use crate::replica::error::Error;
@@ -240,7 +240,7 @@ mod tests {
     use pyramid_protocol::{Offset, StreamId};
 
     use super::*;
-    use crate::objects::recover::RecoveredStream;
+    use crate::recover::RecoveredStream;
 
     #[test]
     fn recovery_summary_fits_the_operators_message_limit() {

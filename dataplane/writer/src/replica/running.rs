@@ -30,18 +30,19 @@ use crate::member::lag::recorder;
 use crate::member::{Member, free_bytes};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
-use crate::objects::archiver;
 use crate::objects::checkpoint::{self, CheckpointInfo};
 use crate::objects::checkpointer::{self, Checkpointer};
 use crate::objects::chunks::ChunkStore;
-use crate::objects::index::PageCache;
+use crate::objects::handle::ShipperHandle;
 use crate::objects::keks::{self, SharedKeks};
 use crate::objects::ownership::{BucketParts, Claimant, StopReason, StoreFindings};
+use crate::objects::page_cache::PageCache;
 use crate::objects::shared_volume::SharedVolume;
-use crate::objects::shipper::{self, ShipperHandle};
+use crate::objects::{archiver, leader};
 use crate::ops::health::HealthSampler;
 use crate::replica::error::{Error, settings};
 use crate::replica::monitor;
+use crate::task::Task;
 
 /// How long startup waits for the object store.
 const BUCKET_WAIT: Duration = Duration::from_secs(5);
@@ -72,6 +73,7 @@ pub(super) struct MemberParts {
     pub(super) health_sampler: Arc<HealthSampler>,
     pub(super) memory: Memory,
     pub(super) raft_port: Option<RaftPort>,
+    pub(super) tasks: &'static [Task],
 }
 
 /// The data that is loaded from a directory at startup.
@@ -244,6 +246,8 @@ pub(super) struct RunningMember {
     /// The task that ends when the replica must exit because it is fenced.
     fence_keeper: JoinSet<StopReason>,
     tasks: JoinSet<()>,
+    /// Whether the last entries are archived at shutdown.
+    archives: bool,
 }
 
 impl RunningMember {
@@ -308,6 +312,7 @@ impl RunningMember {
             checkpointer: JoinSet::new(),
             fence_keeper: JoinSet::new(),
             tasks: JoinSet::new(),
+            archives: parts.tasks.contains(&Task::Archiver),
         };
         if config.read_only {
             return Ok(running);
@@ -332,7 +337,7 @@ impl RunningMember {
         checkpoints: Vec<CheckpointInfo>,
         installs: mpsc::Receiver<InstallRequest>,
     ) {
-        let MemberParts { config, keks, threads, .. } = parts;
+        let MemberParts { config, keks, threads, tasks, .. } = parts;
         let member = Arc::clone(&self.member);
         let Member { view, wal, consensus, appender, shipper, shutdown, .. } = &*member;
         self.tasks.spawn(keks.clone().reload_periodically(
@@ -341,13 +346,11 @@ impl RunningMember {
             shutdown.clone(),
         ));
         self.tasks.spawn(Arc::clone(&member).sample_free_disk(*threads));
-        self.tasks.spawn(shipper::run(
-            shipper.clone(),
-            Arc::clone(&member.metrics),
-            shutdown.clone(),
-        ));
+        self.spawn(leader::run(shipper.clone(), Arc::clone(&member.metrics), tasks));
         self.spawn(member.attachments.clone().follow_leadership(appender.clone()));
-        self.spawn(recorder::run(Arc::clone(&member)));
+        if tasks.contains(&Task::PositionRecorder) {
+            self.spawn(recorder::run(Arc::clone(&member)));
+        }
         self.spawn(monitor::announce(Arc::clone(&member)));
         self.spawn(monitor::compare_states(Arc::clone(&member)));
         if parts.raft_port.is_some() {
@@ -357,6 +360,9 @@ impl RunningMember {
             );
             self.spawn(Arc::clone(&shipper.parts).follow_store());
             self.spawn(Arc::clone(&shipper.parts).check_announced_fences());
+        }
+        if !tasks.contains(&Task::Checkpointer) {
+            return;
         }
         let limits = checkpointer::CheckpointLimits {
             log_bytes_min: config.checkpoint_bytes,
@@ -404,7 +410,7 @@ impl RunningMember {
                 // The view keeps the sender alive.
                 progress.changed().await.ok();
             }
-            period.bucket.claim_within(bucket_wait).await;
+            period.ownership.claim_within(bucket_wait).await;
             if member.shipper.parts.conflict().is_some()
                 && !member.shipper.parts.has_fenced_itself()
             {
@@ -457,7 +463,9 @@ impl RunningMember {
         while self.tasks.join_next().await.is_some() {}
         self.fence_keeper.shutdown().await;
         let checkpointer = self.checkpointer.join_next().await;
-        archiver::finish(&self.member.shipper, &self.member.metrics).await;
+        if self.archives {
+            archiver::finish(&self.member.shipper, &self.member.metrics).await;
+        }
         self.member.shipper.release().await;
         let consensus = self.member.consensus.clone();
         let raft_stops = self.raft_thread.run(async move { consensus.shutdown().await });
@@ -500,7 +508,7 @@ pub(super) async fn wait_for_failure(running: Option<&mut RunningMember>) -> Err
     tokio::select! {
         biased;
         fatal = member.wal.fatal() => Error::Log(fatal),
-        Some(Ok(conflict)) = fence_keeper.join_next() => Error::Bucket(conflict),
+        Some(Ok(conflict)) = fence_keeper.join_next() => Error::Ownership(conflict),
         lsn = damaged => Error::DamagedLog { lsn },
         stopped = member.consensus.stopped() => Error::Raft(stopped),
     }

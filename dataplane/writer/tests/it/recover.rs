@@ -27,7 +27,7 @@ use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore, StreamKey};
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::objects::checkpoint;
-use pyramid_writer::objects::recover::{
+use pyramid_writer::recover::{
     Error, Options, RecoveredStream, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
 };
 use pyramid_writer::replica;

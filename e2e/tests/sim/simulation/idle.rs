@@ -9,7 +9,7 @@ use pyramid_e2e::history::HistoryRecorder;
 use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_storage::MemoryStore;
 use pyramid_wal::disk::sim::OperationKind;
-use pyramid_writer::objects::shipper::IndexLimits;
+use pyramid_writer::objects::settings::IndexLimits;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};

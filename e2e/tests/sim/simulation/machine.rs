@@ -18,8 +18,9 @@ use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::raft::{RaftPort, RaftTiming, Role};
 use pyramid_writer::member::{Member, MemberPhase};
 use pyramid_writer::objects::keks::SharedKeks;
-use pyramid_writer::objects::recover::{self, Recovery};
+use pyramid_writer::recover::{self, Recovery};
 use pyramid_writer::replica::{self, Environment};
+use pyramid_writer::task::Task;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
@@ -265,6 +266,7 @@ impl SimMachine {
             raft,
             tls: None,
             phase,
+            tasks: Task::ALL,
         };
         if let Some(observer) = self.observer.clone() {
             let (index, phase, network) = (self.index, self.phase.clone(), self.network.clone());

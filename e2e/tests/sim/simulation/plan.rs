@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pyramid_writer::objects::shipper::IndexLimits;
+use pyramid_writer::objects::settings::IndexLimits;
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -14,7 +14,7 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_writer::member::Member;
 use pyramid_writer::objects::checkpoint;
-use pyramid_writer::objects::shipper::IndexLimits;
+use pyramid_writer::objects::settings::IndexLimits;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin::{self, CLUSTER_ID, ORDERS, POLL_INTERVAL};

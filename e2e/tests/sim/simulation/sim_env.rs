@@ -805,7 +805,7 @@ impl SimEnv {
     async fn expect_refusal(&mut self, copy: &mut SimMachine) -> anyhow::Result<()> {
         let ended =
             self.run_until(REFUSAL_TIMEOUT, "the copy is refused", copy.wait_for_exit()).await?;
-        let is_refused = matches!(ended, Err(replica::Error::Bucket(_)));
+        let is_refused = matches!(ended, Err(replica::Error::Ownership(_)));
         ensure!(is_refused, "the Writer of the copy exited for another reason: {ended:?}");
         Ok(())
     }

@@ -33,9 +33,10 @@ use tokio::time::sleep;
 use crate::metrics::Metrics;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
+use crate::objects::handle::ShipperHandle;
 use crate::objects::index::{self, StreamObject, chunk_at};
+use crate::objects::period::LeaderPeriod;
 use crate::objects::retry::{ListPaginator, LogLimiter, retry_delay};
-use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::{gaps, key_objects};
 
 /// The backoff between attempts to delete a stream's objects.
@@ -142,7 +143,7 @@ impl ObjectDeleter {
         let verified = within_timeout(0, key_objects::verify(&self.chunks, stream.id, r)).await??;
         let Some(condition) = verified else { return Ok(false) };
         // A later leader may have deleted the object on purpose.
-        self.period.bucket.read_barrier().await.map_err(Error::Bucket)?;
+        self.period.ownership.read_barrier().await.map_err(Error::Ownership)?;
         let current = self.handle.view.read(|state, _| state.stream(stream.id)?.key_object_r);
         if current == Some(r) {
             let epoch = self.handle.view.read(|state, _| state.epoch());
@@ -204,8 +205,8 @@ impl ObjectDeleter {
         if listed.is_empty() {
             return Ok(listed);
         }
-        let checked = self.period.bucket.check_before_deleting();
-        within_timeout(0, checked).await?.map_err(Error::Bucket)?;
+        let checked = self.period.ownership.check_before_deleting();
+        within_timeout(0, checked).await?.map_err(Error::Ownership)?;
         // Work on a copy, because the listing may be long and `View::read` blocks apply.
         let state = self.handle.view.read(|state, _| state.clone());
         let mut usage =
@@ -223,9 +224,9 @@ impl ObjectDeleter {
         let mut waits = DELETE_RETRY_DELAYS.into_iter();
         loop {
             // Another Writer may take over during a long series of deletions.
-            within_timeout(0, self.period.bucket.check_if_expired())
+            within_timeout(0, self.period.ownership.check_if_expired())
                 .await?
-                .map_err(Error::Bucket)?;
+                .map_err(Error::Ownership)?;
             let deleted = within_timeout(0, self.chunks.store.delete(&key)).await?;
             let is_repeated =
                 matches!(deleted, Err(object_store::Error::Unavailable { wait: None, .. }));
@@ -239,7 +240,7 @@ impl ObjectDeleter {
     /// Verifies ownership of the bucket. This prevents deleting another Writer's objects, and
     /// mistaking the wrong store for one that has lost the chunks.
     pub(super) async fn check_bucket(&self) -> Result<(), Error> {
-        within_timeout(0, self.period.bucket.check()).await?.map_err(Error::Bucket)
+        within_timeout(0, self.period.ownership.check()).await?.map_err(Error::Ownership)
     }
 
     /// Deletes all objects under a prefix. Stops at a page from which nothing can be deleted.

@@ -25,9 +25,9 @@ use tokio::time::Instant;
 use super::{LOGGED_FAILURES_MAX, ObjectCleaner};
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::gaps::SectionChecker;
+use crate::objects::handle::ShipperHandle;
 use crate::objects::index::{self, Section, StreamObject, sections};
 use crate::objects::retry::LogLimiter;
-use crate::objects::shipper::ShipperHandle;
 
 /// The delay before the first step. A Writer in a crash loop should not list the bucket on every
 /// start, but a short-lived one should still repair and report lost objects.

@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use pyramid_storage::ObjectKey;
 use tokio::sync::oneshot;
 
-use super::{Bucket, BucketParts, Error, StopReason, with_timeout};
+use super::{BucketParts, Error, Ownership, StopReason, with_timeout};
 use crate::log::appender::AppenderFailure;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::{ListPaginator, call_timeout};
 
-impl Bucket {
+impl Ownership {
     /// Compares the volume with the snapshots and the archive. Runs once per claim.
     pub(super) async fn compare_with_objects(&self) -> Result<(), Error> {
         let newer = self.newer_objects().await?;

@@ -6,14 +6,10 @@ use pyramid_protocol::Offset;
 use pyramid_protocol::pb::stored::v1::OpenSeal;
 use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_runtime::millis;
+use pyramid_state::Stream;
 use pyramid_state::live_index::UnsealedTail;
-use pyramid_state::{REFERENCE_BYTES, Stream};
 
-use crate::objects::index::PAGE_CHUNKS_MAX;
-
-/// The largest configurable chunk size, in record bytes. With little memory the effective limit is
-/// lower; see [`ShipperSettings::chunk_bytes_max`].
-pub(crate) const CHUNK_BYTES_MAX: u64 = 64 << 20;
+use crate::objects::settings::{ShipperSettings, chunk_bytes};
 
 /// How often the shipper checks for ranges to seal. A size-based seal is at most this late.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,58 +17,9 @@ pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// While the log is under pressure, the size and age thresholds are divided by this factor.
 const PRESSURE_DIVISOR: u64 = 8;
 
-/// The memory needed to build a chunk, as a multiple of its record bytes: one part for the object
-/// and two for the batches, each of which may pin twice its length of log in memory.
-pub const CHUNK_MEMORY_FACTOR: u64 = 3;
-
 /// A chunk with at most this many record bytes is built in about a millisecond, which is less than
 /// a thread with low priority may wait for its turn.
 const SMALL_CHUNK_BYTES_MAX: u64 = 256 << 10;
-
-/// Shipper settings, including the defaults for streams that do not override them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ShipperSettings {
-    /// A stream is sealed when it has this many unsealed record bytes.
-    pub chunk_bytes: u64,
-    /// The upper limit on the chunk size of any stream. Such a chunk fits in the chunk memory.
-    pub chunk_bytes_max: u64,
-    /// A stream is sealed when its oldest unsealed record reaches this age.
-    pub chunk_age: Duration,
-    /// The memory limit for chunks that are being built or uploaded.
-    pub chunk_memory_bytes_max: u64,
-    /// How long trimmed and merged chunks and the objects of deleted streams are kept.
-    pub delete_wait: Duration,
-    /// How long an object must have been unreferenced before it is deleted as an orphan.
-    pub orphan_age: Duration,
-    /// The minimum time between two rounds of the archiver.
-    pub archive_interval: Duration,
-    /// The size at which an archive object ends, in bytes.
-    pub archive_bytes_max: u64,
-    /// The memory limit for the live index.
-    pub live_index_bytes_max: u64,
-    /// When chunks are merged, and when their references move into index pages.
-    pub index: IndexLimits,
-}
-
-/// The thresholds of the compactor. Only tests use other values than those of [`IndexLimits::new`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct IndexLimits {
-    /// The number of small chunks of one generation that are merged, at least 2.
-    pub merge_chunks: usize,
-    /// The number of chunks in a full index page, at least 1.
-    pub page_chunks_max: usize,
-    /// The number of chunks of all streams above which references move into pages early.
-    pub unpaged_chunks_max: usize,
-}
-
-impl IndexLimits {
-    /// Returns the limits for references that may use this many bytes of memory.
-    #[must_use]
-    pub const fn new(unpaged_bytes_max: usize) -> Self {
-        let unpaged_chunks_max = unpaged_bytes_max / REFERENCE_BYTES;
-        Self { merge_chunks: 16, page_chunks_max: PAGE_CHUNKS_MAX, unpaged_chunks_max }
-    }
-}
 
 /// The thresholds at which one stream is sealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,12 +28,6 @@ pub(super) struct SealThresholds {
     pub(super) chunk_bytes: u64,
     seal_bytes: u64,
     seal_age_ms: u64,
-}
-
-/// Returns the maximum record bytes of one chunk of this stream.
-pub(super) fn chunk_bytes(settings: &StreamSettings, defaults: ShipperSettings) -> u64 {
-    let bytes = if settings.chunk_bytes == 0 { defaults.chunk_bytes } else { settings.chunk_bytes };
-    bytes.min(defaults.chunk_bytes_max)
 }
 
 fn chunk_age_ms(settings: &StreamSettings, defaults: ShipperSettings) -> u64 {
@@ -168,24 +109,12 @@ pub(super) fn next_build(stream: &Stream, built: Option<Offset>) -> NextBuild {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use pyramid_protocol::pb::stored::v1::command::Command;
     use pyramid_state::fixture::{ORDERS, TestLog, commit, id, key_stored, op, seal};
 
     use super::*;
-
-    pub(crate) const DEFAULTS: ShipperSettings = ShipperSettings {
-        index: IndexLimits::new(1 << 20),
-        archive_interval: Duration::from_secs(2),
-        archive_bytes_max: 1 << 20,
-        live_index_bytes_max: 1 << 20,
-        chunk_bytes: 8_000,
-        chunk_bytes_max: 1 << 20,
-        chunk_age: Duration::from_millis(600),
-        chunk_memory_bytes_max: 4 << 20,
-        delete_wait: Duration::from_secs(6),
-        orphan_age: Duration::from_secs(60),
-    };
+    use crate::objects::settings::TEST_SETTINGS;
 
     fn unsealed_tail(len_bytes: u64) -> UnsealedTail {
         UnsealedTail { base: Offset::new(5), next: Offset::new(25), len_bytes, oldest_ms: 1_000 }
@@ -197,18 +126,18 @@ pub(super) mod tests {
         len_bytes: u64,
         now_ms: u64,
     ) -> Option<SealExtent> {
-        SealThresholds::new(&settings, DEFAULTS, is_under_pressure)
+        SealThresholds::new(&settings, TEST_SETTINGS, is_under_pressure)
             .due(&unsealed_tail(len_bytes), now_ms)
     }
 
     #[test]
     fn small_and_overdue_chunks_are_urgent() {
         let (usual, large) = (StreamSettings::default(), SMALL_CHUNK_BYTES_MAX + 1);
-        assert!(is_urgent(&usual, DEFAULTS, SMALL_CHUNK_BYTES_MAX, 0));
-        assert!(!is_urgent(&usual, DEFAULTS, large, 599));
-        assert!(is_urgent(&usual, DEFAULTS, large, 600));
+        assert!(is_urgent(&usual, TEST_SETTINGS, SMALL_CHUNK_BYTES_MAX, 0));
+        assert!(!is_urgent(&usual, TEST_SETTINGS, large, 599));
+        assert!(is_urgent(&usual, TEST_SETTINGS, large, 600));
         let own_age = StreamSettings { chunk_age_ms: 50, ..usual };
-        assert_eq!([49, 50].map(|ms| is_urgent(&own_age, DEFAULTS, large, ms)), [false, true]);
+        assert_eq!([49, 50].map(|ms| is_urgent(&own_age, TEST_SETTINGS, large, ms)), [false, true]);
     }
 
     #[test]
@@ -242,7 +171,7 @@ pub(super) mod tests {
     #[test]
     fn chunk_size_is_capped_by_memory() {
         let chunk_of = |bytes| {
-            chunk_bytes(&StreamSettings { chunk_bytes: bytes, ..Default::default() }, DEFAULTS)
+            chunk_bytes(&StreamSettings { chunk_bytes: bytes, ..Default::default() }, TEST_SETTINGS)
         };
         let sizes = [0, 1, 1 << 20, (1 << 20) + 1, CHUNK_BYTES_MAX].map(chunk_of);
         assert_eq!(sizes, [8_000, 1, 1 << 20, 1 << 20, 1 << 20]);

@@ -7,7 +7,8 @@ use pyramid_protocol::{Offset, StreamId};
 use pyramid_state::State;
 use pyramid_state::live_index::{LiveIndex, UnsealedTail};
 
-use super::plan::{SealExtent, SealThresholds, ShipperSettings};
+use super::plan::{SealExtent, SealThresholds};
+use crate::objects::settings::ShipperSettings;
 
 /// The streams with unsealed records.
 pub(super) struct SealSchedule {
@@ -83,11 +84,11 @@ mod tests {
     use pyramid_state::fixture::{ORDERS, TestLog, id, op, seal};
 
     use super::*;
-    use crate::objects::shipper::plan::tests::DEFAULTS;
+    use crate::objects::settings::TEST_SETTINGS;
 
     #[test]
     fn stream_is_queued_from_its_append_until_its_seal() {
-        let (mut log, mut schedule) = (TestLog::with_orders(1), SealSchedule::new(DEFAULTS));
+        let (mut log, mut schedule) = (TestLog::with_orders(1), SealSchedule::new(TEST_SETTINGS));
         log.appended(op(ORDERS, 2));
         schedule.update(&log.state, &log.live, id(ORDERS));
         let unsealed = log.live.unsealed(id(ORDERS)).unwrap();

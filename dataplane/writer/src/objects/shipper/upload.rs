@@ -18,7 +18,6 @@ use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::OpenSeal;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_protocol::{Batch, Offset, StreamId};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::threads::Priority;
@@ -28,45 +27,45 @@ use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN, SealedChunk};
 use pyramid_storage::object_store::Condition;
 use pyramid_wal::Wal;
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio::try_join;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::limits::{BuildPermit, UploadResult};
-pub(super) use self::limits::{BuildSlots, ChunkContent, UploadSlots};
-pub(in crate::objects) use self::limits::{ChunkMemory, ChunkPermit};
+use self::limits::{BuildPermit, BuildSlots, UploadResult, UploadSlots};
 use crate::log::appender::AppenderFailure;
 use crate::log::live;
 use crate::metrics::{Metrics, UploadFailure};
+use crate::objects::chunk_memory::{ChunkContent, ChunkMemory, ChunkPermit};
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
+use crate::objects::handle::ShipperHandle;
 use crate::objects::key_objects;
-use crate::objects::ownership::{self, CHECK_INTERVAL};
+use crate::objects::period::LeaderPeriod;
 use crate::objects::retry::{LogLimiter, retry_delay};
 use crate::objects::rotation;
-use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::shipper::plan::{self, NextBuild, TICK_INTERVAL};
 
 /// The backoff between upload attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
-/// The delay before a failed object store check is repeated for confirmation.
-const CONFIRM_DELAY: Duration = Duration::from_secs(1);
-
 /// The maximum number of built chunks per stream that wait for upload, regardless of size.
 const BUILT_CHUNKS_MAX: usize = 64;
 
-pub(super) struct ChunkUploader {
-    pub(super) wal: Wal,
-    pub(super) chunks: ChunkStore,
-    pub(super) entropy: Arc<dyn Entropy>,
-    pub(super) metrics: Arc<Metrics>,
-    pub(super) memory: ChunkMemory,
-    pub(super) build_slots: BuildSlots,
-    pub(super) upload_slots: UploadSlots,
-    pub(super) log_limiter: Mutex<LogLimiter<UploadFailure>>,
-    pub(super) period: Arc<LeaderPeriod>,
-    pub(super) handle: ShipperHandle,
+/// The maximum number of concurrent chunk uploads.
+const UPLOADS_MAX: usize = 4;
+
+/// Stores chunks during one period of leadership, for the shipper and the compactor.
+pub(in crate::objects) struct ChunkUploader {
+    wal: Wal,
+    pub(in crate::objects) chunks: ChunkStore,
+    pub(in crate::objects) entropy: Arc<dyn Entropy>,
+    pub(in crate::objects) metrics: Arc<Metrics>,
+    memory: ChunkMemory,
+    build_slots: BuildSlots,
+    upload_slots: UploadSlots,
+    log_limiter: Mutex<LogLimiter<UploadFailure>>,
+    pub(in crate::objects) period: Arc<LeaderPeriod>,
+    pub(in crate::objects) handle: ShipperHandle,
 }
 
 /// A chunk that is being built. Dropping it cancels the build unless it has already started.
@@ -112,53 +111,22 @@ fn seal_and_verify(
 }
 
 impl ChunkUploader {
-    /// Reads `cluster.json` every few seconds. This responds to challenges in time, and reports
-    /// wrong settings or an unavailable or wrong store before a chunk is delayed. Appends do not
-    /// wait for it.
-    pub(super) async fn watch_store(self: Arc<Self>) {
-        let mut fences = self.handle.parts.consensus.watch_fences();
-        loop {
-            let store_error = self.check_store().await;
-            self.announce(store_error.as_ref());
-            let store_error = store_error.map(|error| error_chain(&error));
-            let has_changed = self.period.errors.lock().set_store_error(store_error.clone());
-            match store_error {
-                Some(error) if has_changed => tracing::error!(
-                    error,
-                    "the object store is unavailable; the write-ahead log is retained until it \
-                     recovers"
-                ),
-                None if has_changed => tracing::info!("the object store is available again"),
-                Some(_) | None => {}
-            }
-            // A fence calls for a new claim at once.
-            drop(timeout(CHECK_INTERVAL, fences.changed()).await);
-            fences.mark_unchanged();
-        }
-    }
-
-    /// Returns why the object store is unusable, if it is. Neither a pending challenge nor the end
-    /// of leadership is an error of the store.
-    async fn check_store(&self) -> Option<ownership::Error> {
-        if self.period.bucket.check().await.is_ok() {
-            return None;
-        }
-        sleep(CONFIRM_DELAY).await;
-        match self.period.bucket.check().await {
-            Ok(()) | Err(ownership::Error::Challenged | ownership::Error::Log(_)) => None,
-            Err(error) => Some(error),
-        }
-    }
-
-    /// Announces the leader's faults that concern the object store.
-    fn announce(&self, store_error: Option<&ownership::Error>) {
-        let kind = store_error.map(ownership::Error::fault_kind);
-        let consensus = &self.handle.parts.consensus;
-        for candidate in [FaultKind::OtherStore, FaultKind::StoreUnreachable, FaultKind::Upload] {
-            let fault = store_error.filter(|_| kind == Some(candidate)).map(|it| error_chain(it));
-            let uploads = (candidate == FaultKind::Upload)
-                .then(|| self.period.errors.lock().lasting_upload_error());
-            consensus.set_fault(candidate, fault.or(uploads.flatten()));
+    pub(in crate::objects) fn new(
+        handle: &ShipperHandle,
+        period: &Arc<LeaderPeriod>,
+        metrics: &Arc<Metrics>,
+    ) -> Self {
+        Self {
+            wal: handle.parts.wal.clone(),
+            chunks: handle.parts.chunks.clone(),
+            entropy: Arc::clone(&handle.parts.entropy),
+            metrics: Arc::clone(metrics),
+            memory: handle.memory.clone(),
+            build_slots: BuildSlots::new(handle.parts.chunks.threads.cores()),
+            upload_slots: UploadSlots::new(UPLOADS_MAX),
+            log_limiter: Mutex::new(LogLimiter::new()),
+            period: Arc::clone(period),
+            handle: handle.clone(),
         }
     }
 
@@ -172,8 +140,8 @@ impl ChunkUploader {
                 Err(error) => error,
             };
             if !matches!(error, Error::Log(AppenderFailure::NotLeader | AppenderFailure::Unknown)) {
-                // `watch_store` judges the claim, which may only be waiting for a challenge.
-                let is_fault = !matches!(error, Error::Bucket(_));
+                // The store monitor judges the claim, which may only be waiting for a challenge.
+                let is_fault = !matches!(error, Error::Ownership(_));
                 self.period.errors.lock().record_upload_failure(error_chain(&error), is_fault);
             }
             self.metrics.upload_failures.inc(error.label());
@@ -349,7 +317,7 @@ impl ChunkUploader {
 
     /// Ensures that this Writer owns the bucket and that the stream's key object is stored.
     async fn prepare(&self, stream: &Stream) -> Result<(), Error> {
-        self.period.bucket.claim().await.map_err(Error::Bucket)?;
+        self.period.ownership.claim().await.map_err(Error::Ownership)?;
         if stream.key_object_r.is_some() {
             return Ok(());
         }
@@ -407,16 +375,16 @@ impl ChunkUploader {
     }
 
     /// Stores a chunk, and reads its head back.
-    pub(super) async fn put(&self, sealed: &SealedChunk) -> Result<(), Error> {
+    pub(in crate::objects) async fn put(&self, sealed: &SealedChunk) -> Result<(), Error> {
         let store = &self.chunks.store;
         store
             .put(sealed.key(), sealed.bytes().clone(), Condition::Absent)
             .await
             .map_err(Error::Store)?;
         let read_back = store.get(sealed.key(), 0..sealed.head_len());
-        let (head, checked) = join(read_back, self.period.bucket.check_before_commit()).await;
+        let (head, checked) = join(read_back, self.period.ownership.check_before_commit()).await;
         let head = head.map_err(Error::Store)?;
-        checked.map_err(Error::Bucket)?;
+        checked.map_err(Error::Ownership)?;
         sealed.verify_read_back(&head.bytes, head.total_len).map_err(Error::Damaged)
     }
 
@@ -454,7 +422,7 @@ impl ChunkUploader {
         }
     }
 
-    pub(super) async fn command(&self, command: Command) -> Result<(), Error> {
+    pub(in crate::objects) async fn command(&self, command: Command) -> Result<(), Error> {
         let (_, applied) =
             self.handle.appender.command_retrying_when_full(command).await.map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)

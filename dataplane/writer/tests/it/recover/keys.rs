@@ -13,7 +13,7 @@ use pyramid_storage::chunk::{self, ChunkIdentity, outline};
 use pyramid_storage::key_object::{KeyObject, Origin, sealing_kek_id};
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::{Chunk, Keks, ObjectKey, StreamKey};
-use pyramid_writer::objects::recover::RecoveryReport;
+use pyramid_writer::recover::RecoveryReport;
 
 use super::losses::refused;
 use super::{

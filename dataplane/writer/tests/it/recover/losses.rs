@@ -7,7 +7,7 @@ use pyramid_protocol::Offset;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::{Reason, StreamSettings};
 use pyramid_storage::ObjectKey;
-use pyramid_writer::objects::recover::{Error, Loss, Options};
+use pyramid_writer::recover::{Error, Loss, Options};
 use tokio::time::sleep;
 
 use super::{

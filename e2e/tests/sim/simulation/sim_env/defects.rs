@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use pyramid_protocol::ExitCode;
-use pyramid_writer::objects::recover;
+use pyramid_writer::recover;
 use rand::seq::IndexedRandom;
 use tokio::time::{Instant, sleep, timeout};
 

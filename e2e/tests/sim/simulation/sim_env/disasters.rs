@@ -17,7 +17,7 @@ use pyramid_storage::verify::{self, FindingKind};
 use pyramid_storage::{MemoryStore, ObjectKey};
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::objects::checkpoint;
-use pyramid_writer::objects::recover::{Error, Loss, Options, Recovery, RecoveryReport};
+use pyramid_writer::recover::{Error, Loss, Options, Recovery, RecoveryReport};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tokio::task::JoinSet;
@@ -80,7 +80,7 @@ impl SimEnv {
         self.wait_for("the streams are archived", |env| {
             let leader = env.writer.leader().and_then(|index| env.writer[index].member());
             leader.is_some_and(|it| {
-                it.shipper.is_archived(index) || it.shipper.recovery_point_ms().is_none()
+                it.shipper.is_archived(index) || it.shipper.cached_recovery_point_ms().is_none()
             })
         })
         .await

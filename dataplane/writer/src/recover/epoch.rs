@@ -10,18 +10,24 @@ use pyramid_protocol::pb::RECOVERED_UID;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{LogId, StreamId};
 use pyramid_runtime::Entropy;
-use pyramid_state::{NODE_IDS_PER_EPOCH, State, history_id};
+use pyramid_state::{DIGEST_LEN, NODE_IDS_PER_EPOCH, State, history_id};
 use pyramid_wal::WalIdentity;
 use stored::{ChunkRef, GarbageRange, SafeOffset};
 
 use super::fence::RecoveryFence;
 use super::scan::BucketListing;
-use super::ship::ShippedStream;
 use super::types::Error;
 use crate::objects::chunks::ChunkStore;
 
 /// How far the new log starts after the highest index in the bucket. The old log had more entries.
 const INDEX_GAP: u64 = 1 << 32;
+
+/// The objects that a recovery has added to a stream.
+pub(super) struct ShippedStream {
+    pub(super) chunks: Vec<ChunkRef>,
+    pub(super) digest: [u8; DIGEST_LEN],
+    pub(super) key_object_r: Option<u64>,
+}
 
 /// The identity of the new log.
 pub(super) struct NewEpoch {

@@ -35,10 +35,10 @@ use crate::objects::error::Error as UploadError;
 use crate::objects::keks::check_keys_in_use;
 use crate::objects::ownership::claim::FileOwner;
 use crate::objects::ownership::survivor_place;
-use crate::objects::recover::fence::{Fencer, RecoveryFence};
-use crate::objects::recover::{self, TRIES_MAX};
 use crate::objects::retry::ListPaginator;
-use crate::objects::shipper::ShipperSettings;
+use crate::objects::settings::ShipperSettings;
+use crate::recover::fence::{Fencer, RecoveryFence};
+use crate::recover::{self, TRIES_MAX};
 
 /// The maximum bytes of entries that are read at a time.
 const READ_BYTES_MAX: u64 = 8 << 20;

@@ -1,9 +1,7 @@
-//! [`ShipperHandle`] holds the state that the shipper's tasks share, and seals streams on request.
-//! The leader's knowledge of the objects is kept in a [`LeaderPeriod`], and is dropped when
-//! leadership ends.
+//! [`ShipperHandle`] holds the state that the [leader's tasks](super::leader) share. The services use
+//! it to seal streams, and to report on shipping and the archive.
 
 use std::cmp;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,14 +18,12 @@ use pyramid_storage::Keks;
 use pyramid_storage::keys::UnwrapError;
 use pyramid_wal::{self as wal, Wal};
 use tokio::sync::Notify;
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
-use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
-use crate::objects::archiver::ArchiveProgress;
-use crate::objects::ownership::{Bucket, BucketParts};
-use crate::objects::shipper::plan::{self, ShipperSettings};
-use crate::objects::shipper::upload::ChunkMemory;
+use crate::log::appender::{AppenderFailure, AppenderHandle};
+use crate::objects::chunk_memory::ChunkMemory;
+use crate::objects::ownership::BucketParts;
+use crate::objects::period::LeaderPeriod;
+use crate::objects::settings::{ShipperSettings, chunk_bytes};
 use crate::objects::snapshot::SnapshotRetention;
 
 /// The maximum number of open seals, not counting explicit seal requests. Each one needs space in a
@@ -47,40 +43,17 @@ const SWEEPS_PER_AGE: u32 = 24;
 /// The shortest time between two sweeps.
 const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// How long uploads must fail before another replica should try.
-const UPLOAD_FAULT_AFTER: Duration = Duration::from_secs(10);
-
-/// How long a failed upload counts without another one. Its stream may have been deleted.
-const UPLOAD_FAULT_TTL: Duration = Duration::from_secs(300);
-
-/// The state of one period of leadership. Another leader may change the objects before the next
-/// period, so nothing carries over.
-pub(crate) struct LeaderPeriod {
-    pub(crate) bucket: Bucket,
-    pub(in crate::objects) snapshots: SnapshotRetention,
-    pub(in crate::objects) archive: ArchiveProgress,
-    pub(in crate::objects) errors: Mutex<ShipErrors>,
-    pub(in crate::objects) remaining: RemainingObjects,
-}
-
-impl LeaderPeriod {
-    /// Returns the token that is cancelled when the period ends.
-    pub(in crate::objects) fn ended(&self) -> &CancellationToken {
-        &self.bucket.leadership.ended
-    }
-}
-
 /// A shared handle that seals streams and reports the status of the shipper.
 #[derive(Clone)]
 pub struct ShipperHandle {
     pub(crate) parts: Arc<BucketParts>,
-    pub(in crate::objects) view: Arc<View>,
-    pub(in crate::objects) appender: AppenderHandle,
-    pub(in crate::objects) defaults: ShipperSettings,
-    pub(in crate::objects) sealed: Arc<Notify>,
+    pub(super) view: Arc<View>,
+    pub(super) appender: AppenderHandle,
+    pub(super) defaults: ShipperSettings,
+    pub(super) sealed: Arc<Notify>,
     /// The budget outlives a period of leadership, because a build that has started cannot be
     /// cancelled.
-    pub(in crate::objects) memory: ChunkMemory,
+    pub(super) memory: ChunkMemory,
     /// The latest period of leadership, which may have ended.
     latest: Arc<Mutex<Option<Arc<LeaderPeriod>>>>,
 }
@@ -104,19 +77,10 @@ impl ShipperHandle {
     pub(crate) fn period(&self) -> Option<Arc<LeaderPeriod>> {
         let mut latest = self.latest.lock();
         if latest.as_ref().is_none_or(|period| period.ended().is_cancelled()) {
-            *latest = Some(Arc::new(self.new_period(self.appender.leadership()?)));
+            let leadership = self.appender.leadership()?;
+            *latest = Some(Arc::new(LeaderPeriod::new(Arc::clone(&self.parts), leadership)));
         }
         latest.clone()
-    }
-
-    fn new_period(&self, leadership: Leadership) -> LeaderPeriod {
-        LeaderPeriod {
-            bucket: Bucket::new(Arc::clone(&self.parts), leadership),
-            snapshots: SnapshotRetention::default(),
-            archive: ArchiveProgress::default(),
-            errors: Mutex::default(),
-            remaining: RemainingObjects::default(),
-        }
     }
 
     /// Waits until this replica leads.
@@ -130,21 +94,29 @@ impl ShipperHandle {
     }
 
     /// Returns the latest period of leadership, which may have ended.
-    pub(in crate::objects) fn latest_period(&self) -> Option<Arc<LeaderPeriod>> {
+    pub(super) fn latest_period(&self) -> Option<Arc<LeaderPeriod>> {
         self.latest.lock().clone()
     }
 
-    /// Releases the claim of the latest period. See [`Bucket::release`].
+    /// Releases the claim of the latest period. See [`super::ownership::Ownership::release`].
     pub(crate) async fn release(&self) {
         if let Some(period) = self.latest_period() {
-            period.bucket.release().await;
+            period.ownership.release().await;
         }
     }
 
     /// Returns the log time of the oldest change that a loss of all volumes may lose, if there is
-    /// one. Only the leader knows it.
+    /// one. Only the leader knows it. The result covers all changes that were applied before the call.
+    pub async fn recovery_point_ms(&self) -> Option<u64> {
+        let period = self.period()?;
+        period.archive.find_recovery_point(&self.view, &self.parts.wal).await;
+        period.archive.recovery_point_ms(&self.view)
+    }
+
+    /// Returns [`Self::recovery_point_ms`] without reading the log, so its time may be too recent
+    /// until the archiver's next check.
     #[must_use]
-    pub fn recovery_point_ms(&self) -> Option<u64> {
+    pub fn cached_recovery_point_ms(&self) -> Option<u64> {
         self.period()?.archive.recovery_point_ms(&self.view)
     }
 
@@ -160,7 +132,7 @@ impl ShipperHandle {
 
     /// Returns whether the last recovery is younger than the orphan age. Until then, an administrator
     /// can still find every object that it has left behind, and correct a retention limit.
-    pub(in crate::objects) fn is_on_hold(&self) -> bool {
+    pub(super) fn is_on_hold(&self) -> bool {
         let start = self.view.read(|state, _| state.epoch_starts().last().copied());
         let running_ms = self.appender.running_ms().unwrap_or(0);
         start.is_some_and(|it| !has_elapsed(it.running_ms, running_ms, self.defaults.orphan_age))
@@ -176,7 +148,7 @@ impl ShipperHandle {
 
     /// Returns whether the objects of a deleted stream are waiting only for newer snapshots.
     #[must_use]
-    pub(in crate::objects) fn deletion_waits_for(&self, snapshots: &SnapshotRetention) -> bool {
+    pub(super) fn deletion_needs_snapshot(&self, snapshots: &SnapshotRetention) -> bool {
         let running_ms = self.appender.running_ms().filter(|_| !self.is_on_hold());
         let Some(running_ms) = running_ms else { return false };
         let wait = self.defaults.delete_wait;
@@ -188,7 +160,7 @@ impl ShipperHandle {
 
     /// Returns whether the retirement of an older KEK is waiting only for newer snapshots.
     #[must_use]
-    pub(in crate::objects) fn rotation_waits_for(&self, snapshots: &SnapshotRetention) -> bool {
+    pub(super) fn rotation_needs_snapshot(&self, snapshots: &SnapshotRetention) -> bool {
         !self.is_on_hold()
             && self.view.read(|state, _| {
                 !self.snapshots_use_active_kek(state, snapshots) && state.is_rotated()
@@ -308,7 +280,7 @@ impl ShipperHandle {
         loop {
             let (sealed, range) = self.view.read(|state, live| {
                 let stream = state.stream(stream_id);
-                let bytes_max = stream.map_or(1, |s| plan::chunk_bytes(&s.settings, self.defaults));
+                let bytes_max = stream.map_or(1, |s| chunk_bytes(&s.settings, self.defaults));
                 (stream.map(|s| s.sealed()), live.seal_range(stream_id, bytes_max))
             });
             // A deleted stream has nothing left to seal.
@@ -339,110 +311,20 @@ impl ShipperHandle {
 }
 
 /// Returns whether no snapshot refers to objects of the stream, and the archive lacks its records.
-pub(in crate::objects) fn is_unreferenced(
-    deleting: &DeletingStream,
-    snapshots: &SnapshotRetention,
-) -> bool {
+pub(super) fn is_unreferenced(deleting: &DeletingStream, snapshots: &SnapshotRetention) -> bool {
     !deleting.had_records || snapshots.all_at_or_after(deleting.index)
 }
 
 /// Returns whether all readers that got a chunk location have had time to fetch it.
-pub(in crate::objects) fn is_due(
-    deleting: &DeletingStream,
-    running_ms: u64,
-    wait: Duration,
-) -> bool {
+pub(super) fn is_due(deleting: &DeletingStream, running_ms: u64, wait: Duration) -> bool {
     // Without an upload, no URL is valid and no object can still arrive.
     !deleting.had_uploads || has_elapsed(deleting.deleted_ms, running_ms, wait)
 }
 
 /// Returns whether `wait` has elapsed. Both times are running time, so a wall clock jump cannot
 /// shorten the wait.
-pub(in crate::objects) fn has_elapsed(started_ms: u64, running_ms: u64, wait: Duration) -> bool {
+pub(super) fn has_elapsed(started_ms: u64, running_ms: u64, wait: Duration) -> bool {
     running_ms.saturating_sub(started_ms) >= millis(wait)
-}
-
-/// The number of objects that may remain for each deleted stream, as reported to the operator.
-#[derive(Clone, Default)]
-pub(in crate::objects) struct RemainingObjects(Arc<Mutex<BTreeMap<StreamId, u64>>>);
-
-impl RemainingObjects {
-    /// Returns at least 1 if the stream had records: only the log can confirm that all are gone.
-    pub(in crate::objects) fn get(&self, stream_id: StreamId, deleting: &DeletingStream) -> u64 {
-        if !deleting.had_records {
-            return 0;
-        }
-        self.0.lock().get(&stream_id).copied().unwrap_or(deleting.object_count).max(1)
-    }
-
-    pub(in crate::objects) fn decrement(&self, stream_id: StreamId, deleting: &DeletingStream) {
-        let remaining = self.get(stream_id, deleting).saturating_sub(1);
-        self.0.lock().insert(stream_id, remaining);
-    }
-
-    pub(in crate::objects) fn remove(&self, stream_id: StreamId) {
-        self.0.lock().remove(&stream_id);
-    }
-}
-
-/// The errors that currently block shipping.
-#[derive(Default)]
-pub(in crate::objects) struct ShipErrors {
-    upload: Option<String>,
-    /// When the first and the latest upload failed since the last one succeeded.
-    failing: Option<(Instant, Instant)>,
-    /// The error of the archiver's last round, and since when its rounds have failed.
-    archive: Option<(String, Instant)>,
-    store: Option<String>,
-}
-
-impl ShipErrors {
-    /// Records a successful upload. It does not clear the store error, because a store without
-    /// `cluster.json` also accepts chunks.
-    pub(in crate::objects) fn record_upload(&mut self) {
-        (self.upload, self.failing) = (None, None);
-    }
-
-    /// Records a failed upload. It counts as a fault of its own only while the store is available.
-    pub(in crate::objects) fn record_upload_failure(&mut self, error: String, is_fault: bool) {
-        let now = Instant::now();
-        let first = self.failing.map_or(now, |(first, _)| first);
-        self.failing = (is_fault && self.store.is_none()).then_some((first, now));
-        self.upload = Some(error);
-    }
-
-    /// Records the result of a round of the archiver.
-    pub(in crate::objects) fn record_archive(&mut self, error: Option<String>) {
-        let failing = self.archive.take().filter(|_| self.store.is_none());
-        self.archive = error.map(|error| (error, failing.map_or_else(Instant::now, |it| it.1)));
-    }
-
-    /// Returns the upload error if uploads have failed for a while and still do.
-    pub(in crate::objects) fn lasting_upload_error(&self) -> Option<String> {
-        if let Some((error, since)) = &self.archive
-            && self.store.is_none()
-            && since.elapsed() >= UPLOAD_FAULT_AFTER
-        {
-            return Some(error.clone());
-        }
-        let (first, latest) = self.failing?;
-        let is_lasting =
-            latest - first >= UPLOAD_FAULT_AFTER && latest.elapsed() < UPLOAD_FAULT_TTL;
-        self.upload.clone().filter(|_| is_lasting)
-    }
-
-    /// Records the result of an object store check. Returns whether the availability has changed.
-    pub(in crate::objects) fn set_store_error(&mut self, error: Option<String>) -> bool {
-        self.failing.take_if(|_| error.is_some());
-        self.archive.take_if(|_| error.is_some());
-        std::mem::replace(&mut self.store, error).is_some() != self.store.is_some()
-    }
-
-    /// Prefers the upload error, which is more specific than a failed check.
-    fn message(&self) -> String {
-        let archive = self.archive.as_ref().map(|(error, _)| error);
-        self.upload.as_ref().or(self.store.as_ref()).or(archive).cloned().unwrap_or_default()
-    }
 }
 
 #[cfg(test)]
@@ -462,45 +344,5 @@ mod tests {
         assert!(!is_due(&deleting(true), 6_999, wait));
         assert!(is_due(&deleting(true), 7_000, wait));
         assert!(is_due(&deleting(false), 1_000, wait));
-    }
-
-    #[test]
-    fn remaining_count_stays_positive_until_log_confirms() {
-        let (remaining, id) = (RemainingObjects::default(), StreamId::new(7).unwrap());
-        let (object_count, had_uploads) = (2, true);
-        let deleting = DeletingStream {
-            index: 5,
-            deleted_ms: 1_000,
-            object_count,
-            had_uploads,
-            had_records: true,
-        };
-        assert_eq!(remaining.get(id, &deleting), 2);
-        remaining.decrement(id, &deleting);
-        assert_eq!(remaining.get(id, &deleting), 1);
-        remaining.decrement(id, &deleting);
-        assert_eq!(remaining.get(id, &deleting), 1);
-        remaining.remove(id);
-        assert_eq!(remaining.get(id, &deleting), 2);
-        let deleting = DeletingStream { object_count: 0, ..deleting };
-        assert_eq!(remaining.get(id, &deleting), 1, "an abandoned upload may have left an object");
-        assert_eq!(remaining.get(id, &DeletingStream { had_records: false, ..deleting }), 0);
-    }
-
-    #[test]
-    fn upload_error_takes_precedence_over_store_error() {
-        let (mut errors, error) = (ShipErrors::default(), |text: &str| Some(text.to_owned()));
-        let changes =
-            [None, error("refused"), error("timed out")].map(|e| errors.set_store_error(e));
-        assert_eq!((changes, errors.message().as_str()), ([false, true, false], "timed out"));
-        errors.record_upload_failure("denied".to_owned(), true);
-        assert_eq!(errors.message(), "denied");
-        assert!(errors.set_store_error(None));
-        assert_eq!(errors.message(), "denied", "a reachable store may still refuse chunks");
-        assert!(errors.set_store_error(error("no cluster.json")));
-        errors.record_upload();
-        assert_eq!(errors.message(), "no cluster.json", "uploads do not need cluster.json");
-        assert!(errors.set_store_error(None));
-        assert_eq!(errors.message(), "");
     }
 }

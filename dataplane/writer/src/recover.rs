@@ -54,8 +54,9 @@ pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoveryS
 use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::objects::checkpoint::{Checkpoint, ImageReader};
 use crate::objects::chunks::ChunkStore;
-use crate::objects::index::{self, PAGE_CHUNKS_MAX, PageCache, Section, sections};
+use crate::objects::index::{self, PAGE_CHUNKS_MAX, Section, sections};
 use crate::objects::keks::SharedKeks;
+use crate::objects::page_cache::PageCache;
 use crate::objects::snapshot;
 
 /// The number of attempts for each object store request, which spans about a minute.

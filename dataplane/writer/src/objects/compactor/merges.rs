@@ -11,7 +11,7 @@ use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_storage::chunk::is_placeholder;
 
-use super::plan::{self, ShipperSettings};
+use crate::objects::settings::{ShipperSettings, chunk_bytes};
 
 /// The maximum number of sources of one merge.
 const SOURCES_MAX: usize = 256;
@@ -39,7 +39,7 @@ pub(super) struct MergeRule {
 impl MergeRule {
     pub(super) fn new(settings: &StreamSettings, defaults: ShipperSettings) -> Self {
         let (tier_len, chunk_bytes) =
-            (defaults.index.merge_chunks, plan::chunk_bytes(settings, defaults));
+            (defaults.index.merge_chunks, chunk_bytes(settings, defaults));
         let part = |limit: u64| if limit == 0 { u64::MAX } else { limit / RETENTION_DIVISOR };
         Self {
             tier_len,
@@ -122,7 +122,7 @@ mod tests {
             retention_bytes,
             ..Default::default()
         };
-        MergeRule::new(&settings, plan::tests::DEFAULTS)
+        MergeRule::new(&settings, crate::objects::settings::TEST_SETTINGS)
     }
 
     fn chunk(plain_bytes: u64, time_ms: u64) -> ChunkRef {

@@ -10,6 +10,8 @@
 //! exceed their memory, those with the most references move theirs early, and extend their last
 //! page later.
 
+mod merges;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,11 +28,12 @@ use pyramid_state::{ControlRefusal, Extent, State, Stream, StreamCursor};
 use pyramid_storage::chunk;
 use tokio::time::{Instant, sleep};
 
-use super::merges::MergeRule;
-use super::upload::{ChunkContent, ChunkUploader};
+use self::merges::MergeRule;
+use crate::objects::chunk_memory::ChunkContent;
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::index::{self, Section, sections};
 use crate::objects::retry::LogLimiter;
+use crate::objects::shipper::upload::ChunkUploader;
 
 /// The pause between two rounds, and its maximum after failures.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -224,7 +227,7 @@ impl Compactor {
         Step { stream, mut chunks, mut merge, is_urgent }: Step,
     ) -> Result<(), Error> {
         let ChunkUploader { chunks: store, entropy, metrics, .. } = &*self.uploader;
-        self.uploader.period.bucket.claim().await.map_err(Error::Bucket)?;
+        self.uploader.period.ownership.claim().await.map_err(Error::Ownership)?;
         let is_page = merge.is_none();
         if is_page {
             chunks = self.with_last_page(&stream, chunks).await?;
@@ -251,7 +254,7 @@ impl Compactor {
 
     async fn commit(&self, command: ChunksReplaced) -> Result<(), Error> {
         let is_page = command.page.is_some();
-        self.uploader.period.bucket.check_before_commit().await.map_err(Error::Bucket)?;
+        self.uploader.period.ownership.check_before_commit().await.map_err(Error::Ownership)?;
         self.uploader.command(Command::ChunksReplaced(command)).await?;
         self.uploader.metrics.pages_stored.inc_by(is_page.into());
         Ok(())
@@ -312,7 +315,7 @@ impl Compactor {
         if Some(sealed.chunk_ref().offsets()) == offsets {
             return Ok(None);
         }
-        self.uploader.period.bucket.claim().await.map_err(Error::Bucket)?;
+        self.uploader.period.ownership.claim().await.map_err(Error::Ownership)?;
         within_timeout(sealed.chunk_ref().total_len, self.uploader.put(&sealed)).await??;
         Ok(Some(ChunkRef { sealed_running_ms, ..sealed.chunk_ref().clone() }))
     }

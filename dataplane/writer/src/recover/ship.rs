@@ -12,13 +12,13 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::{Batch, StreamId};
 use pyramid_runtime::{Entropy, Priority};
+use pyramid_state::Stream;
 use pyramid_state::entry::Entry;
 use pyramid_state::live_index::LiveBatch;
-use pyramid_state::{DIGEST_LEN, Stream};
 use pyramid_storage::chunk::{self, ChunkIdentity};
 use pyramid_storage::object_store::Condition;
 
-use super::epoch::NewEpoch;
+use super::epoch::{NewEpoch, ShippedStream};
 use super::replay::Replay;
 use super::retry;
 use super::scan::{ArchiveReader, BucketScanner};
@@ -36,13 +36,6 @@ const BATCH_BYTES: u64 = 96;
 
 /// The maximum number of concurrent uploads.
 const UPLOADS_MAX: usize = 32;
-
-/// The objects that a recovery has added to a stream.
-pub(super) struct ShippedStream {
-    pub(super) chunks: Vec<ChunkRef>,
-    pub(super) digest: [u8; DIGEST_LEN],
-    pub(super) key_object_r: Option<u64>,
-}
 
 /// A stream with live batches.
 struct PendingStream {

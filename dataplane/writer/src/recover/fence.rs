@@ -16,7 +16,7 @@ use crate::objects::ownership::claim::{
 use crate::objects::ownership::{
     self, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, CHECK_TTL, FileVersion,
 };
-use crate::objects::recover::types::Error;
+use crate::recover::types::Error;
 
 /// The maximum number of reads to get two identical results in a row.
 const READS_MAX: u32 = 10;
@@ -168,8 +168,8 @@ mod tests {
     use pyramid_storage::{ClusterId, Keks, ObjectNames};
 
     use super::*;
-    use crate::objects::index::PageCache;
     use crate::objects::keks::SharedKeks;
+    use crate::objects::page_cache::PageCache;
 
     #[tokio::test]
     async fn two_damaged_reads_do_not_agree() {

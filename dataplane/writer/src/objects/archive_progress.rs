@@ -1,0 +1,116 @@
+//! [`ArchiveProgress`] tracks how far the archive reaches, and so the recovery point.
+
+use parking_lot::Mutex;
+use pyramid_state::entry::{self, Entry};
+use pyramid_state::view::{View, is_change};
+use pyramid_wal::Wal;
+use tokio::sync::Notify;
+
+/// How far the archive reaches, as one leader knows it.
+#[derive(Debug, Default)]
+pub(super) struct ArchiveProgress {
+    positions: Mutex<Positions>,
+    /// Signals that an object was archived.
+    advanced: Notify,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Positions {
+    /// The first entry that is not archived, or `None` before the first listing.
+    pub(super) next: Option<u64>,
+    /// The log time of the first change that is not archived, once it has been read.
+    since_ms: Option<u64>,
+    /// The newest entry that a snapshot waits for.
+    pub(super) required: Option<u64>,
+    /// The newest entry that should not wait for the interval.
+    pub(super) urgent: Option<u64>,
+}
+
+impl ArchiveProgress {
+    pub(super) fn positions(&self) -> Positions {
+        *self.positions.lock()
+    }
+
+    /// Records the first entry that a listing of the archive lacks.
+    pub(super) fn record_listing(&self, first_missing: u64) {
+        let mut positions = self.positions.lock();
+        // An object that failed its check may be in the listing.
+        let next = positions.next.map_or(first_missing, |next| next.min(first_missing));
+        if positions.next.replace(next) != Some(next) {
+            positions.since_ms = None;
+        }
+    }
+
+    /// Records that all entries below `next` are archived.
+    pub(super) async fn advance(&self, next: u64, view: &View, wal: &Wal) {
+        let since_ms = first_change_ms(next, view, wal).await;
+        let mut positions = self.positions.lock();
+        (positions.next, positions.since_ms) = (Some(next), since_ms);
+        self.advanced.notify_waiters();
+    }
+
+    /// Returns whether the entry at `index` is known to be archived.
+    pub(super) fn covers(&self, index: u64) -> bool {
+        self.positions.lock().next.is_some_and(|next| next > index)
+    }
+
+    /// Waits until the entry at `index` is archived. This method is cancel safe.
+    pub(super) async fn wait_for(&self, index: u64) {
+        loop {
+            let advanced = self.advanced.notified();
+            if self.covers(index) {
+                return;
+            }
+            advanced.await;
+        }
+    }
+
+    /// Asks for the entries up to `index`, even if none of them is a change.
+    pub(super) fn require(&self, index: u64, is_urgent: bool) {
+        let mut positions = self.positions.lock();
+        positions.required = positions.required.max(Some(index));
+        positions.urgent = positions.urgent.max(is_urgent.then_some(index));
+    }
+
+    /// Reads the time of the oldest change that is not archived from the log, unless it is known.
+    pub(super) async fn find_recovery_point(&self, view: &View, wal: &Wal) {
+        loop {
+            let Positions { next, since_ms: None, .. } = self.positions() else { return };
+            let from = next.unwrap_or_else(|| surely_archived(view));
+            let since_ms = first_change_ms(from, view, wal).await;
+            let mut positions = self.positions.lock();
+            // The archiver may have moved on during the read.
+            if positions.next == next {
+                positions.since_ms = positions.since_ms.or(since_ms);
+                return;
+            }
+        }
+    }
+
+    /// Returns the log time of the oldest change that may not be archived, if there is one. The time
+    /// is too recent for changes that [`Self::find_recovery_point`] has not seen yet.
+    pub(super) fn recovery_point_ms(&self, view: &View) -> Option<u64> {
+        let Positions { next, since_ms, .. } = *self.positions.lock();
+        let is_behind = view.changed_index() >= Some(next.unwrap_or_else(|| surely_archived(view)));
+        is_behind.then(|| since_ms.unwrap_or_else(|| view.read(|state, _| state.time_ms())))
+    }
+}
+
+/// Returns the index below which all entries were archived when the newest snapshot was published.
+fn surely_archived(view: &View) -> u64 {
+    view.snapshot().map_or(0, |snapshot| snapshot.complete_at + 1)
+}
+
+/// Returns the log time of the first change from `next` on, if there is one and it can be read.
+async fn first_change_ms(next: u64, view: &View, wal: &Wal) -> Option<u64> {
+    let last = view.changed_index().filter(|changed| *changed >= next)?;
+    let wal = wal.clone();
+    let reading = wal.threads().spawn_blocking(move || {
+        (next..=last).find_map(|index| {
+            let payload = wal.entries(index..index + 1, None).ok()?.pop()?.payload;
+            let entry = Entry::decode_up_to(&payload, u32::MAX).ok()?;
+            entry::stamp_of(&payload).filter(|_| is_change(&entry)).map(|it| it.time_ms)
+        })
+    });
+    reading.await.ok().flatten()
+}

@@ -1,0 +1,114 @@
+//! Starts the leader's tasks whenever this replica becomes the leader, and cancels them when that
+//! ends.
+//!
+//! | task | work |
+//! | --- | --- |
+//! | [`store_monitor`] | checks that the object store works, and that this Writer owns its objects |
+//! | [`archiver`] | uploads the log every few seconds |
+//! | [`shipper`] | seals streams into chunks, and uploads them |
+//! | [`compactor`] | merges small chunks, and stores index pages |
+//! | [`rotation`] | gives the streams new keys after a KEK was added |
+//! | [`cleaner`] | applies retention, and deletes what is no longer referenced |
+//!
+//! The tasks coordinate through the log, the [`ShipperHandle`] and the [`LeaderPeriod`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyramid_wal::WalUsage;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::metrics::Metrics;
+use crate::objects::cleaner::{self, ObjectDeleter};
+use crate::objects::handle::ShipperHandle;
+use crate::objects::period::LeaderPeriod;
+use crate::objects::shipper::upload::ChunkUploader;
+use crate::objects::{archiver, compactor, rotation, shipper, store_monitor};
+use crate::task::Task;
+
+/// How often the usage of the WAL is checked for the log.
+const USAGE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs those of `tasks` that belong to the leader, in each period of leadership. Returns only if
+/// one of them panics.
+pub(crate) async fn run(handle: ShipperHandle, metrics: Arc<Metrics>, tasks: &[Task]) {
+    let leading = async {
+        loop {
+            let period = handle.wait_for_period().await;
+            // Dropping the set aborts the tasks.
+            let mut running = spawn(&handle, &period, &metrics, tasks);
+            tokio::select! {
+                biased;
+                () = period.ended().cancelled() => {}
+                // The panic hook terminates the process, so only tests get here.
+                Some(_) = running.join_next() => return,
+            }
+            metrics.chunks_lost.set(0);
+        }
+    };
+    tokio::select! {
+        biased;
+        () = log_usage_changes(&handle) => {}
+        () = leading => {}
+    }
+}
+
+fn spawn(
+    handle: &ShipperHandle,
+    period: &Arc<LeaderPeriod>,
+    metrics: &Arc<Metrics>,
+    tasks: &[Task],
+) -> JoinSet<()> {
+    let uploader = Arc::new(ChunkUploader::new(handle, period, metrics));
+    let deleter = Arc::new(ObjectDeleter::new(handle, period, metrics));
+    let mut running = JoinSet::new();
+    for task in tasks {
+        let (handle, period) = (handle.clone(), Arc::clone(period));
+        let (uploader, deleter) = (Arc::clone(&uploader), Arc::clone(&deleter));
+        match task {
+            Task::StoreMonitor => {
+                running.spawn(store_monitor::run(handle.parts.consensus.clone(), period))
+            }
+            Task::Archiver => running.spawn(archiver::run(handle, period, Arc::clone(metrics))),
+            Task::Shipper => running.spawn(shipper::run(uploader, deleter)),
+            Task::Compactor => running.spawn(compactor::run(uploader)),
+            Task::KeyRotation => running.spawn(rotation::run(handle)),
+            Task::Cleaner => running.spawn(cleaner::run(handle, deleter)),
+            Task::Checkpointer | Task::PositionRecorder => continue,
+        };
+    }
+    running
+}
+
+/// Logs when the WAL comes under pressure, becomes full, or recovers. Never returns.
+async fn log_usage_changes(handle: &ShipperHandle) {
+    let mut tick = interval(USAGE_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut logged = (false, false);
+    loop {
+        tick.tick().await;
+        let usage = handle.local_usage();
+        let status = (usage.is_under_pressure(), usage.refuses_appends());
+        if status == std::mem::replace(&mut logged, status) {
+            continue;
+        }
+        let WalUsage { used_bytes, max_bytes, is_disk_full } = usage;
+        match status {
+            (_, true) => tracing::error!(
+                used_bytes,
+                max_bytes,
+                is_disk_full,
+                "the write-ahead log is full; refusing appends"
+            ),
+            (true, false) => tracing::warn!(
+                used_bytes,
+                max_bytes,
+                "the write-ahead log is filling up; throttling appends and sealing chunks earlier"
+            ),
+            (false, false) => {
+                tracing::info!(used_bytes, max_bytes, "the write-ahead log has free space again");
+            }
+        }
+    }
+}
