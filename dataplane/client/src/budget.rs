@@ -204,7 +204,7 @@ mod tests {
         share.acquire(bytes).now_or_never()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn budget_is_never_exceeded() {
         let budget = ByteBudget::new(10);
         let (first, second) = (budget.share(), budget.share());
@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(budget.free(), 10);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn oversized_item_takes_the_whole_budget() {
         let budget = ByteBudget::new(10);
         let held = budget.share().acquire(11).await;
@@ -225,7 +225,7 @@ mod tests {
         assert_eq!(budget.free(), 10);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn split_permit_is_released_separately() {
         let budget = ByteBudget::new(10);
         let mut held = budget.share().acquire(6).await;
@@ -235,7 +235,7 @@ mod tests {
         assert_eq!(budget.free(), 10);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn only_empty_readers_may_use_the_reserve() {
         let budget = ByteBudget::new(10);
         let part = budget.partition(5, 1);
@@ -254,7 +254,7 @@ mod tests {
         assert!(try_acquire(&modest, 5).is_some());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn waiting_reader_uses_the_reserve_once_empty() {
         let budget = ByteBudget::new(10);
         let part = budget.partition(5, 1);
@@ -267,7 +267,7 @@ mod tests {
         assert!(waiting.now_or_never().is_some());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn open_chunks_are_limited() {
         let part = ByteBudget::new(10).partition(5, 1);
         let open = part.open_chunk(8 << 20).await;
@@ -276,7 +276,7 @@ mod tests {
         assert!(part.open_chunk(8 << 20).now_or_never().is_some());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn prefetch_uses_at_most_half_of_the_permits() {
         let part = ByteBudget::new(10).partition(5, 4);
         let open: Vec<_> = std::iter::from_fn(|| part.try_prefetch_chunk(8 << 20)).collect();

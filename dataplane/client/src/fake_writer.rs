@@ -1,4 +1,4 @@
-//! An in-memory Writer with real semantics and injectable faults, served over real sockets.
+//! An in-memory Writer with real semantics and injectable faults, served on the [`fake_network`].
 //!
 //! It keeps all batches, seals real chunks into an in-memory store, and serves their locations. The
 //! pusher's tests use it too.
@@ -19,11 +19,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer};
 use pyramid_protocol::pb::v1::writer_server::WriterServer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Batch, Offset, Records, StreamId};
-use pyramid_runtime::SeededEntropy;
-use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer, TcpAccept};
+use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId, Threads};
 use pyramid_storage::chunk::{self, ChunkIdentity};
 use pyramid_storage::object_store::Condition;
 use pyramid_storage::{ClusterId, Fetcher, MemoryStore, ObjectNames, ObjectStore, StreamKey};
@@ -32,11 +31,12 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::service::FakeWriterService;
+use crate::fake_network;
 
 /// The log time of every append. No test depends on its value.
 pub const TIME_MS: u64 = 1_700_000_000_000;
 
-/// The timeout for any wait in a test. It is generous enough for a busy machine.
+/// The timeout for any wait in a test. On the real clock, it is generous enough for a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(120);
 
 /// A handle for breaking all connections of one server.
@@ -214,7 +214,7 @@ impl FakeWriter {
     }
 
     pub async fn with_streams(streams: &[&str]) -> Self {
-        Self::start_at("127.0.0.1:0".parse().unwrap(), streams).await
+        Self::start_at(fake_network::ANY_PORT, streams).await
     }
 
     /// Starts a Writer that has these streams before it accepts connections.
@@ -224,8 +224,7 @@ impl FakeWriter {
 
     /// Starts a Writer with a custom connection lifetime.
     pub async fn start_with_age(address: SocketAddr, streams: &[&str], age: ConnectionAge) -> Self {
-        let accept = TcpAccept::bind(address).await.unwrap();
-        let address = accept.local_address().unwrap();
+        let (address, accept) = fake_network::listen(address);
         Self::start_on(accept, address, streams, age)
     }
 
@@ -276,7 +275,8 @@ impl FakeWriter {
     }
 
     pub fn fetcher(&self) -> Fetcher {
-        Fetcher::new().with_memory(Arc::clone(&self.store) as Arc<dyn ObjectStore>)
+        let store = Arc::clone(&self.store) as Arc<dyn ObjectStore>;
+        Fetcher::new().with_memory(store).with_threads(Threads::Inline)
     }
 
     pub fn change<T>(&self, change: impl FnOnce(&mut FakeWriterState) -> T) -> T {

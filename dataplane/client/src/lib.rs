@@ -68,6 +68,8 @@ pub mod budget;
 mod calls;
 pub mod connection;
 #[cfg(feature = "testing")]
+pub mod fake_network;
+#[cfg(feature = "testing")]
 pub mod fake_writer;
 pub mod producer;
 pub mod read;

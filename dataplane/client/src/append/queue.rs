@@ -281,7 +281,7 @@ mod tests {
         Refusal::new(Reason::WalFull, "test")
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn producer_appends_in_flight_are_limited() {
         let (mut queue, _callers) = queue_of(&["A"; PRODUCER_BATCHES_MAX + 1]);
         assert_eq!(send_all(&mut queue), PRODUCER_BATCHES_MAX);
@@ -291,7 +291,7 @@ mod tests {
         assert_eq!(send_all(&mut queue), PRODUCER_BATCHES_MAX + 1);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn disconnect_fails_only_sent_appends_without_producer() {
         let (mut queue, mut callers) = queue_of(&["a", "B", "c", "d"]);
         send_all(&mut queue);
@@ -301,7 +301,7 @@ mod tests {
         assert_eq!(send_all(&mut queue), 2);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn lost_append_breaks_its_stream() {
         let (mut queue, mut callers) = queue_of(&["a", "a", "A", "b"]);
         queue.mark_sent();
@@ -311,7 +311,7 @@ mod tests {
         assert_eq!(failures(&mut later), [SESSION_BROKEN, None]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn uncertain_append_never_reports_no_effect() {
         let (mut queue, mut callers) = queue_of(&["A", "A"]);
         send_all(&mut queue);
@@ -328,7 +328,7 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn transiently_refused_appends_are_resent_first() {
         let (mut queue, mut callers) = queue_of(&["a", "b", "a", "a"]);
         for _ in 0..3 {
@@ -344,7 +344,7 @@ mod tests {
         assert_eq!(failures(&mut callers), [None, None, None, None]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn permanent_refusal_is_not_retried() {
         let (mut queue, mut callers) = queue_of(&["a", "a", "a", "b"]);
         queue.mark_sent();
@@ -357,7 +357,7 @@ mod tests {
         assert_eq!(queue.next_to_send().unwrap().stream, "b");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn timeout_reports_the_last_reason_and_effect() {
         let (mut queue, mut callers) = queue_of(&["A", "b", "A"]);
         let later = queue.deadline().unwrap();
@@ -374,7 +374,7 @@ mod tests {
         assert!(queue.is_empty());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn unsolicited_response_is_detected() {
         let (mut queue, _callers) = queue_of(&["a"]);
         assert!(!queue.handle_response(Ok(pb::Appended::default())));
@@ -382,7 +382,7 @@ mod tests {
         assert!(queue.handle_response(Ok(pb::Appended::default())));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn success_extends_deadlines_of_unrefused_appends() {
         let (mut queue, mut callers) = queue_of(&["a", "b"]);
         send_all(&mut queue);

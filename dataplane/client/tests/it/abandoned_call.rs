@@ -1,69 +1,24 @@
 //! Tests a call that the client has abandoned and that the Writer drains later.
 
-use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use pyramid_client::append::{AppendSession, Options};
 use pyramid_client::fake_writer::{FakeWriter, request};
-use pyramid_client::{Client, connection};
 use pyramid_protocol::pb::v1::{Effect, Reason};
-use pyramid_runtime::net::{Accept, AcceptedConnection, BoxIo, Connect, ConnectionAge, Peer};
-use tokio::io::{DuplexStream, duplex};
-use tokio::sync::{Mutex, mpsc};
 use tokio::time::sleep;
+
+use crate::client;
 
 /// The number of 1 MB appends that exceeds the HTTP/2 window of an unread call.
 const WINDOW_FILLING_APPENDS: usize = 8;
 
-/// The only address at which an in-memory Writer accepts connections.
-const ADDRESS: &str = "127.0.0.1:1";
-
-/// Opens in-memory connections, so that a paused clock only advances while no data is in flight.
-struct PipeConnect(mpsc::Sender<DuplexStream>);
-
-#[tonic::async_trait]
-impl Connect for PipeConnect {
-    async fn connect(&self, address: &str) -> io::Result<BoxIo> {
-        if address != ADDRESS {
-            return Err(io::ErrorKind::ConnectionRefused.into());
-        }
-        let (here, there) = duplex(1 << 16);
-        self.0.send(there).await.map_err(|_| io::ErrorKind::ConnectionRefused)?;
-        Ok(Box::new(here))
-    }
-}
-
-struct PipeAccept(Mutex<mpsc::Receiver<DuplexStream>>);
-
-#[tonic::async_trait]
-impl Accept for PipeAccept {
-    async fn accept(&self) -> io::Result<AcceptedConnection> {
-        let pipe = self.0.lock().await.recv().await.ok_or(io::ErrorKind::NotConnected)?;
-        Ok(AcceptedConnection::new(Box::new(pipe), Peer::default()))
-    }
-}
-
-/// Starts an in-memory Writer with these streams and returns it with a client.
-pub(crate) fn start_in_memory(streams: &[&str]) -> (FakeWriter, Client) {
-    let (sender, pipes) = mpsc::channel(1);
-    let accept = PipeAccept(Mutex::new(pipes));
-    let address = ADDRESS.parse().unwrap();
-    let writer = FakeWriter::start_on(accept, address, streams, ConnectionAge::default());
-    let options = connection::Options {
-        connect: Arc::new(PipeConnect(sender)),
-        ..connection::Options::tcp(writer.addresses())
-    };
-    (writer, Client::new(options).unwrap())
-}
-
 #[tokio::test(start_paused = true)]
 async fn abandoned_call_does_not_write_unsent_appends() {
-    let (writer, client) = start_in_memory(&["large", "late", "patient"]);
+    let writer = FakeWriter::with_streams(&["large", "late", "patient"]).await;
     writer.change(|state| state.stalled_sessions = 1);
     let options = Options { in_flight_bytes_max: 64 << 20, ..Options::default() };
-    let session = AppendSession::new(client, options);
+    let session = AppendSession::new(client(&writer), options);
     let large = "x".repeat(1_000_000);
     let (mut filling, mut patient) = (Vec::new(), Vec::new());
     for _ in 0..WINDOW_FILLING_APPENDS {

@@ -6,8 +6,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use pyramid_client::Reader;
 use pyramid_client::append::{self, AppendSession, PendingAppend};
-use pyramid_client::fake_writer::DEADLINE;
-use pyramid_client::fake_writer::{FakeWriter, value};
+use pyramid_client::fake_network::ANY_PORT;
 use pyramid_client::read::{Options, ReadEvent, Start};
 use pyramid_protocol::Offset;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason};
@@ -20,8 +19,10 @@ use crate::{append_options, client, stream};
 const IN_FLIGHT: usize = 20;
 
 async fn writer(max: Duration, grace: Duration) -> FakeWriter {
-    let address = "127.0.0.1:0".parse().unwrap();
-    FakeWriter::start_with_age(address, &["a"], ConnectionAge { max, grace }).await
+    let writer = FakeWriter::start_with_age(ANY_PORT, &["a"], ConnectionAge { max, grace }).await;
+    // The paused clock only advances, and connections only age, while all tasks wait.
+    writer.change(|state| state.append_delay = Duration::from_millis(1));
+    writer
 }
 
 /// Keeps appending until `is_enough` holds for the session count or an append is refused. Returns
@@ -50,7 +51,7 @@ async fn append_until(
     Ok(values)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn connection_age_does_not_interrupt_appends() {
     let writer = writer(Duration::from_millis(50), Duration::from_secs(3600)).await;
     let appended = append_until(&writer, Duration::from_millis(50), |sessions| sessions >= 6);
@@ -59,7 +60,7 @@ async fn connection_age_does_not_interrupt_appends() {
 }
 
 /// Shows why calls are replaced: otherwise they are aborted with appends in flight.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn call_older_than_the_grace_period_is_aborted() {
     let writer = writer(Duration::from_millis(50), Duration::from_millis(50)).await;
     let appended = append_until(&writer, Duration::from_secs(3600), |_| false);
@@ -67,7 +68,7 @@ async fn call_older_than_the_grace_period_is_aborted() {
     assert_eq!((refusal.reason(), refusal.effect()), (Reason::Unavailable, Effect::Unknown));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn read_resumes_after_its_connection_expires() {
     let writer = writer(Duration::from_millis(250), Duration::from_millis(250)).await;
     let options =
@@ -76,7 +77,7 @@ async fn read_resumes_after_its_connection_expires() {
     let mut taken = Vec::new();
     let reading = async {
         while writer.inspect(|state| state.reads) < 3 || taken.len() < 5 {
-            // Throttle, so that one connection does not carry thousands of records.
+            // Let the connection age.
             sleep(Duration::from_millis(5)).await;
             writer.append("a", &[taken.len().to_string()]);
             if let ReadEvent::Batches(batches) = reader.next().await.unwrap().unwrap() {

@@ -6,7 +6,6 @@ use futures::future::join_all;
 use pyramid_client::append::{AppendResult, AppendSession, Options};
 use pyramid_protocol::pb::v1::{Effect, Reason};
 
-use crate::abandoned_call::start_in_memory;
 use crate::{append_options, client};
 use pyramid_client::fake_writer::{FakeWriter, refusal, request};
 
@@ -32,7 +31,7 @@ fn reason_and_effect(result: &AppendResult) -> (Reason, Effect) {
     (refusal.reason(), refusal.effect())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pipelined_appends_are_written_in_order() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     let values: Vec<_> = (0..500).map(|n| n.to_string()).collect();
@@ -45,7 +44,7 @@ async fn pipelined_appends_are_written_in_order() {
     assert_eq!(writer.inspect(|state| state.sessions), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn interrupted_append_without_producer_is_not_resent() {
     let writer = FakeWriter::with_streams(&["a", "b"]).await;
     writer.change(|state| state.lose_response_after = Some(1));
@@ -61,7 +60,7 @@ async fn interrupted_append_without_producer_is_not_resent() {
     assert_eq!(writer.values("b"), ["other stream"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unsent_appends_survive_a_writer_restart() {
     let writer = FakeWriter::start().await;
     let session = session(&writer);
@@ -72,7 +71,7 @@ async fn unsent_appends_survive_a_writer_restart() {
     assert_eq!(writer.values("a"), ["patient"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn smallest_and_largest_limits_work() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     let smallest = Options { in_flight_max: 1, in_flight_bytes_max: 1, ..append_options() };
@@ -88,21 +87,21 @@ async fn smallest_and_largest_limits_work() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 #[should_panic(expected = "in_flight_bytes_max must be at least 1")]
 async fn zero_bytes_in_flight_are_refused() {
     let options = Options { in_flight_bytes_max: 0, ..Options::default() };
     drop(AppendSession::new(client(&FakeWriter::start().await), options));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 #[should_panic(expected = "call_age must be at least 1 ms")]
 async fn zero_call_age_is_refused() {
     let options = Options { call_age: Duration::ZERO, ..Options::default() };
     drop(AppendSession::new(client(&FakeWriter::start().await), options));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unsent_append_times_out_without_effect() {
     let writer = FakeWriter::start().await;
     let options = Options { timeout: Duration::from_millis(200), ..Options::default() };
@@ -113,7 +112,7 @@ async fn unsent_append_times_out_without_effect() {
     assert_eq!(reason_and_effect(&results[1]).1, Effect::NoEffect);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn transient_refusals_are_retried_in_order() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     for reason in [Reason::ResourceExhausted, Reason::Dropped, Reason::StaleRevision] {
@@ -126,7 +125,7 @@ async fn transient_refusals_are_retried_in_order() {
     assert_eq!(writer.values("a"), ["1", "2", "3", "4", "5"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn appends_of_a_refused_session_are_sent_again() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     writer.change(|state| state.refuse_sessions.push_back(refusal(Reason::ResourceExhausted)));
@@ -136,7 +135,7 @@ async fn appends_of_a_refused_session_are_sent_again() {
     assert_eq!((writer.values("a").len(), writer.inspect(|state| state.sessions)), (2, 2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refusal_blocks_later_appends_to_the_stream() {
     let writer = FakeWriter::with_streams(&["a", "b"]).await;
     writer.change(|state| state.refuse_appends.push_back(refusal(Reason::Closed)));
@@ -152,7 +151,7 @@ async fn refusal_blocks_later_appends_to_the_stream() {
     assert_eq!(writer.values("a"), Vec::<String>::new());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn session_finds_the_leader() {
     let leader = FakeWriter::start().await;
     let follower = FakeWriter::start().await;
@@ -166,9 +165,9 @@ async fn session_finds_the_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_link_does_not_time_out_queued_appends() {
-    let (writer, client) = start_in_memory(&["a"]);
+    let writer = FakeWriter::with_streams(&["a"]).await;
     writer.change(|state| state.append_delay = Duration::from_secs(20));
-    let session = AppendSession::new(client, Options::default());
+    let session = AppendSession::new(client(&writer), Options::default());
     let results = append_all(&session, &[("a", "1"), ("a", "2"), ("a", "3"), ("a", "4")]).await;
     assert_eq!(offsets(&results), [0, 1, 2, 3]);
     assert_eq!(writer.inspect(|state| state.sessions), 1);
@@ -176,9 +175,9 @@ async fn slow_link_does_not_time_out_queued_appends() {
 
 #[tokio::test(start_paused = true)]
 async fn late_refusal_does_not_abort_later_appends() {
-    let (writer, client) = start_in_memory(&["a", "b"]);
+    let writer = FakeWriter::with_streams(&["a", "b"]).await;
     writer.change(|state| state.append_delay = Duration::from_secs(14));
-    let session = AppendSession::new(client, Options::default());
+    let session = AppendSession::new(client(&writer), Options::default());
     let mut first = Vec::new();
     for (stream, value) in [("a", "1"), ("a", "2"), ("a", "3"), ("b", "4")] {
         first.push(session.append(request(stream, value)).await);

@@ -10,15 +10,14 @@ use pyramid_client::{Reader, read};
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use tokio::time::timeout;
 
-use crate::abandoned_call::start_in_memory;
-use crate::{client, client_of, stream};
+use crate::{client, client_of, client_options, stream};
 use pyramid_client::fake_writer::{FakeWriter, refusal};
 
 fn get(name: &str) -> pb::GetStreamRequest {
     pb::GetStreamRequest { stream: name.to_owned(), min_next_offset: None }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leader_is_followed() {
     let leader = FakeWriter::start().await;
     let follower = FakeWriter::start().await;
@@ -30,7 +29,7 @@ async fn leader_is_followed() {
     assert_eq!(client.writer().address(), leader.address.to_string());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn replicas_are_tried_in_turn() {
     let first = FakeWriter::start().await;
     let second = FakeWriter::start().await;
@@ -41,7 +40,7 @@ async fn replicas_are_tried_in_turn() {
     assert_eq!(client.get_stream(get("a")).await.unwrap().stream_id, id);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leader_from_a_redirect_is_remembered() {
     let leader = FakeWriter::with_streams(&["a"]).await;
     let follower = FakeWriter::start().await;
@@ -54,7 +53,7 @@ async fn leader_from_a_redirect_is_remembered() {
     client.get_stream(get("a")).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stale_redirects_cause_no_busy_loop() {
     let (one, other) = (FakeWriter::start().await, FakeWriter::start().await);
     one.change(|state| state.leader = Some(other.address.to_string()));
@@ -70,14 +69,14 @@ async fn stale_redirects_cause_no_busy_loop() {
 
 #[tokio::test(start_paused = true)]
 async fn single_replica_is_never_checked() {
-    let (writer, client) = start_in_memory(&["a"]);
-    let mut watch = Box::pin(watch(client, &[stream("a")]));
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    let mut watch = Box::pin(watch(client(&writer), &[stream("a")]));
     watch.next().await.unwrap().unwrap();
     assert!(timeout(Duration::from_secs(60), watch.next()).await.is_err());
     assert_eq!(writer.inspect(|state| state.leader_checks), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn call_outlives_a_broken_connection() {
     let writer = FakeWriter::start().await;
     let id = writer.create("a");
@@ -88,7 +87,7 @@ async fn call_outlives_a_broken_connection() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn permanent_refusal_is_returned() {
     let writer = FakeWriter::start().await;
     let Err(Error::Refused(refusal)) = client(&writer).get_stream(get("a")).await else {
@@ -97,29 +96,29 @@ async fn permanent_refusal_is_returned() {
     assert_eq!(refusal.reason(), Reason::NotFound);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn call_times_out_without_a_reachable_replica() {
     let writer = FakeWriter::start().await;
     let addresses = writer.addresses();
     writer.stop().await;
-    let options = Options { call_timeout: Duration::from_millis(100), ..Options::tcp(addresses) };
+    let options = Options { call_timeout: Duration::from_millis(100), ..client_options(addresses) };
     let client = Client::new(options).unwrap();
     assert!(matches!(client.get_stream(get("a")).await, Err(Error::NoAnswer { .. })));
 }
 
 #[tokio::test(start_paused = true)]
 async fn error_names_the_replica_that_has_no_leader() {
-    let (writer, client) = start_in_memory(&["a"]);
+    let writer = FakeWriter::with_streams(&["a"]).await;
     writer.change(|state| state.leader = Some(String::new()));
     // Each round of attempts ends at the replica that is down.
-    client.set_addresses(&[writer.address.to_string(), "down:1".to_owned()]).unwrap();
+    let client = client_of(vec![writer.address.to_string(), "down:1".to_owned()]);
     let error = client.get_stream(get("a")).await.unwrap_err();
     let Error::NoAnswer { address, last } = error else { panic!("{error}") };
     assert_eq!(address, writer.address.to_string());
     assert_eq!(last.message, refusal(Reason::NotLeader).message);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn addresses_can_be_changed_at_runtime() {
     let (old, new) = (FakeWriter::start().await, FakeWriter::start().await);
     old.create("a");
@@ -139,14 +138,14 @@ async fn addresses_can_be_changed_at_runtime() {
     assert_eq!(next_offset(&clone).await, 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_addresses_are_refused() {
     let error = |addresses| Client::new(Options::tcp(addresses)).unwrap_err();
     assert_eq!(error(vec![]), Error::NoAddress);
     assert_eq!(error(vec!["a b".to_owned()]), Error::Address { address: "a b".to_owned() });
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn watch_reports_the_latest_offset_across_reconnects() {
     let writer = FakeWriter::start().await;
     let stream_id = writer.create("a");

@@ -1,4 +1,4 @@
-//! Tests the client against a fake Writer over loopback sockets.
+//! Tests the client against a fake Writer in memory, on the paused clock.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
 
@@ -9,20 +9,29 @@ mod connection;
 mod producer;
 mod read;
 
-use pyramid_client::connection::Options;
-use pyramid_client::{Client, append as client_append};
-use pyramid_protocol::StreamName;
+use std::sync::Arc;
 
-use pyramid_client::fake_writer::DEADLINE;
-use pyramid_client::fake_writer::FakeWriter;
+use pyramid_client::connection::Options;
+use pyramid_client::fake_network::FakeConnect;
+use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
+use pyramid_client::{Client, append as client_append};
+use pyramid_protocol::{SeededEntropy, StreamName};
 
 fn client(writer: &FakeWriter) -> Client {
     client_of(writer.addresses())
 }
 
-/// Returns a client that retries until the test deadline.
 fn client_of(addresses: Vec<String>) -> Client {
-    Client::new(Options { call_timeout: DEADLINE, ..Options::tcp(addresses) }).unwrap()
+    Client::new(client_options(addresses)).unwrap()
+}
+
+/// Returns the default options, but for the fake network and with repeatable jitter.
+fn client_options(addresses: Vec<String>) -> Options {
+    Options {
+        connect: Arc::new(FakeConnect),
+        entropy: Arc::new(SeededEntropy::new(1)),
+        ..Options::tcp(addresses)
+    }
 }
 
 /// Returns options that retry appends until the test deadline.

@@ -13,7 +13,7 @@ async fn open(writer: &FakeWriter, resume: ResumeState) -> Result<Producer, Erro
     Producer::open(&client(writer), stream("a"), "p", resume, append_options()).await
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_append_is_written_once_while_connections_break() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     let mut producer = open(&writer, ResumeState::New).await.unwrap();
@@ -38,7 +38,7 @@ async fn each_append_is_written_once_while_connections_break() {
     assert_eq!(producer.next_sequence(), next);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn producer_that_was_taken_over_is_fenced() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     let mut old = open(&writer, ResumeState::New).await.unwrap();
@@ -51,7 +51,7 @@ async fn producer_that_was_taken_over_is_fenced() {
     assert_eq!(writer.values("a"), ["1", "2"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unknown_producer_cannot_be_resumed() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     let Err(Error::Refused(refusal)) = open(&writer, ResumeState::From(0)).await else {

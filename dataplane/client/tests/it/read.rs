@@ -9,7 +9,7 @@ use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, StreamId};
 use pyramid_storage::Fetcher;
 use pyramid_storage::object_store::{Fault, StoreOperation};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::{client, client_of, stream};
 use pyramid_client::fake_writer::DEADLINE;
@@ -84,7 +84,7 @@ async fn writer_with_chunks(chunks: u64) -> FakeWriter {
     writer
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn read_switches_from_chunks_to_live_records() {
     // This is more chunks than one call returns.
     let writer = writer_with_chunks(20).await;
@@ -95,7 +95,7 @@ async fn read_switches_from_chunks_to_live_records() {
     assert_eq!(writer.inspect(|state| (state.locations, state.reads)), (20, 2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lagging_live_read_switches_to_chunks() {
     let writer = writer_with_chunks(1).await;
     let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
@@ -109,7 +109,7 @@ async fn lagging_live_read_switches_to_chunks() {
     assert_eq!(read_records(&mut reader, 101).await, expected_records(&writer, 15));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn read_can_start_inside_a_batch() {
     let writer = writer_with_chunks(2).await;
     for start in [0, 1, 2, 3, 4, 11, 12, 13, 23, 24, 25, 26] {
@@ -122,7 +122,7 @@ async fn read_can_start_inside_a_batch() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writer_reads_chunks_for_a_reader_without_a_fetcher() {
     let writer = writer_with_chunks(2).await;
     let mut reader = reader(&writer, Options { fetcher: None, ..options(&writer) });
@@ -131,7 +131,7 @@ async fn writer_reads_chunks_for_a_reader_without_a_fetcher() {
     assert_eq!(writer.inspect(|state| state.locations), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reader_falls_back_to_the_writer_for_chunks() {
     let writer = writer_with_chunks(2).await;
     let opens_nothing = Options { fetcher: Some(Fetcher::new()), ..options(&writer) };
@@ -147,7 +147,7 @@ async fn reader_falls_back_to_the_writer_for_chunks() {
     assert!((1..=2).contains(&reported), "{reported}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reader_that_can_open_chunks_does_not_fall_back() {
     let writer = writer_with_chunks(3).await;
     let mut reader = reader(&writer, Options { falls_back: true, ..options(&writer) });
@@ -155,7 +155,7 @@ async fn reader_that_can_open_chunks_does_not_fall_back() {
     assert_eq!(writer.inspect(|state| state.locations), 3);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn broken_connection_leaves_no_gap_and_repeats_nothing() {
     let writer = writer_with_chunks(3).await;
     let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
@@ -171,7 +171,7 @@ async fn broken_connection_leaves_no_gap_and_repeats_nothing() {
     assert!(writer.inspect(|state| state.reads) > 3, "connections must have broken");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn read_can_start_at_a_time_or_near_the_end() {
     let writer = writer_with_chunks(1).await;
     for (start, offset) in [
@@ -189,7 +189,7 @@ async fn read_can_start_at_a_time_or_near_the_end() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn read_with_limits_ends_between_two_batches() {
     let writer = writer_with_chunks(2).await;
     // A limited read returns at least one batch, then only whole batches.
@@ -200,7 +200,7 @@ async fn read_with_limits_ends_between_two_batches() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refused_read_ends_with_the_reason() {
     let writer = writer_with_chunks(1).await;
     writer.trim("a", 5);
@@ -228,7 +228,7 @@ async fn refused_read_ends_with_the_reason() {
     assert_eq!(read_records(&mut inside, 10).await, expected_records(&writer, 5));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reader_above_the_safe_offset_of_its_epoch_stops() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     for n in 0..4 {
@@ -245,7 +245,7 @@ async fn reader_above_the_safe_offset_of_its_epoch_stops() {
     assert_eq!(refusal.reason(), Reason::EpochChanged);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reader_below_the_safe_offset_enters_the_new_epoch() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     for n in 0..4 {
@@ -264,7 +264,7 @@ async fn reader_below_the_safe_offset_enters_the_new_epoch() {
     assert_eq!(read_records(&mut reader, 1).await, [(2, "another 2".to_owned())]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn corrupt_chunk_is_detected_and_not_returned() {
     let writer = writer_with_chunks(1).await;
     let (key, good) = writer.store.objects().into_iter().next().unwrap();
@@ -282,21 +282,17 @@ async fn corrupt_chunk_is_detected_and_not_returned() {
     assert_reads_from(&mut reader, &writer, 0).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn small_chunks_are_fetched_in_parallel() {
     let writer = writer_with_chunks(12).await;
     let (mut reader, before) = (reader(&writer, options(&writer)), writer.store.calls());
     read_records(&mut reader, 1).await;
     // The reader is not polled any further, so only requests that were made ahead can follow.
-    let fetched = async {
-        while writer.store.calls() < before + 12 {
-            tokio::task::yield_now().await;
-        }
-    };
-    timeout(Duration::from_secs(60), fetched).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    assert!(writer.store.calls() >= before + 12, "{} calls", writer.store.calls() - before);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn expired_location_is_refreshed() {
     let writer = writer_with_chunks(14).await;
     let all = expected_records(&writer, 0);
@@ -316,7 +312,7 @@ async fn expired_location_is_refreshed() {
     assert_eq!(writer.inspect(|state| state.reads), 2, "expected exactly one immediate retry");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refused_new_location_is_retried_with_backoff() {
     let writer = writer_with_chunks(1).await;
     for _ in 0..2 {
@@ -337,7 +333,7 @@ async fn refused_new_location_is_retried_with_backoff() {
     assert_eq!(reported, [expected]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn transient_refusals_are_retried() {
     let writer = writer_with_chunks(1).await;
     writer.change(|state| {
@@ -348,7 +344,7 @@ async fn transient_refusals_are_retried() {
     assert_reads_from(&mut reader, &writer, 0).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn readers_hold_no_more_than_their_budget() {
     let writer = writer_with_chunks(4).await;
     let budget = ByteBudget::new(4_000);
@@ -356,9 +352,8 @@ async fn readers_hold_no_more_than_their_budget() {
     let mut held = Vec::new();
     let all = budget.free();
     while budget.free() > 0 {
-        // The reader blocks once the budget is exhausted. Before that, it may just be slow.
-        let wait = if held.is_empty() { DEADLINE } else { Duration::from_millis(200) };
-        match timeout(wait, reader.next()).await {
+        // The reader blocks once the budget is exhausted.
+        match timeout(Duration::from_secs(1), reader.next()).await {
             Ok(Some(Ok(ReadEvent::Batches(batches)))) => held.push(batches),
             Ok(Some(item)) => drop(item.unwrap()),
             Ok(None) | Err(_) => break,
@@ -378,7 +373,7 @@ async fn replaced_and_recovered() -> (FakeWriter, FakeWriter) {
     (replaced, recovered)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn newer_epoch_fails_and_the_next_read_goes_elsewhere() {
     let (replaced, recovered) = replaced_and_recovered().await;
     let client = client_of([replaced.addresses(), recovered.addresses()].concat());
@@ -388,7 +383,7 @@ async fn newer_epoch_fails_and_the_next_read_goes_elsewhere() {
     assert_reads_from(&mut Reader::new(client, options), &recovered, 0).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn running_read_survives_contact_with_a_replaced_writer() {
     let (replaced, recovered) = replaced_and_recovered().await;
     let client = client_of([recovered.addresses(), replaced.addresses()].concat());
