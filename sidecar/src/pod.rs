@@ -79,6 +79,21 @@ pub async fn run(
     let local = listen(Some(config.local), std::convert::identity).await?;
     let ops = listen(Some(config.ops), TcpAccept::for_probes).await?;
     let ports = Ports { local, ops, local_hosts: Vec::new() };
+    run_with(config, environment, ports, ready, shutdown).await
+}
+
+/// Works like [`run`], but serves on `ports` instead of the configured addresses.
+///
+/// # Errors
+///
+/// Fails like [`run`].
+pub async fn run_with(
+    config: Config,
+    environment: Environment,
+    ports: Ports,
+    ready: oneshot::Sender<ListenAddresses>,
+    shutdown: CancellationToken,
+) -> Result<(), Error> {
     tracing::info!(
         pod = config.pod_name,
         namespace = config.namespace,

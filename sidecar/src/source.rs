@@ -365,7 +365,7 @@ mod tests {
         batches.map(|batch| batch.base_offset.get()).collect()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn push_has_whole_batches_up_to_the_byte_limit() {
         let batches = [batch(10, 2, 100), batch(12, 2, 100), batch(14, 2, 100)];
         let two = batches[0].encoded_len() + batches[1].encoded_len() + 2 * FIELD_LEN_MAX;
@@ -384,7 +384,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn record_limit_splits_the_last_batch() {
         let (source, _budget) = source(vec![batch(10, 2, 100), batch(12, 3, 100)]).await;
         for (records_max, counts) in
@@ -400,7 +400,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn accepted_batches_are_released() {
         let (mut source, budget) = source(vec![batch(10, 2, 100), batch(12, 2, 100)]).await;
         assert_eq!(source.advance(position_at(12)), Ok(true));
@@ -413,7 +413,7 @@ mod tests {
         assert_eq!((source.is_empty(), source.buffered_bytes, budget.free()), (true, 0, 64 << 20));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn position_outside_the_buffer_needs_a_new_read() {
         let elsewhere = [
             position_at(9),
@@ -438,7 +438,7 @@ mod tests {
         Batches { batches: vec![large_batch(base)], permit, origin: BatchOrigin::Writer }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn read_ahead_shrinks_under_memory_pressure() {
         let (mut source, budget) = source(vec![large_batch(10)]).await;
         assert!(source.can_read_more());

@@ -39,7 +39,7 @@ async fn assert_retries(fault: ApplicationFault, expected_text: &str) {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unreachable_application_is_retried() {
     let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     application.stop().await;
@@ -52,7 +52,7 @@ async fn unreachable_application_is_retried() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn timed_out_push_is_retried() {
     assert_retries(
         ApplicationFault::Hang,
@@ -61,7 +61,7 @@ async fn timed_out_push_is_retried() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn slow_application_gets_smaller_pushes() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::HangAboveSize(10)));
@@ -72,7 +72,7 @@ async fn slow_application_gets_smaller_pushes() {
     wait_for_state(&writer, "a", PushState::Waiting).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn single_record_gets_more_time_after_a_timeout() {
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
     writer.create("a");
@@ -91,7 +91,7 @@ async fn single_record_gets_more_time_after_a_timeout() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn poison_record_is_isolated_and_reported() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::FailAt(17)));
@@ -113,8 +113,7 @@ async fn poison_record_is_isolated_and_reported() {
     application.set_fault("a", Some(ApplicationFault::Gate(opened.clone())));
     let pushes = application.inspect(|state| state.pushes["a"]);
     application.wait_for("the next push", |state| state.pushes["a"] > pushes).await;
-    let status =
-        local_client(&pusher).await.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    let status = local_client(&pusher).status(pb::StatusRequest {}).await.unwrap().into_inner();
     let report = status.streams[0].report.as_ref().unwrap();
     assert_eq!((report.state(), report.push_records), (PushState::Retrying, 1));
     assert!(report.message.contains("injected"), "{report:?}");
@@ -124,7 +123,7 @@ async fn poison_record_is_isolated_and_reported() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn record_is_still_reported_after_it_caused_a_crash() {
     let (writer, mut application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -145,7 +144,7 @@ async fn record_is_still_reported_after_it_caused_a_crash() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn not_ready_keeps_the_push_size() {
     let (writer, application, pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -153,8 +152,7 @@ async fn not_ready_keeps_the_push_size() {
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["1", "2", "3", "4", "5", "6", "7", "8"]);
     application.wait_for("some pushes", |state| state.pushes["a"] >= pushes + 4).await;
-    let status =
-        local_client(&pusher).await.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    let status = local_client(&pusher).status(pb::StatusRequest {}).await.unwrap().into_inner();
     let report = status.streams[0].report.as_ref().unwrap();
     assert_eq!((report.state(), report.push_records), (PushState::Retrying, 8));
     application.set_fault("a", None);
@@ -162,13 +160,13 @@ async fn not_ready_keeps_the_push_size() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn not_ready_is_retried_later() {
     let faults = [10, 0].into_iter().map(ApplicationFault::NotReady);
     join_all(faults.map(|fault| assert_retries(fault, "not ready"))).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn error_status_is_retried() {
     assert_retries(
         ApplicationFault::FailAlways,
@@ -177,7 +175,7 @@ async fn error_status_is_retried() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn protocol_violations_are_reported_and_retried() {
     let position = |offset| Some(pb::Position { stream_id: 1, epoch: 1, offset });
     let accepted = |next| Some(PushResult::Accepted(pb::Accepted { next }));
@@ -200,7 +198,7 @@ async fn protocol_violations_are_reported_and_retried() {
     join_all(cases.map(|(fault, expected_text)| assert_retries(fault, expected_text))).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unstored_first_position_is_reported() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let none = Some(PushResult::WrongOffset(pb::WrongOffset { stored: None }));
@@ -213,7 +211,7 @@ async fn unstored_first_position_is_reported() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn slow_stream_does_not_hold_up_others() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.create("b");
@@ -232,7 +230,7 @@ async fn slow_stream_does_not_hold_up_others() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn hung_application_does_not_starve_another() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let hanging = FakeApplication::start().await;
@@ -262,7 +260,7 @@ async fn hung_application_does_not_starve_another() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failing_read_is_reported_and_retried() {
     let (writer, application, pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;

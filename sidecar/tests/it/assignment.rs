@@ -16,7 +16,7 @@ use crate::{
 };
 use pyramid_client::fake_writer::FakeWriter;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn streams_are_added_and_removed_without_a_restart() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -46,7 +46,7 @@ async fn streams_are_added_and_removed_without_a_restart() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn missing_stream_is_pushed_once_it_exists() {
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
     writer.assign("s", &["a"]);
@@ -59,21 +59,21 @@ async fn missing_stream_is_pushed_once_it_exists() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unassigned_missing_stream_loses_its_status() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.assign("s", &["a", "missing"]);
     let pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "missing", PushState::Retrying).await;
     writer.assign("s", &["a"]);
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     eventually("the status to be removed", async || status(&mut local).await.streams.len() <= 1)
         .await;
     application.check();
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn paused_subscription_pushes_nothing() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.paused = true);
@@ -93,7 +93,7 @@ async fn paused_subscription_pushes_nothing() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_subscription_has_its_own_application() {
     let (writer, first) = (writer_with_stream().await, FakeApplication::start().await);
     let second = FakeApplication::start().await;
@@ -107,7 +107,7 @@ async fn each_subscription_has_its_own_application() {
     second.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unknown_subscription_is_retried() {
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
     writer.create("a");
@@ -119,7 +119,7 @@ async fn unknown_subscription_is_retried() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leader_is_followed() {
     let (leader, application) = (writer_with_stream().await, FakeApplication::start().await);
     let follower = FakeWriter::start().await;
@@ -131,10 +131,10 @@ async fn leader_is_followed() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn revoked_subscription_stops_until_it_is_restored() {
     let (writer, application, pusher) = start_all().await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     application.wait_for_values("a", &writer.values("a")).await;
     assert!(status(&mut local).await.connected);
     let before = application.values("a");
@@ -157,7 +157,7 @@ async fn revoked_subscription_stops_until_it_is_restored() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn denied_read_is_reported_and_retried() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     for reason in [Reason::NotFound, Reason::Denied] {
@@ -187,7 +187,7 @@ fn set_leased(writer: &FakeWriter, lease_ms: Option<u32>) {
     });
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pusher_without_a_lease_stands_by() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     set_leased(&writer, None);
@@ -208,7 +208,7 @@ async fn pusher_without_a_lease_stands_by() {
 }
 
 /// A Writer only grants leases to pushers that reported within the last three seconds.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_exclusive_assignment_triggers_a_report() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     set_leased(&writer, None);
@@ -229,7 +229,7 @@ async fn every_exclusive_assignment_triggers_a_report() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn revoked_lease_only_finishes_the_push_in_flight() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     set_leased(&writer, Some(LONG_LEASE_MS));
@@ -274,7 +274,7 @@ async fn revoked_lease_only_finishes_the_push_in_flight() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unrenewed_lease_expires() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     set_leased(&writer, Some(LONG_LEASE_MS));
@@ -292,7 +292,7 @@ async fn unrenewed_lease_expires() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lease_renewal_needs_no_position_check() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     set_leased(&writer, Some(LONG_LEASE_MS));

@@ -9,7 +9,7 @@ use crate::{
 };
 use pyramid_protocol::pb::v1::{self as pb, PushState, StartFrom};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn all_records_come_in_order_from_chunks_and_live() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -20,7 +20,7 @@ async fn all_records_come_in_order_from_chunks_and_live() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lost_database_is_replayed_from_the_start() {
     let (writer, mut application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -32,7 +32,7 @@ async fn lost_database_is_replayed_from_the_start() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn position_check_detects_a_lost_database() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -41,7 +41,7 @@ async fn position_check_detects_a_lost_database() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn restored_database_resumes_from_its_position() {
     let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::Partial(4)));
@@ -57,7 +57,7 @@ async fn restored_database_resumes_from_its_position() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pusher_is_stateless_across_restarts() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::Partial(1)));
@@ -72,7 +72,7 @@ async fn pusher_is_stateless_across_restarts() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn partial_accept_resumes_inside_a_batch() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::Partial(2)));
@@ -81,7 +81,7 @@ async fn partial_accept_resumes_inside_a_batch() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lost_response_causes_no_duplicates() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let mut config = config(&writer, &[("s", &application)]);
@@ -103,7 +103,7 @@ async fn lost_response_causes_no_duplicates() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn broken_connections_lose_and_repeat_nothing() {
     let (writer, mut application, _pusher) = start_all().await;
     for n in 0..12 {
@@ -125,7 +125,7 @@ async fn broken_connections_lose_and_repeat_nothing() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pushes_fit_the_default_grpc_message_limit() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let large = "x".repeat(1_000_000);
@@ -141,7 +141,7 @@ async fn pushes_fit_the_default_grpc_message_limit() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn subscription_can_start_at_the_latest_record() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.set_start_from(StartFrom::Latest));
@@ -152,7 +152,7 @@ async fn subscription_can_start_at_the_latest_record() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stored_position_overrides_start_from() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.set_start_from(StartFrom::Latest));
@@ -164,7 +164,7 @@ async fn stored_position_overrides_start_from() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_application_gets_position_checks() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -176,7 +176,7 @@ async fn idle_application_gets_position_checks() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn new_epoch_below_the_safe_offset_does_not_halt() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::NotReady(1)));
@@ -193,7 +193,7 @@ async fn new_epoch_below_the_safe_offset_does_not_halt() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn two_pushers_on_one_database_repeat_nothing() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let mut second = config(&writer, &[("s", &application)]);

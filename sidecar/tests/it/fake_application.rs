@@ -1,4 +1,4 @@
-//! An application with an in-memory transactional database, served over real sockets.
+//! An application with an in-memory transactional database, served on the fake network.
 //!
 //! It follows `docs/push-protocol.md` unless a test injects an [`ApplicationFault`]. It also
 //! validates the pusher: [`FakeApplication::check`] fails if the pusher violated the protocol.
@@ -6,17 +6,26 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use pyramid_client::fake_writer::{KillableAccept, SharedState, value};
+use pyramid_client::fake_network::{ANY_PORT, listen};
 use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, PUSH_BYTES_MAX};
+use pyramid_protocol::net::{self, Accept};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{self as pb};
 use pyramid_protocol::{Batch, Offset};
 use pyramid_runtime::net::{self, TcpAccept};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
+
+use pyramid_client::fake_writer::{KillableAccept, SharedState, value};
+
+/// The time that a push takes to arrive. It lets a test act between any two pushes, and keeps
+/// position checks from always coinciding with the pusher's reports.
+const LATENCY: Duration = Duration::from_millis(1);
 
 pub(crate) struct FakeApplication {
     pub(crate) address: SocketAddr,
@@ -75,15 +84,18 @@ pub(crate) enum ApplicationFault {
 
 impl FakeApplication {
     pub(crate) async fn start() -> Self {
-        let address = "127.0.0.1:0".parse().unwrap();
+        let (address, accept) = listen(ANY_PORT);
+        Self::start_on(accept, address)
+    }
+
+    /// Starts an application on `accept`, which is reachable at `address`.
+    pub(crate) fn start_on(accept: impl Accept, address: SocketAddr) -> Self {
         let mut application = Self { address, shared: Arc::default(), server: JoinSet::new() };
-        application.serve().await;
+        application.serve(accept);
         application
     }
 
-    async fn serve(&mut self) {
-        let accept = TcpAccept::bind(self.address).await.unwrap();
-        self.address = accept.local_address().unwrap();
+    fn serve(&mut self, accept: impl Accept) {
         let accept = KillableAccept { inner: accept, network: self.shared.network.clone() };
         // Use the default server limits, as an unconfigured application would.
         let service = ConsumerServer::new(FakeConsumerService(Arc::clone(&self.shared)));
@@ -102,7 +114,7 @@ impl FakeApplication {
 
     /// Restarts at the same address.
     pub(crate) async fn restart(&mut self) {
-        self.serve().await;
+        self.serve(listen(self.address).1);
     }
 
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut ApplicationState) -> T) -> T {
@@ -235,6 +247,7 @@ impl Consumer for FakeConsumerService {
         &self,
         request: Request<pb::PushRequest>,
     ) -> Result<Response<pb::PushResponse>, Status> {
+        sleep(LATENCY).await;
         let request = request.into_inner();
         let batches: Vec<_> =
             request.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap()).collect();

@@ -28,7 +28,7 @@ pub(crate) async fn assert_halted(writer: &FakeWriter, application: &FakeApplica
     assert_eq!(reported.accepted, before.positions.get("a").copied());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn replaced_stream_halts_until_a_new_position_is_stored() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -46,7 +46,7 @@ async fn replaced_stream_halts_until_a_new_position_is_stored() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleting_the_position_ends_a_halt() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     store_position(&application, pb::Position { stream_id: 99, epoch: 1, offset: 3 });
@@ -57,7 +57,7 @@ async fn deleting_the_position_ends_a_halt() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stale_replica_does_not_cause_a_halt() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.change(|writer| {
@@ -70,7 +70,7 @@ async fn stale_replica_does_not_cause_a_halt() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writer_of_an_older_epoch_does_not_cause_a_halt() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     // The position is beyond this Writer's end, but valid in the Writer that has replaced it.
@@ -86,7 +86,7 @@ async fn writer_of_an_older_epoch_does_not_cause_a_halt() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_a_position_below_the_first_offset_halts() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.trim("a", 7);
@@ -100,7 +100,7 @@ async fn only_a_position_below_the_first_offset_halts() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_a_position_past_the_end_halts() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     store_position(&application, position(&writer, 1, 41));
@@ -116,7 +116,7 @@ async fn only_a_position_past_the_end_halts() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_a_position_above_the_safe_offset_halts() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -134,7 +134,7 @@ async fn only_a_position_above_the_safe_offset_halts() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rejected_record_halts_until_a_position_is_stored() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::RejectAt(17)));
@@ -154,7 +154,7 @@ async fn rejected_record_halts_until_a_position_is_stored() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rejected_record_is_retried_after_a_restart() {
     let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::RejectAt(17)));
@@ -167,7 +167,7 @@ async fn rejected_record_is_retried_after_a_restart() {
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn restart_ends_a_halt_while_waiting_for_a_slot() {
     let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     let other = FakeApplication::start().await;

@@ -1,5 +1,6 @@
 //! Tests pushes over HTTP and the limits of a push. `e2e/http` tests the HTTP API with real clients.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,17 +9,21 @@ use axum::http::header::{CONNECTION, LOCATION};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
+use pyramid_client::fake_network::{ANY_PORT, listen};
 use pyramid_client::fake_writer::{FakeWriter, SharedState};
+use pyramid_protocol::net::{Accept, AcceptedConnection, BoxIo, PipeAccept, TcpAccept, TcpConnect};
 use pyramid_protocol::pb::v1::PushState;
+use pyramid_pusher::Config;
 use pyramid_pusher::application::{PushLimits, Target};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
+use tokio::time::{advance, timeout};
 
 use crate::fake_application::FakeApplication;
 use crate::{
-    LONG_TIMEOUT, TestPusher, config, start_all, wait_for_report, wait_for_state,
+    LONG_TIMEOUT, TestPusher, config, connect, start_all, wait_for_report, wait_for_state,
     writer_with_stream,
 };
 
@@ -47,17 +52,34 @@ impl Database {
     }
 }
 
+/// Lets axum serve on the fake network.
+struct PipeListener(PipeAccept);
+
+impl axum::serve::Listener for PipeListener {
+    type Io = AcceptedConnection;
+    type Addr = ();
+
+    async fn accept(&mut self) -> (AcceptedConnection, ()) {
+        (self.0.accept().await.unwrap(), ())
+    }
+
+    fn local_addr(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// An HTTP/1.1 application that closes each connection, as simple servers do.
 struct HttpApplication {
     target: Target,
     database: Arc<SharedState<Database>>,
-    _server: JoinSet<std::io::Result<()>>,
+    _server: JoinSet<io::Result<()>>,
 }
 
 impl HttpApplication {
     async fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let target = format!("http://{}/push", listener.local_addr().unwrap()).parse().unwrap();
+        let (address, accept) = listen(ANY_PORT);
+        let listener = PipeListener(accept);
+        let target = format!("http://{address}/push").parse().unwrap();
         let database = Arc::<SharedState<Database>>::default();
         let shared = Arc::clone(&database);
         let handler = async move |Json(push): Json<Value>| shared.change(|it| it.handle(&push));
@@ -76,14 +98,23 @@ impl HttpApplication {
     }
 }
 
-async fn start_pusher(writer: &FakeWriter, application: Target) -> TestPusher {
+fn config_for(writer: &FakeWriter, application: Target) -> Config {
     let mut config = config(writer, &[]);
     config.subscriptions = vec![crate::Subscription { name: "s".to_owned(), application }];
     config.timing.idle_check = LONG_TIMEOUT;
-    TestPusher::start_with(writer, config).await
+    config
 }
 
-#[tokio::test]
+async fn start_pusher(writer: &FakeWriter, application: Target) -> TestPusher {
+    TestPusher::start_with(writer, config_for(writer, application)).await
+}
+
+async fn start_pusher_over_tcp(writer: &FakeWriter, application: Target) -> TestPusher {
+    let config = config_for(writer, application);
+    TestPusher::start_with_transport(writer, config, Arc::new(TcpConnect)).await
+}
+
+#[tokio::test(start_paused = true)]
 async fn closed_connections_cause_no_position_checks() {
     let (writer, application) = (writer_with_stream().await, HttpApplication::start().await);
     let _pusher = start_pusher(&writer, application.target.clone()).await;
@@ -93,7 +124,7 @@ async fn closed_connections_cause_no_position_checks() {
     assert_eq!(sizes.iter().filter(|size| **size == 0).count(), 1, "{sizes:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn bare_200_and_redirects_acknowledge_nothing() {
     let (writer, application) = (writer_with_stream().await, HttpApplication::start().await);
     let _pusher = start_pusher(&writer, application.target.clone()).await;
@@ -111,7 +142,7 @@ async fn bare_200_and_redirects_acknowledge_nothing() {
     application.wait_for_all(&writer).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pushes_stay_within_their_limits() {
     // A record of 100 bytes counts as 104, and a batch as 34 more.
     for (push_records_max, push_bytes_max, expected) in
@@ -127,7 +158,7 @@ async fn pushes_stay_within_their_limits() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn push_over_http_has_at_most_4096_records() {
     let (writer, application) =
         (FakeWriter::with_streams(&["a"]).await, HttpApplication::start().await);
@@ -140,16 +171,20 @@ async fn push_over_http_has_at_most_4096_records() {
     assert_eq!(application.wait_for_all(&writer).await.into_iter().max(), Some(4096));
 }
 
+/// Uses real sockets, because the error depends on how they order writes, reads and the close.
 #[tokio::test]
 async fn wrong_protocol_is_named() {
-    let (writer, grpc) = (writer_with_stream().await, FakeApplication::start().await);
-    let pusher = start_pusher(&writer, format!("http://{}", grpc.address).parse().unwrap()).await;
+    let writer = writer_with_stream().await;
+    let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let address = accept.local_address().unwrap();
+    let _grpc = FakeApplication::start_on(accept, address);
+    let pusher = start_pusher_over_tcp(&writer, format!("http://{address}").parse().unwrap()).await;
     wait_for_report(&writer, "a", "HTTP", |it| it.message.contains("not speak HTTP/1.1")).await;
     pusher.stop().await;
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let _pusher =
-        start_pusher(&writer, Target::grpc(listener.local_addr().unwrap().to_string())).await;
+    let target = Target::grpc(listener.local_addr().unwrap().to_string());
+    let _pusher = start_pusher_over_tcp(&writer, target).await;
     let refuse_all = async {
         loop {
             let mut connection = listener.accept().await.unwrap().0;
@@ -164,51 +199,47 @@ async fn wrong_protocol_is_named() {
 }
 
 /// Sends a request to the local port, and returns the first line of the response.
-async fn status_line(connection: &mut TcpStream, request: &str) -> String {
+async fn status_line(connection: &mut BoxIo, request: &str) -> String {
     connection.write_all(request.as_bytes()).await.unwrap();
     let mut line = [0; "HTTP/1.1 200".len()];
     connection.read_exact(&mut line).await.unwrap();
     String::from_utf8_lossy(&line).into_owned()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn web_page_cannot_reach_the_grpc_methods() {
     let (writer, application, pusher) = start_all().await;
     let request = "POST /pyramid.v1.Local/Drain HTTP/1.1\r\nHost: localhost\r\n\
                    Content-Type: application/grpc\r\nContent-Length: 5\r\n\r\n\0\0\0\0\0";
-    let mut connection = TcpStream::connect(pusher.local).await.unwrap();
+    let mut connection = connect(pusher.local).await;
     assert_eq!(status_line(&mut connection, request).await, "HTTP/1.1 403");
     writer.append("a", &["still delivered"]);
     application.wait_for_values("a", &writer.values("a")).await;
     wait_for_state(&writer, "a", PushState::Waiting).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn body_that_does_not_arrive_times_out() {
     let (_writer, _application, pusher) = start_all().await;
     let request = "POST /v1/streams/a/records HTTP/1.1\r\nHost: localhost\r\nPyramid-Version: 1\r\n\
                    Expect: 100-continue\r\nContent-Length: 5\r\n\r\n";
-    let mut connection = TcpStream::connect(pusher.local).await.unwrap();
+    let mut connection = connect(pusher.local).await;
     assert_eq!(status_line(&mut connection, request).await, "HTTP/1.1 100");
     connection.read_exact(&mut [0; " Continue\r\n\r\n".len()]).await.unwrap();
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(31)).await;
-    tokio::time::resume();
-    assert_eq!(status_line(&mut connection, "").await, "HTTP/1.1 408");
+    let response = timeout(Duration::from_secs(31), status_line(&mut connection, "")).await;
+    assert_eq!(response.unwrap(), "HTTP/1.1 408");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_connection_stays_open_for_a_day() {
     let (_writer, _application, pusher) = start_all().await;
     let request = "HEAD / HTTP/1.1\r\nHost: localhost\r\nPyramid-Version: 1\r\n\r\n";
-    let mut connection = TcpStream::connect(pusher.local).await.unwrap();
+    let mut connection = connect(pusher.local).await;
     assert_eq!(status_line(&mut connection, request).await, "HTTP/1.1 404");
     let mut headers = Vec::new();
     while !headers.ends_with(b"\r\n\r\n") {
         headers.push(connection.read_u8().await.unwrap());
     }
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(24 * 3600)).await;
-    tokio::time::resume();
+    advance(Duration::from_secs(24 * 3600)).await;
     assert_eq!(status_line(&mut connection, request).await, "HTTP/1.1 404");
 }

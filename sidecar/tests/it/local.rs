@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_client::fake_writer::{DEADLINE, FakeWriter, request, value};
+use pyramid_client::fake_network::FakeConnect;
 use pyramid_protocol::Batch;
+use pyramid_protocol::net::channel;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::read_request::Start;
@@ -30,8 +31,12 @@ use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::ops::wait_for_response;
 use crate::{TestPusher, config, start_all, wait_for_report, wait_for_state, writer_with_stream};
 
-pub(crate) async fn local_client(pusher: &TestPusher) -> LocalClient<Channel> {
-    LocalClient::connect(format!("http://{}", pusher.local)).await.unwrap()
+fn local_channel(pusher: &TestPusher) -> Channel {
+    channel(Arc::new(FakeConnect), &pusher.local.to_string()).unwrap()
+}
+
+pub(crate) fn local_client(pusher: &TestPusher) -> LocalClient<Channel> {
+    LocalClient::new(local_channel(pusher))
 }
 
 pub(crate) async fn status(local: &mut LocalClient<Channel>) -> pb::StatusResponse {
@@ -53,10 +58,10 @@ pub(crate) async fn append(
     all
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn producer_append_survives_a_lost_response() {
     let (writer, application, pusher) = start_all().await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let producer = pb::InitProducerRequest {
         stream: "a".to_owned(),
         name: "p".to_owned(),
@@ -77,10 +82,10 @@ async fn producer_append_survives_a_lost_response() {
     application.wait_for_values("a", &expected).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn interrupted_append_without_a_producer_is_unknown() {
     let (writer, _application, pusher) = start_all().await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     writer.change(|state| state.lose_response_after = Some(1));
     let responses = append(&mut local, vec![request("a", "once")]).await;
     assert_eq!(responses[0].as_ref().unwrap_err().effect(), Effect::Unknown);
@@ -89,10 +94,10 @@ async fn interrupted_append_without_a_producer_is_unknown() {
     assert_eq!(append(&mut local, vec![request("a", "next")]).await, [Ok(41)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn get_stream_is_forwarded() {
     let (_writer, _application, pusher) = start_all().await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let get =
         |stream: &str| pb::GetStreamRequest { stream: stream.to_owned(), min_next_offset: None };
     let stream = local.get_stream(get("a")).await.unwrap().into_inner();
@@ -102,7 +107,7 @@ async fn get_stream_is_forwarded() {
     assert_eq!(Refusal::from_status(&status).reason(), Reason::NotFound);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pusher_and_its_appends_continue_at_the_new_leader() {
     let (old, application) =
         (FakeWriter::with_streams(&["a"]).await, FakeApplication::start().await);
@@ -116,29 +121,26 @@ async fn pusher_and_its_appends_continue_at_the_new_leader() {
     old.change(|state| state.leader = Some(new.address.to_string()));
     old.network.break_connections();
     wait_for_report(&new, "a", "a report", |_| true).await;
-    assert_eq!(
-        append(&mut local_client(&pusher).await, vec![request("a", "later")]).await,
-        [Ok(1)]
-    );
+    assert_eq!(append(&mut local_client(&pusher), vec![request("a", "later")]).await, [Ok(1)]);
     application.wait_for_values("a", &new.values("a")).await;
     application.check();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn application_is_not_redirected_to_a_replica() {
     let (writer, _application, pusher) = start_all().await;
     let leader = Detail::LeaderAddress("replica:7400".to_owned());
     let in_flight = Refusal::unknown(Reason::NotLeader, "leadership was lost").with_detail(leader);
     writer.change(|state| state.refuse_appends.push_back(in_flight));
-    let responses = append(&mut local_client(&pusher).await, vec![request("a", "x")]).await;
+    let responses = append(&mut local_client(&pusher), vec![request("a", "x")]).await;
     let expected = Refusal::unknown(Reason::Unavailable, "leadership was lost").for_append(false);
     assert_eq!(responses, [Err(expected)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reflection_and_health_are_served() {
     let (_writer, _application, pusher) = start_all().await;
-    let channel = channel(Arc::new(TcpConnect), &pusher.local.to_string()).unwrap();
+    let channel = local_channel(&pusher);
     let mut health = HealthClient::new(channel.clone());
     for service in ["", "pyramid.v1.Local", "pyramid.v1.Writer"] {
         let request = HealthCheckRequest { service: service.to_owned() };
@@ -168,14 +170,14 @@ async fn reflection_and_health_are_served() {
     assert_eq!(names, expected);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn older_reflection_version_is_served() {
     use tonic_reflection::pb::v1alpha::{
         self, server_reflection_client, server_reflection_request, server_reflection_response,
     };
 
     let (_writer, _application, pusher) = start_all().await;
-    let channel = channel(Arc::new(TcpConnect), &pusher.local.to_string()).unwrap();
+    let channel = local_channel(&pusher);
     let symbol = "pyramid.v1.Local".to_owned();
     let message = server_reflection_request::MessageRequest::FileContainingSymbol(symbol);
     let request =
@@ -192,10 +194,10 @@ async fn older_reflection_version_is_served() {
     assert!(is_file, "{response:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn chunks_are_opened_for_a_local_reader() {
     let (writer, _application, pusher) = start_all().await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let read = pb::ReadRequest {
         stream: "a".to_owned(),
         start: Some(Start::Offset(4)),
@@ -241,10 +243,10 @@ async fn follow(local: &mut LocalClient<Channel>) -> Streaming<pb::ReadResponse>
     items
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn local_read_starts_once_although_the_pusher_reconnects() {
     let (writer, _application, pusher) = start_all().await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let mut items = follow(&mut local).await;
     writer.network.break_connections();
     writer.append("a", &["after it"]);
@@ -252,10 +254,10 @@ async fn local_read_starts_once_although_the_pusher_reconnects() {
     assert!(matches!(item, Item::Batches(_)), "{item:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn local_read_ends_when_the_epoch_changes() {
     let (writer, _application, pusher) = start_all().await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let mut items = follow(&mut local).await;
     writer.simulate_data_loss("a", 40);
     let item = next(&mut items).await;
@@ -264,10 +266,10 @@ async fn local_read_ends_when_the_epoch_changes() {
     assert_eq!(items.message().await.unwrap(), None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn local_read_validates_its_start() {
     let (_writer, _application, pusher) = start_all().await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let read = pb::ReadRequest {
         stream: "a".to_owned(),
         start: Some(Start::Offset(41)),
@@ -298,10 +300,10 @@ fn wait(offset: u64, timeout_ms: u32) -> pb::WaitAppliedRequest {
     pb::WaitAppliedRequest { stream: "a".to_owned(), position, timeout_ms }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn wait_applied_returns_once_accepted() {
     let (writer, application, pusher) = start_all().await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let response = local.wait_applied(wait(40, 60_000)).await.unwrap().into_inner();
     assert_eq!(response.accepted.unwrap().offset, 40);
     let mut waiting = local.clone();
@@ -320,11 +322,11 @@ async fn wait_until_accepted(writer: &FakeWriter, offset: u64) {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn wait_applied_timeout_reports_the_position() {
     let (writer, _application, pusher) = start_all().await;
     wait_until_accepted(&writer, 40).await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let status = local.wait_applied(wait(41, 50)).await.unwrap_err();
     assert_eq!(status.code(), Code::DeadlineExceeded);
     assert!(status.message().contains("40 (stream 1, epoch 1)"), "{}", status.message());
@@ -334,11 +336,11 @@ async fn wait_applied_timeout_reports_the_position() {
     assert_eq!(local.wait_applied(other).await.unwrap_err().code(), Code::NotFound);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn status_reports_each_stream() {
     let (writer, application, pusher) = start_all().await;
     wait_until_accepted(&writer, 40).await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let status = local.status(pb::StatusRequest {}).await.unwrap().into_inner();
     let report = pb::StreamReport {
         stream: "a".to_owned(),
@@ -364,10 +366,10 @@ async fn status_reports_each_stream() {
     assert_eq!(status.streams[0].stream_next_offset, 41);
 }
 
+/// Binds real sockets, so it runs on the real clock.
 #[tokio::test]
 async fn non_loopback_addresses_are_refused() {
     let writer = FakeWriter::start().await;
-    let application = FakeApplication::start().await;
     for (address, is_refused) in [
         ("0.0.0.0:0", true),
         ("[::]:0", true),
@@ -375,8 +377,9 @@ async fn non_loopback_addresses_are_refused() {
         ("127.0.0.1:0", false),
         ("127.255.0.1:0", false),
     ] {
-        let mut config = config(&writer, &[("s", &application)]);
+        let mut config = config(&writer, &[]);
         config.local = Some(address.parse().unwrap());
+        config.ops = Some("127.0.0.1:0".parse().unwrap());
         let (sender, ready) = oneshot::channel();
         let stop = CancellationToken::new();
         let running = pyramid_pusher::run(config, sender, stop.clone());
@@ -392,7 +395,7 @@ async fn non_loopback_addresses_are_refused() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn drain_waits_for_the_push_and_keeps_appends_open() {
     let (writer, application, pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -403,7 +406,7 @@ async fn drain_waits_for_the_push_and_keeps_appends_open() {
     application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
     let expected = writer.values("a");
 
-    let (mut draining, mut local) = (local_client(&pusher).await, local_client(&pusher).await);
+    let (mut draining, mut local) = (local_client(&pusher), local_client(&pusher));
     let drain = draining.drain(pb::DrainRequest {});
     let during_drain = async {
         wait_for_response(&pusher, "/readyz", (503, "no: shutting down\n")).await;
@@ -425,7 +428,7 @@ async fn drain_waits_for_the_push_and_keeps_appends_open() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn drain_is_bounded_by_the_grace_period() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let mut config = config(&writer, &[("s", &application)]);
@@ -436,7 +439,7 @@ async fn drain_is_bounded_by_the_grace_period() {
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["never accepted"]);
     application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     timeout(DEADLINE, local.drain(pb::DrainRequest {})).await.unwrap().unwrap();
     application.check();
     drop(local);

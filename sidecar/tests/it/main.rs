@@ -1,4 +1,5 @@
-//! Tests the pusher between a fake Writer and a fake application, over loopback sockets.
+//! Tests the pusher between a fake Writer and a fake application, in memory and on the paused
+//! clock. The clock only advances while all tasks wait, so no test depends on the machine's speed.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
 
@@ -15,15 +16,18 @@ mod parking;
 mod pod;
 mod skips;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
+use pyramid_client::fake_network::{ANY_PORT, FakeConnect, listen};
+use pyramid_protocol::SeededEntropy;
+use pyramid_protocol::net::{Accept, BoxIo, Connect};
 use pyramid_protocol::pb::v1::{PushState, StreamReport};
 use pyramid_pusher::application::Target;
 use pyramid_pusher::config::{Subscription, Timing};
 use pyramid_pusher::health::Readiness;
+use pyramid_pusher::pusher::BoundListener;
 use pyramid_pusher::{Config, Environment, Error, ListenAddresses, Ports, run_with};
 use pyramid_runtime::SeededEntropy;
 use pyramid_runtime::net::TcpConnect;
@@ -34,16 +38,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fake_application::FakeApplication;
 
-/// A loopback address that binds to a free port.
-const ANY_LOOPBACK_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-
 /// A duration that outlasts any test.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The polling interval for conditions that a test waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Position checks are frequent, and no timeout can expire just because the machine is busy.
+/// Position checks are frequent, and a push only times out if a test sets a timeout.
 const TIMING: Timing = Timing {
     push_timeout: LONG_TIMEOUT,
     idle_check: Duration::from_millis(200),
@@ -74,8 +75,8 @@ fn config(writer: &FakeWriter, subscriptions: &[(&str, &FakeApplication)]) -> Co
         writers: writer.addresses(),
         subscriptions,
         pod: "pod".to_owned(),
-        local: Some(ANY_LOOPBACK_PORT),
-        ops: Some(ANY_LOOPBACK_PORT),
+        local: None,
+        ops: None,
         readiness: Readiness::CaughtUp,
         chunk_directory: None,
         tls: None,
@@ -86,6 +87,20 @@ fn config(writer: &FakeWriter, subscriptions: &[(&str, &FakeApplication)]) -> Co
     }
 }
 
+/// Opens a pusher's ports on the fake network.
+fn ports() -> Ports {
+    let open = || -> BoundListener {
+        let (address, accept) = listen(ANY_PORT);
+        (address, Box::new(accept) as Box<dyn Accept>)
+    };
+    Ports { local: Some(open()), ops: Some(open()), local_hosts: Vec::new() }
+}
+
+/// Connects to a port of the fake network.
+async fn connect(address: SocketAddr) -> BoxIo {
+    FakeConnect.connect(&address.to_string()).await.unwrap()
+}
+
 impl TestPusher {
     /// Starts a pusher for subscription `s`.
     async fn start(writer: &FakeWriter, application: &FakeApplication) -> Self {
@@ -93,18 +108,25 @@ impl TestPusher {
     }
 
     async fn start_with(writer: &FakeWriter, config: Config) -> Self {
+        Self::start_with_transport(writer, config, Arc::new(FakeConnect)).await
+    }
+
+    async fn start_with_transport(
+        writer: &FakeWriter,
+        config: Config,
+        connect_application: Arc<dyn Connect>,
+    ) -> Self {
         let environment = Environment {
-            connect: Arc::new(TcpConnect),
-            connect_application: Arc::new(TcpConnect),
+            connect: Arc::new(FakeConnect),
+            connect_application,
             entropy: Arc::new(SeededEntropy::new(5)),
             fetcher: writer.fetcher(),
             tls: None,
         };
-        let ports = Ports::open(&config).await.unwrap();
         let stop = CancellationToken::new();
         let (sender, ready) = oneshot::channel();
         let mut task = JoinSet::new();
-        task.spawn(run_with(config, environment, ports, sender, stop.clone()));
+        task.spawn(run_with(config, environment, ports(), sender, stop.clone()));
         let ListenAddresses { local, ops } = timeout(DEADLINE, ready).await.unwrap().unwrap();
         Self { local: local.unwrap(), ops: ops.unwrap(), stop, task }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pyramid_client::fake_writer::{FakeWriter, FakeWriterState};
 use pyramid_protocol::pb::v1::PushState;
+use tokio::time::sleep;
 use tracing::field::Field;
 use tracing::{Event, Level, Metadata, span};
 
@@ -31,7 +32,7 @@ async fn wait_for_all(writer: &FakeWriter, state: PushState) {
     writer.wait_for(state.as_str_name(), is_reached).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_streams_take_turns_and_one_mismatch_checks_all() {
     let (writer, application) = (writer_with_streams("s").await, FakeApplication::start().await);
     let mut config = config(&writer, &[("s", &application)]);
@@ -83,7 +84,7 @@ impl tracing::Subscriber for WarningCounter {
     fn exit(&self, _: &span::Id) {}
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unreachable_application_is_logged_once() {
     tracing::subscriber::set_global_default(WarningCounter).unwrap();
     let writer = writer_with_streams("logged").await;
@@ -95,15 +96,16 @@ async fn unreachable_application_is_logged_once() {
     assert_eq!(WARNINGS.load(Ordering::SeqCst), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pusher_without_changes_reports_every_ten_seconds() {
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
     writer.assign("s", &[]);
     let _pusher = TestPusher::start(&writer, &application).await;
-    for reports in 1..=4 {
-        writer.wait_for("a report", |state| state.report_messages >= reports).await;
-        tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(10)).await;
-        tokio::time::resume();
+    sleep(Duration::from_secs(5)).await;
+    let initial = writer.inspect(|state| state.report_messages);
+    assert!(initial > 0);
+    for intervals in 1..=3 {
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(writer.inspect(|state| state.report_messages), initial + intervals);
     }
 }

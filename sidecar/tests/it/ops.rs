@@ -6,16 +6,17 @@ use std::net::SocketAddr;
 use pyramid_protocol::pb::v1::PushState;
 use pyramid_pusher::health::Readiness;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::fake_application::{ApplicationFault, FakeApplication};
-use crate::{POLL_INTERVAL, TestPusher, config, start_all, wait_for_state, writer_with_stream};
+use crate::{
+    POLL_INTERVAL, TestPusher, config, connect, start_all, wait_for_state, writer_with_stream,
+};
 use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
 
 pub(crate) async fn get(address: SocketAddr, path: &str) -> (u16, String) {
     let polled = async {
-        let mut connection = TcpStream::connect(address).await.unwrap();
+        let mut connection = connect(address).await;
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n");
         connection.write_all(request.as_bytes()).await.unwrap();
         let mut response = String::new();
@@ -69,7 +70,7 @@ async fn wait_for_series(
     series: &str,
     predicate: impl Fn(Option<&f64>) -> bool,
 ) -> BTreeMap<String, f64> {
-    let mut all = BTreeMap::new();
+    let mut all = scrape(pusher).await;
     let found = async {
         while !predicate(all.get(series)) {
             sleep(POLL_INTERVAL).await;
@@ -94,7 +95,7 @@ const NOT_ATTACHED_RESPONSE: (u16, &str) = (503, "no: 1 of 1 subscriptions are n
 const LAGGING_RESPONSE: (u16, &str) = (503, "no: 1 of 1 streams have not caught up\n");
 const OK_RESPONSE: (u16, &str) = (200, "ok\n");
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unattached_pusher_is_only_ready_in_local_mode() {
     // The subscription does not exist, so nothing is assigned.
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
@@ -111,7 +112,7 @@ async fn unattached_pusher_is_only_ready_in_local_mode() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn connected_mode_ignores_an_unreachable_application() {
     let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     application.stop().await;
@@ -126,7 +127,7 @@ async fn connected_mode_ignores_an_unreachable_application() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn caught_up_pusher_stays_ready_after_a_halt() {
     let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     // Reject the second-to-last existing record.
@@ -150,7 +151,7 @@ async fn caught_up_pusher_stays_ready_after_a_halt() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pushes_and_reads_are_counted() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let values = writer.values("a");
@@ -185,7 +186,7 @@ async fn pushes_and_reads_are_counted() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failing_record_is_exported_with_offset_and_reason() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::FailAt(17)));
@@ -199,7 +200,7 @@ async fn failing_record_is_exported_with_offset_and_reason() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn metrics_reference_is_current() {
     let (_writer, _application, pusher) = start_all().await;
     let (_, text) = get(pusher.ops, "/metrics").await;

@@ -44,7 +44,7 @@ async fn wait_for_message(writer: &FakeWriter, text: &str) -> pb::StreamReport {
     wait_for_report(writer, "a", text, |report| report.message.contains(text)).await
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rejected_record_is_parked_with_its_origin() {
     let writer = writer_with_parking(1).await;
     append_record(&writer, record(&[("type", "order")]));
@@ -66,7 +66,7 @@ async fn rejected_record_is_parked_with_its_origin() {
     application.check_moves(&[(17, 18), (19, 20), (40, 41)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn error_or_timeout_parks_nothing() {
     let faults = [ApplicationFault::FailAt(0), ApplicationFault::Hang];
     join_all(faults.map(async |fault| {
@@ -80,7 +80,7 @@ async fn error_or_timeout_parks_nothing() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failed_or_unknown_append_is_retried_before_the_skip() {
     let writer = writer_with_parking(1).await;
     writer.change(|state| state.refuse_appends.extend(vec![refusal(Reason::Internal); 1000]));
@@ -100,7 +100,7 @@ async fn failed_or_unknown_append_is_retried_before_the_skip() {
     application.check_moves(&[(17, 18)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refusal_halts_until_the_assignment_changes() {
     let writer = writer_with_parking(1).await;
     let set_refusal = |text: &str| {
@@ -122,7 +122,7 @@ async fn refusal_halts_until_the_assignment_changes() {
     assert_eq!(writer.values("p"), ["1.0.2"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn too_many_in_a_row_halt_across_restarts() {
     let writer = writer_with_parking(3).await;
     let fault = ApplicationFault::RejectEach((17..22).collect());
@@ -156,7 +156,7 @@ async fn wait_for_rejection(application: &FakeApplication, pushes: usize) {
     application.wait_for("a check", |state| state.position_checks["a"] > checks).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn parked_copy_halts_instead_of_being_parked_again() {
     let writer = writer_with_parking(10).await;
     append_record(&writer, record(&[("parked-position", "9:1:0")]));

@@ -6,6 +6,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
+use pyramid_client::fake_network::ANY_PORT;
 use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_pusher::health::Readiness;
@@ -41,7 +42,7 @@ async fn start_published_env() -> (TestEnv, FakeApplication, FakeWriter, FakeIss
     (env, application, writer, issuer)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pod_parks_without_an_append_annotation() {
     let (env, application, writer, _issuer) = start_published_env().await;
     // The bootstrap configuration does not list this stream.
@@ -55,7 +56,7 @@ async fn pod_parks_without_an_append_annotation() {
     assert_eq!(writer.values("shop/parked"), ["2"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pod_may_start_before_anything_else() {
     let (mut env, application) = (TestEnv::new(), FakeApplication::start().await);
     let config = env.config(&["projector"]);
@@ -65,7 +66,7 @@ async fn pod_may_start_before_anything_else() {
     let lost = |reason: &str| format!("no: 1 of 1 subscriptions are not attached: {reason}\n");
     let absent = lost("the bootstrap configuration is not available yet");
     wait_for_response(&pusher, "/readyz", (503, &absent)).await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let status = local.get_stream(get("orders")).await.unwrap_err();
     let message = "this pod has no Writer yet: the bootstrap configuration is not available yet; retry \
      later";
@@ -94,7 +95,7 @@ fn get(stream: &str) -> pb::GetStreamRequest {
     pb::GetStreamRequest { stream: stream.to_owned(), min_next_offset: None }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn restarted_container_needs_no_issuer() {
     let (env, application, writer, issuer) = start_published_env().await;
     let pusher = env.pusher(env.config(&["projector"])).await;
@@ -111,7 +112,7 @@ async fn restarted_container_needs_no_issuer() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn certificate_is_renewed_at_half_its_lifetime() {
     let (env, application, writer, issuer) = start_published_env().await;
     let pusher = env.pusher(env.config(&["projector"])).await;
@@ -137,7 +138,7 @@ async fn certificate_is_renewed_at_half_its_lifetime() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn trust_bundle_follows_the_configuration() {
     let (mut env, application) = (TestEnv::new(), FakeApplication::start().await);
     let writer = writer_with_orders(&mut env, &application).await;
@@ -176,7 +177,7 @@ async fn wait_for_hello(writer: &FakeWriter, bundle_pem: &str) {
     writer.wait_for("hello", |state| state.hellos.get("shop/projector") == Some(&expected)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn certificate_untrusted_by_a_new_bundle_is_replaced() {
     let mut env = TestEnv::new();
     let issuer = FakeIssuer::start(&mut env).await;
@@ -196,7 +197,7 @@ async fn certificate_untrusted_by_a_new_bundle_is_replaced() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn token_that_is_refused_is_read_again() {
     let (env, application, writer, issuer) = start_published_env().await;
     fs::write(env.path("token"), "of another cluster\n").unwrap();
@@ -208,17 +209,17 @@ async fn token_that_is_refused_is_read_again() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn token_is_only_sent_to_the_operator() {
     let mut env = TestEnv::new();
     let operator = FakeIssuer::start(&mut env).await;
     let writer = SpiffeId::writer(TRUST_DOMAIN, "system", "default").unwrap();
-    let another = FakeIssuer::start_as(&env, writer, crate::ANY_LOOPBACK_PORT).await;
+    let another = FakeIssuer::start_as(&env, writer, ANY_PORT).await;
     let good = env.bootstrap.issuer.clone();
     env.bootstrap.issuer = format!("localhost:{}", another.address.port());
     env.publish();
     let pusher = env.pusher(env.config(&[])).await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     eventually("the configuration to load", async || {
         local.get_stream(get("orders")).await.unwrap_err().message().contains("no certificate")
     })
@@ -231,7 +232,7 @@ async fn token_is_only_sent_to_the_operator() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn appends_go_to_the_writer_of_their_stream() {
     let (mut env, application) = (TestEnv::new(), FakeApplication::start().await);
     let default = writer_with_orders(&mut env, &application).await;
@@ -243,7 +244,7 @@ async fn appends_go_to_the_writer_of_their_stream() {
     env.publish();
     let pusher = env.pusher(env.config(&["projector"])).await;
     application.wait_for_values(ORDERS_STREAM, &default.values(ORDERS_STREAM)).await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let requests = vec![
         request("orders", "4"),
         request("stock/items", "a"),
@@ -276,13 +277,13 @@ async fn appends_go_to_the_writer_of_their_stream() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unknown_stream_stays_refused_until_a_new_session() {
     let mut env = TestEnv::new();
     let _issuer = FakeIssuer::start(&mut env).await;
     env.publish();
     let pusher = env.pusher(env.config(&[])).await;
-    let mut local = local_client(&pusher).await;
+    let mut local = local_client(&pusher);
     let request = |value: &str| request("orders", value);
     let (sender, requests) = tokio::sync::mpsc::channel(1);
     let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
@@ -306,7 +307,7 @@ async fn unknown_stream_stays_refused_until_a_new_session() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn changes_of_the_configuration_need_no_restart() {
     let (mut env, first) = (TestEnv::new(), FakeApplication::start().await);
     let second = FakeApplication::start().await;
@@ -350,7 +351,7 @@ async fn changes_of_the_configuration_need_no_restart() {
     pusher.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_configuration_is_ignored() {
     let (mut env, application) = (TestEnv::new(), FakeApplication::start().await);
     let writer = writer_with_orders(&mut env, &application).await;

@@ -34,7 +34,7 @@ pub(crate) async fn start_with_fault(
     (application, pusher)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn skip_ends_a_halt_and_applies_to_a_replay() {
     let writer = writer_with_stream().await;
     let (application, pusher) = start_with_fault(&writer, ApplicationFault::RejectAt(17)).await;
@@ -55,7 +55,7 @@ async fn skip_ends_a_halt_and_applies_to_a_replay() {
     application.check_moves(&[(17, 18)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn skip_needs_the_exact_position_of_an_existing_record() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     add_skip(&writer, position(&writer, 2, 5), None);
@@ -79,7 +79,7 @@ async fn skip_needs_the_exact_position_of_an_existing_record() {
     application.check_moves(&[(0, 1), (1, 2), (39, 40)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn skip_passes_a_failing_record_and_restores_the_push_size() {
     let writer = writer_with_stream().await;
     let (application, _pusher) = start_with_fault(&writer, ApplicationFault::FailAt(40)).await;
@@ -96,7 +96,7 @@ async fn skip_passes_a_failing_record_and_restores_the_push_size() {
     application.check_moves(&[(40, 41)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn skip_abandons_a_push_that_hangs_on_the_record() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -109,7 +109,7 @@ async fn skip_abandons_a_push_that_hangs_on_the_record() {
     assert_eq!(application.values("a"), values_without(&writer, &[40]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn retry_pushes_a_rejected_record_again() {
     let writer = writer_with_stream().await;
     let (application, _pusher) = start_with_fault(&writer, ApplicationFault::RejectAt(17)).await;
@@ -141,7 +141,7 @@ async fn follow_advice(writer: &FakeWriter, state: PushState) -> [String; 2] {
     words
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn suggested_move_ends_each_halt() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     store_position(&application, position(&writer, 1, 50));
@@ -166,7 +166,7 @@ async fn suggested_move_ends_each_halt() {
     application.check_moves(&[(50, 40), (40, 38), (3, 36), (38, 0)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn move_needs_a_halt_and_a_target_in_the_stream() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.trim("a", 7);

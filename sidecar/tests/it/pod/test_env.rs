@@ -1,5 +1,7 @@
 //! A test namespace: a CA, an issuer that uses it, Writers with its certificates, and the
 //! directories of one pod.
+//!
+//! The files are real. The pusher reads them in blocking tasks, which hold the paused clock still.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,13 +13,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
-use pyramid_protocol::SpiffeId;
+use pyramid_client::fake_network::{ANY_PORT, FakeConnect, listen};
 use pyramid_protocol::bootstrap::{
     BOOTSTRAP_KEY, Bootstrap, SubscriptionRoute, TRUST_BUNDLE_KEY, WriterAddress,
 };
+use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer, PipeAccept};
 use pyramid_protocol::pb::v1::issuer_server::{Issuer, IssuerServer};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::{Clock, SeededEntropy, SpiffeId, SystemClock};
 use pyramid_pusher::health::Readiness;
 use pyramid_pusher::{ListenAddresses, pod};
 use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer, TcpAccept};
@@ -35,7 +38,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use crate::{ANY_LOOPBACK_PORT, POLL_INTERVAL, TIMING, TestPusher, eventually};
+use crate::{POLL_INTERVAL, TIMING, TestPusher, eventually, ports};
+use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
 
 pub(crate) const TRUST_DOMAIN: &str = "test.local";
 pub(crate) const TOKEN: &str = "the token of shop/projector";
@@ -116,10 +120,9 @@ impl TestEnv {
         let directory = self.path(&format!("writer-{name}"));
         write_directory(&directory, &issued, self.authority.bundle_pem()).unwrap();
         let tls = Tls::open_writer(&directory, self.clock.clone()).unwrap();
-        let tcp = TcpAccept::bind(ANY_LOOPBACK_PORT).await.unwrap();
-        let address = tcp.local_address().unwrap();
+        let (address, pipes) = listen(ANY_PORT);
         let writer =
-            FakeWriter::start_on(tls.accept(tcp), address, streams, ConnectionAge::default());
+            FakeWriter::start_on(tls.accept(pipes), address, streams, ConnectionAge::default());
         let reached = WriterAddress {
             replicas: vec![format!("localhost:{}", address.port())],
             object_store_ca: None,
@@ -170,8 +173,8 @@ impl TestEnv {
             subscriptions: subscriptions.iter().map(|name| (*name).to_owned()).collect(),
             append: vec!["orders".to_owned()],
             app_port: None,
-            local: ANY_LOOPBACK_PORT,
-            ops: ANY_LOOPBACK_PORT,
+            local: ANY_PORT,
+            ops: ANY_PORT,
             readiness: Readiness::CaughtUp,
             bootstrap: self.path("bootstrap"),
             token: self.path("token"),
@@ -188,12 +191,15 @@ impl TestEnv {
     }
 
     pub(crate) async fn pusher(&self, config: pod::Config) -> TestPusher {
-        let environment =
-            pod::Environment { clock: self.clock.clone(), ..pod::Environment::default() };
+        let environment = pod::Environment {
+            connect: Arc::new(FakeConnect),
+            clock: self.clock.clone(),
+            entropy: Arc::new(SeededEntropy::new(5)),
+        };
         let stop = CancellationToken::new();
         let (sender, ready) = oneshot::channel();
         let mut task = JoinSet::new();
-        task.spawn(pod::run(config, environment, sender, stop.clone()));
+        task.spawn(pod::run_with(config, environment, ports(), sender, stop.clone()));
         let ListenAddresses { local, ops } = timeout(DEADLINE, ready).await.unwrap().unwrap();
         TestPusher { local: local.unwrap(), ops: ops.unwrap(), stop, task }
     }
@@ -246,14 +252,14 @@ struct FakeIssuerService(Arc<Mutex<IssuerState>>);
 
 /// A TLS listener that does not require client certificates.
 struct AnonymousTlsAccept {
-    tcp: TcpAccept,
+    pipes: PipeAccept,
     tls: TlsAcceptor,
 }
 
 #[tonic::async_trait]
 impl Accept for AnonymousTlsAccept {
     async fn accept(&self) -> io::Result<AcceptedConnection> {
-        let stream = self.tls.accept(self.tcp.accept().await?).await?;
+        let stream = self.tls.accept(self.pipes.accept().await?).await?;
         Ok(AcceptedConnection::new(Box::new(stream), Peer::default()))
     }
 }
@@ -261,8 +267,7 @@ impl Accept for AnonymousTlsAccept {
 impl FakeIssuer {
     /// Starts an issuer with the operator's identity and puts its address into the configuration.
     pub(crate) async fn start(env: &mut TestEnv) -> Self {
-        let issuer =
-            Self::start_as(env, SpiffeId::operator(TRUST_DOMAIN).unwrap(), ANY_LOOPBACK_PORT).await;
+        let issuer = Self::start_as(env, SpiffeId::operator(TRUST_DOMAIN).unwrap(), ANY_PORT).await;
         env.bootstrap.issuer = format!("localhost:{}", issuer.address.port());
         issuer
     }
@@ -281,8 +286,7 @@ impl FakeIssuer {
             .with_single_cert(chain, key)
             .unwrap();
         tls.alpn_protocols = vec![b"h2".to_vec()];
-        let tcp = TcpAccept::bind(address).await.unwrap();
-        let address = tcp.local_address().unwrap();
+        let (address, pipes) = listen(address);
         let state = Arc::new(Mutex::new(IssuerState {
             authority: Arc::clone(&env.authority),
             lifetime: DAY,
@@ -290,7 +294,7 @@ impl FakeIssuer {
             clock: env.clock.clone(),
         }));
         let service = IssuerServer::new(FakeIssuerService(Arc::clone(&state)));
-        let accept = AnonymousTlsAccept { tcp, tls: TlsAcceptor::from(Arc::new(tls)) };
+        let accept = AnonymousTlsAccept { pipes, tls: TlsAcceptor::from(Arc::new(tls)) };
         let mut server = JoinSet::new();
         server.spawn(async move {
             let serving = net::server().add_service(service);
