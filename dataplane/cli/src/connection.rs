@@ -723,7 +723,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn plaintext_probe_classifies_the_first_bytes() {
         assert_eq!(probe_result(b"\0\0\x06\x04\0\0\0\0\0more").await, "accepted");
         for response in [&b"\x15\x03\x03\0\x02\x02\x28"[..], b"", b"\0\0\x06"] {

@@ -614,7 +614,7 @@ mod tests {
         batches.iter().map(|batch| batch.records.count()).collect()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn batch_has_at_most_1000_records() {
         let (batches, end) = collect_batches(vec!["x".to_owned(); 2001], 0).await;
         end.unwrap();
@@ -622,7 +622,7 @@ mod tests {
         assert_eq!(batches.iter().map(|batch| batch.input_bytes).sum::<u64>(), 2 * 2001);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn batches_are_split_by_size() {
         let third = "x".repeat(100 << 10);
         let large = "x".repeat(300 << 10);
@@ -632,7 +632,7 @@ mod tests {
         assert_eq!(record_counts(&batches), [2, 1, 1, 1]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn already_written_records_are_skipped() {
         for (skip, expected) in [(0, vec![3]), (2, vec![1]), (3, vec![]), (4, vec![])] {
             let (batches, end) = collect_batches(vec!["x".to_owned(); 3], skip).await;

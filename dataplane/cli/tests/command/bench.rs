@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::harness::{ChildGuard, DevProcess, command, run};
+use crate::harness::{ChildGuard, DevProcess, command, run, wait_until};
 
 fn run_bench(dev: &DevProcess, arguments: &[&str]) -> Value {
     let result = run(dev.command(["bench", "--output", "json"]).args(arguments)).json().remove(0);
@@ -63,7 +63,7 @@ fn interrupted_benchmark_removes_its_stream() {
     let dev = DevProcess::start();
     let mut bench = dev.command(["bench", "append", "--seconds", "3600"]);
     let bench = ChildGuard(bench.stderr(Stdio::piped()).spawn().unwrap());
-    while dev.run(["stream", "ls", "--output", "json"]).ok().is_empty() {}
+    wait_until("the stream", || dev.run(["stream", "ls", "--output", "json"]).json().pop());
     assert_eq!(bench.interrupt(), (Some(130), "error: interrupted\n".to_owned()));
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
 }

@@ -1,7 +1,7 @@
 //! Tests of `pyramid dev`: startup, shutdown, crashes, pushes and the object store.
 
 use std::io::{Read, Write};
-use std::net::TcpListener;
+use std::net::{Shutdown, TcpListener};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,8 @@ use serde_json::Value;
 use tonic::{Request, Response, Status};
 
 use crate::harness::{
-    ChildGuard, DEADLINE, DevProcess, OutputLines, command, dev_command, path_str, run,
+    CLOSED_ADDRESS, ChildGuard, DEADLINE, DevProcess, OutputLines, command, dev_command, path_str,
+    run,
 };
 
 #[test]
@@ -334,6 +335,9 @@ fn refusing_store_fails_startup() {
             drop(
                 stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(body.as_bytes())),
             );
+            // Closing a connection with unread data would reset it.
+            drop(stream.shutdown(Shutdown::Write));
+            drop(stream.read_to_end(&mut Vec::new()));
         }
     });
     let dir = tempfile::tempdir().unwrap();
@@ -346,9 +350,8 @@ fn refusing_store_fails_startup() {
 
 #[test]
 fn unreachable_store_only_warns() {
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let mut start = dev_with_endpoint(dir.path(), &format!("http://{free}"));
+    let mut start = dev_with_endpoint(dir.path(), &format!("http://{CLOSED_ADDRESS}"));
     let mut dev = ChildGuard(start.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
     let lines = OutputLines::new(dev.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");

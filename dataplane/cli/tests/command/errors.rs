@@ -1,17 +1,13 @@
 //! Tests of error messages and exit codes.
 
-use std::net::TcpListener;
-
-use crate::harness::{CommandOutput, DevProcess, command, path_str, run};
+use crate::harness::{CLOSED_ADDRESS, CommandOutput, DevProcess, command, path_str, run};
 
 #[test]
 fn unreachable_writer_suggests_pyramid_dev() {
     let dir = tempfile::tempdir().unwrap();
-    // The port was free a moment ago, so nothing is listening on it.
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let expected = format!(
-        "error: cannot connect to {free}: Connection refused (os error 111); start a local Writer \
-         with `pyramid dev`"
+        "error: cannot connect to {CLOSED_ADDRESS}: Connection refused (os error 111); start a \
+         local Writer with `pyramid dev`"
     );
     for arguments in [
         &["stream", "ls"][..],
@@ -19,12 +15,12 @@ fn unreachable_writer_suggests_pyramid_dev() {
         &["stream", "read", "orders"],
     ] {
         let mut command = command();
-        command.args(arguments).args(["--writer", &free]).current_dir(dir.path());
+        command.args(arguments).args(["--writer", CLOSED_ADDRESS]).current_dir(dir.path());
         assert_eq!(run(&mut command).expect_failure(1), format!("{expected}\n"), "{arguments:?}");
     }
     for arguments in [&["stream", "create", "orders"][..], &["stream", "permissions", "orders"]] {
         let mut command = command();
-        command.args(arguments).args(["--admin", &free]).current_dir(dir.path());
+        command.args(arguments).args(["--admin", CLOSED_ADDRESS]).current_dir(dir.path());
         let error = run(&mut command).expect_failure(1);
         assert!(error.starts_with(&format!("{expected}, or pass --admin")), "{error}");
     }
@@ -96,15 +92,14 @@ fn writer_only_commands_fail_on_a_cluster() {
 #[test]
 fn stale_kubeconfig_is_named_with_the_alternatives() {
     let dir = tempfile::tempdir().unwrap();
-    // The port was free a moment ago, so nothing is listening on it.
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let kubeconfig = dir.path().join("kubeconfig");
     let content = format!(
         "current-context: old\ncontexts: [{{name: old, context: {{cluster: gone}}}}]\n\
-         clusters: [{{name: gone, cluster: {{server: 'http://{free}'}}}}]\n"
+         clusters: [{{name: gone, cluster: {{server: 'http://{CLOSED_ADDRESS}'}}}}]\n"
     );
     std::fs::write(&kubeconfig, content).unwrap();
-    let cause = format!("error: cannot reach the API server http://{free} (context old): ");
+    let cause =
+        format!("error: cannot reach the API server http://{CLOSED_ADDRESS} (context old): ");
     let advice = "Connection refused (os error 111); choose another cluster with --context, or \
                   pass --data-dir to use `pyramid dev`\n";
     for arguments in [

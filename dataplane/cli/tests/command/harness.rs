@@ -15,6 +15,14 @@ use tempfile::TempDir;
 /// The timeout for anything that a test waits for. It is long enough for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
+/// An address that refuses connections. A port that was free a moment ago might be given to the
+/// server of another test.
+pub(crate) const CLOSED_ADDRESS: &str = "127.0.0.1:1";
+
+/// The starts of the notices that a command prints only because it has waited for a while.
+const DELAY_NOTICES: [&str; 2] =
+    ["still waiting for the Writer", "waiting for 1 record to be acknowledged;"];
+
 const LISTEN_VARIABLES: [&str; 3] =
     ["PYRAMID_LISTEN", "PYRAMID_ADMIN_LISTEN", "PYRAMID_LOCAL_LISTEN"];
 
@@ -66,7 +74,8 @@ impl CommandOutput {
     /// Asserts success and returns standard output.
     #[track_caller]
     pub(crate) fn ok(self) -> String {
-        assert_eq!((self.code, self.stderr.as_str()), (Some(0), ""), "{self:?}");
+        let stderr = without_delay_notices(&self.stderr);
+        assert_eq!((self.code, stderr.as_str()), (Some(0), ""), "{self:?}");
         self.stdout
     }
 
@@ -93,6 +102,12 @@ impl From<Output> for CommandOutput {
             stderr: text(output.stderr),
         }
     }
+}
+
+/// Removes the lines of standard error that depend on the speed of the machine.
+pub(crate) fn without_delay_notices(stderr: &str) -> String {
+    let is_notice = |line: &str| DELAY_NOTICES.iter().any(|start| line.starts_with(start));
+    stderr.split_inclusive('\n').filter(|line| !is_notice(line)).collect()
 }
 
 /// Polls until `poll` returns a value. Fails after [`DEADLINE`].

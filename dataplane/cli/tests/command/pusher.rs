@@ -1,10 +1,8 @@
 //! Tests of the CLI behind a pusher, as in a pod.
 
-use std::net::TcpListener;
-
 use serde_json::{Value, json};
 
-use crate::harness::{CommandOutput, DevProcess, command, run};
+use crate::harness::{CLOSED_ADDRESS, CommandOutput, DevProcess, command, run};
 
 #[test]
 fn appends_and_reads_go_through_the_pusher() {
@@ -47,14 +45,19 @@ fn appends_and_reads_go_through_the_pusher() {
 
 #[test]
 fn missing_pusher_suggests_the_annotation() {
-    // The port was free a moment ago, so nothing is listening on it.
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let mut append = command();
-    append.args(["stream", "append", "orders", "tea", "--pusher", &format!("http://{free}")]);
+    append.args([
+        "stream",
+        "append",
+        "orders",
+        "tea",
+        "--pusher",
+        &format!("http://{CLOSED_ADDRESS}"),
+    ]);
     let expected = format!(
-        "error: connect to this pod's pusher: cannot connect to {free}: Connection refused (os \
-         error 111); add the annotation pyramid.dev/append or pyramid.dev/subscriptions to the Pod \
-         (init containers must run after the pusher)\n"
+        "error: connect to this pod's pusher: cannot connect to {CLOSED_ADDRESS}: Connection \
+         refused (os error 111); add the annotation pyramid.dev/append or \
+         pyramid.dev/subscriptions to the Pod (init containers must run after the pusher)\n"
     );
     assert_eq!(run(&mut append).expect_failure(1), expected);
 }

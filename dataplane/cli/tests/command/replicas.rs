@@ -20,7 +20,7 @@ fn wait_until_caught_up(dev: &DevProcess, count: usize) -> Vec<Value> {
         let mut replicas = Some(listed).filter(|listed| listed.code == Some(0))?.json();
         replicas.retain(|it| it["lag"] == 0 && it["pid"].is_u64() && it["role"] != "unknown");
         replicas.sort_by_key(|replica| replica["role"] != "leader");
-        (replicas.len() == count).then_some(replicas)
+        (replicas.len() == count && replicas[0]["role"] == "leader").then_some(replicas)
     })
 }
 
@@ -63,9 +63,13 @@ fn commands_continue_after_the_leader_is_killed() {
     let admin = first["admin"].as_str().unwrap();
     let listed = dev.run(["replica", "list", "--admin", admin, "--output", "json"]).json();
     assert_eq!(listed[0]["address"], first["writer"], "a replica reports its own address");
-    dev.run(["replica", "transfer", "--to", &leader["id"].to_string()]).ok();
-    let restarted = wait_until_caught_up(&dev, 3).remove(0);
-    assert_eq!((&restarted["id"], &restarted["address"]), (&leader["id"], &leader["address"]));
+    // On a busy machine, a missed heartbeat can cause an election during or after the transfer.
+    let restarted = wait_until("the restarted replica to lead", || {
+        let transfer = dev.run(["replica", "transfer", "--to", &leader["id"].to_string()]);
+        let current = wait_until_caught_up(&dev, 3).remove(0);
+        (transfer.code == Some(0) && current["id"] == leader["id"]).then_some(current)
+    });
+    assert_eq!(restarted["address"], leader["address"]);
     assert_ne!(pid(&restarted), pid(&leader));
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     for command in [["sub", "status"], ["keys", "status"], ["verify", "--output=json"]] {

@@ -6,7 +6,9 @@ use std::process::Stdio;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{ChildGuard, DevProcess, OutputLines, path_str, run, wait_until};
+use crate::harness::{
+    ChildGuard, DevProcess, OutputLines, path_str, run, wait_until, without_delay_notices,
+};
 
 fn strip_timestamps(mut records: Vec<Value>) -> Vec<Value> {
     for record in &mut records {
@@ -225,7 +227,8 @@ fn interrupted_append_reports_its_progress() {
     assert_eq!(lines.next(), "tea");
     let expected = "error: stopped after appending 1 record to orders (next offset 1): \
                     interrupted\n";
-    assert_eq!(append.interrupt(), (Some(130), expected.to_owned()));
+    let (code, stderr) = append.interrupt();
+    assert_eq!((code, without_delay_notices(&stderr)), (Some(130), expected.to_owned()));
     // Ctrl-C is the normal way to stop following.
     assert_eq!(tail.interrupt().0, Some(0));
 }
@@ -253,7 +256,8 @@ fn interrupted_append_reports_pending_records() {
     let append = append.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut append = ChildGuard(append.spawn().unwrap());
     writeln!(append.0.stdin.as_mut().unwrap(), "tea").unwrap();
-    while dev.run(["stream", "read", "orders"]).stdout != "tea\n" {}
+    let is_written = || dev.run(["stream", "read", "orders"]).stdout == "tea\n";
+    wait_until("the first record", || is_written().then_some(()));
     dev.send(Signal::SIGSTOP);
     let io = format!("/proc/{}/io", append.0.id());
     let written_bytes = || {
@@ -263,8 +267,7 @@ fn interrupted_append_reports_pending_records() {
     };
     let (line, before) = ("m".repeat(100_000), written_bytes());
     writeln!(append.0.stdin.as_mut().unwrap(), "{line}").unwrap();
-    // Wait until the append has been sent.
-    while written_bytes() < before + line.len() {}
+    wait_until("the append to be sent", || (written_bytes() >= before + line.len()).then_some(()));
     let output = OutputLines::new(append.0.stderr.take().unwrap());
     append.send(Signal::SIGINT);
     let notice = output.next();

@@ -21,18 +21,21 @@ enum OnTerminal {
 fn run_on_terminal(mut command: Command, streams: OnTerminal) -> (Option<i32>, String) {
     let size = Winsize { ws_row: 24, ws_col: 120, ws_xpixel: 0, ws_ypixel: 0 };
     let terminal = openpty(Some(&size), None).unwrap();
+    // Unlike the originals, the copies are not inherited by the processes of other tests, which
+    // would keep the terminal open.
+    let [master, slave] = [terminal.master, terminal.slave].map(|fd| fd.try_clone().unwrap());
     let connect = |is_connected| match is_connected {
-        true => terminal.slave.try_clone().unwrap().into(),
+        true => slave.try_clone().unwrap().into(),
         false => Stdio::null(),
     };
     command.stdout(connect(streams != OnTerminal::Stderr));
     command.stderr(connect(streams != OnTerminal::Stdout));
     let mut child = command.env("TERM", "xterm").spawn().unwrap();
     // The `Command` also holds the terminal open.
-    drop((command, terminal.slave));
+    drop((command, slave));
     let mut output = Vec::new();
     // A pseudo-terminal reports an error instead of EOF when its last writer closes.
-    drop(File::from(terminal.master).read_to_end(&mut output));
+    drop(File::from(master).read_to_end(&mut output));
     (child.wait().unwrap().code(), String::from_utf8(output).unwrap().replace("\r\n", "\n"))
 }
 

@@ -1,7 +1,7 @@
 //! Tests of the automatic TLS setup of `pyramid dev`, and of the errors that rejected clients get.
 
-use std::io::Write;
-use std::net::TcpListener;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 
 use nix::sys::signal::Signal;
@@ -98,7 +98,11 @@ fn server_without_tls_is_reported() {
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            drop(stream.unwrap().write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n"));
+            let mut stream = stream.unwrap();
+            drop(stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n"));
+            // Closing a connection with unread data would reset it.
+            drop(stream.shutdown(Shutdown::Write));
+            drop(stream.read_to_end(&mut Vec::new()));
         }
     });
     let tls = dev.data_dir().join("tls");
