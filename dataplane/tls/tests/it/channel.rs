@@ -264,7 +264,7 @@ async fn accept_is_cancel_safe() {
     assert_eq!(refused(&writer), []);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn accept_returns_listener_errors_but_not_handshake_errors() {
     let pki = TestPki::new();
     let writer = pki.writer();

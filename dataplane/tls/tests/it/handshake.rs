@@ -194,9 +194,8 @@ async fn address_must_be_host_and_port() {
 #[tokio::test]
 async fn network_error_is_passed_through() {
     let pki = TestPki::new();
-    let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
-    let address = tcp.local_address().unwrap();
-    drop(tcp);
+    // Nothing listens on this port, and no other test can be given it.
+    let address = (Ipv4Addr::LOCALHOST, 1).into();
     let error = open_at(&pki.user(), "localhost", address).await.err().unwrap();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
 }
