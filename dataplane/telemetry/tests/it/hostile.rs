@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::server::{FakeHealth, Server, read};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn random_bytes_close_only_their_own_connection() {
-    let server = Server::start().await;
+    let server = Server::start();
     let mut random = StdRng::seed_from_u64(7);
     for round in 0..200 {
         let mut bytes = vec![0; 1 + round * 7];
@@ -36,9 +36,9 @@ async fn random_bytes_close_only_their_own_connection() {
     server.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn oversized_request_head_is_rejected() {
-    let server = Server::start().await;
+    let server = Server::start();
     let request = |filler: usize| {
         format!("GET /healthz HTTP/1.1\r\nhost: x\r\nx: {}\r\n\r\n", "y".repeat(filler))
     };
@@ -52,9 +52,9 @@ async fn oversized_request_head_is_rejected() {
     server.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn request_body_is_not_awaited() {
-    let server = Server::start().await;
+    let server = Server::start();
     let endless = b"GET /healthz HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000000\r\n\r\nxyz";
     assert!(server.send(endless).await.starts_with("HTTP/1.1 200 "));
     server.stop().await;

@@ -1,4 +1,4 @@
-//! Tests the probe and metrics endpoints over real sockets.
+//! Tests the probe and metrics endpoints in memory, on the paused clock.
 #![allow(
     clippy::unwrap_used,
     clippy::panic,

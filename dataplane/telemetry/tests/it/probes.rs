@@ -8,9 +8,9 @@ fn ok() -> (u16, String) {
     (200, "ok\n".to_owned())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_probe_reports_its_own_failure_reason() {
-    let server = Server::start().await;
+    let server = Server::start();
     for path in ["/startupz", "/healthz", "/readyz"] {
         assert_eq!(server.get(path).await, ok());
     }
@@ -24,9 +24,9 @@ async fn each_probe_reports_its_own_failure_reason() {
     server.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn metrics_use_the_openmetrics_content_type() {
-    let server = Server::start().await;
+    let server = Server::start();
     server.counter.inc_by(3);
     let response = server.send(b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n").await;
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
@@ -37,9 +37,9 @@ async fn metrics_use_the_openmetrics_content_type() {
     server.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn head_request_has_no_body() {
-    let server = Server::start().await;
+    let server = Server::start();
     server.set_failures(None, None, Some("not yet"));
     for (path, status) in [("/healthz", "200"), ("/readyz", "503"), ("/metrics", "200")] {
         let request = format!("HEAD {path} HTTP/1.1\r\nhost: x\r\n\r\n");
@@ -50,9 +50,9 @@ async fn head_request_has_no_body() {
     server.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unknown_paths_and_methods_are_rejected() {
-    let server = Server::start().await;
+    let server = Server::start();
     for path in ["/", "/health", "/metrics/", "/../metrics", "//healthz"] {
         let (status, body) = server.get(path).await;
         assert_eq!(status, 404, "{path}");
@@ -67,9 +67,9 @@ async fn unknown_paths_and_methods_are_rejected() {
     server.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn shutdown_closes_open_connections() {
-    let server = Server::start().await;
+    let server = Server::start();
     let mut idle = server.connect().await;
     server.stop().await;
     assert_eq!(read(&mut idle).await, "");

@@ -1,24 +1,22 @@
 //! A test server with configurable probe results, and a raw HTTP client.
 
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pyramid_runtime::net::TcpAccept;
+use pyramid_protocol::net::{PipeConnect, pipes};
 use pyramid_telemetry::health::{Health, ProbeResult};
 use pyramid_telemetry::metrics::{Counter, Registry};
 use pyramid_telemetry::ops;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Fails a test that hangs. It is generous enough for a busy machine.
+/// Fails a test that hangs.
 const DEADLINE: Duration = Duration::from_secs(120);
 
 pub(crate) struct Server {
-    pub(crate) address: SocketAddr,
+    connections: PipeConnect,
     pub(crate) counter: Counter,
     health: FakeHealth,
     shutdown: CancellationToken,
@@ -50,16 +48,15 @@ impl Health for FakeHealth {
 }
 
 impl Server {
-    pub(crate) async fn start() -> Self {
-        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let address = accept.local_address().unwrap();
+    pub(crate) fn start() -> Self {
+        let (connections, accept) = pipes();
         let mut registry = Registry::with_prefix("p");
         let counter = Counter::default();
         registry.register("turns", "Turns taken", counter.clone());
         let (health, shutdown) = (FakeHealth::default(), CancellationToken::new());
         let mut task = JoinSet::new();
         task.spawn(ops::serve(accept, Arc::new(health.clone()), registry, shutdown.clone()));
-        Self { address, counter, health, shutdown, task }
+        Self { connections, counter, health, shutdown, task }
     }
 
     pub(crate) fn set_failures(
@@ -85,8 +82,8 @@ impl Server {
         read(&mut connection).await
     }
 
-    pub(crate) async fn connect(&self) -> TcpStream {
-        timeout(DEADLINE, TcpStream::connect(self.address)).await.unwrap().unwrap()
+    pub(crate) async fn connect(&self) -> DuplexStream {
+        self.connections.open(1 << 16).await.unwrap()
     }
 
     pub(crate) async fn stop(mut self) {
@@ -98,12 +95,11 @@ impl Server {
 pub(crate) type FailureReason = Option<&'static str>;
 
 /// Reads until the connection is closed.
-pub(crate) async fn read(connection: &mut TcpStream) -> String {
+pub(crate) async fn read(connection: &mut DuplexStream) -> String {
     let mut bytes = Vec::new();
-    // Treat a connection reset as the end of the response.
     timeout(DEADLINE, connection.read_to_end(&mut bytes))
         .await
         .expect("the connection closes before the deadline")
-        .ok();
+        .unwrap();
     String::from_utf8(bytes).unwrap()
 }
