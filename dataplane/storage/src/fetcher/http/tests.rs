@@ -276,9 +276,8 @@ async fn body_never_exceeds_requested_range() {
 
 #[tokio::test]
 async fn refused_connection_is_unavailable() {
-    let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}/b/a?{SECRET}", free.local_addr().unwrap());
-    drop(free);
+    // Nothing listens on this port, and no other test can be given it.
+    let url = format!("http://127.0.0.1:1/b/a?{SECRET}");
     let error = read(&plain_http_fetcher(), &url, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
     assert!(error_reason(&error).starts_with("connection refused by http://127.0.0.1:"));

@@ -524,14 +524,13 @@ async fn tls_mismatch_is_diagnosed() {
 
 #[tokio::test]
 async fn unreachable_server_is_unavailable() {
-    let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = free.local_addr().unwrap();
+    // Nothing listens on this port, and no other test can be given it.
+    let address = "127.0.0.1:1";
     let keys = credentials();
     let at = |endpoint: String| {
         let settings = settings(&endpoint, keys.path(), None);
         async move { S3Store::open(&settings).await.unwrap().list("", None).await.unwrap_err() }
     };
-    drop(free);
     let refused = at(format!("http://{address}")).await;
     assert!(matches!(&refused, Error::Unavailable { .. }), "{refused:?}");
     assert!(
