@@ -423,7 +423,7 @@ mod tests {
     }
 
     /// A tenant can have hundreds of objects of 1.5 MiB.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn large_objects_are_listed_in_small_pages() {
         let requested = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&requested);

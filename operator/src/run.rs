@@ -503,14 +503,14 @@ mod tests {
         error_chain(&supervise(tasks, &stop()).await.unwrap_err())
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn task_exit_stops_the_operator() {
         assert_eq!(exit_error(async { Ok("webhook") }).await, "task webhook exited unexpectedly");
         let lost = Error::LeaseLost("another replica leads".to_owned());
         assert_eq!(exit_error(async { Err(lost) }).await, "another replica leads");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn task_panic_stops_the_operator() {
         let text = exit_error(async { panic!("injected panic") }).await;
         assert!(text.starts_with("an operator task panicked: "), "{text}");
@@ -533,7 +533,7 @@ mod tests {
         assert!(started.elapsed() >= LAME_DUCK_PERIOD, "{:?}", started.elapsed());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn readiness_requires_caches_and_ca_bundle() {
         let shutdown = CancellationToken::new();
         let bundle = BundleReadyFlag::default();
@@ -549,7 +549,7 @@ mod tests {
         assert_eq!((filled.started(), filled.alive()), (Ok(()), Ok(())));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn controller_exit_or_panic_is_an_error() {
         let exit_error = async |task: fn() -> &'static str| {
             let mut controllers = JoinSet::new();

@@ -133,12 +133,10 @@ impl WebhookService {
 #[cfg(test)]
 mod tests {
     use std::io;
-    use std::net::{Ipv4Addr, SocketAddr};
 
     use axum::routing::get;
-    use pyramid_runtime::net::TcpAccept;
+    use pyramid_protocol::net::{PipeConnect, pipes};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpStream;
     use tokio::task::JoinSet;
     use tokio::time::Instant;
 
@@ -147,41 +145,40 @@ mod tests {
     const DEADLINE: Duration = Duration::from_secs(120);
 
     struct RunningWebhook {
-        address: SocketAddr,
+        port: PipeConnect,
         metrics: Metrics,
         shutdown: CancellationToken,
         tasks: JoinSet<()>,
     }
 
-    async fn start() -> RunningWebhook {
+    fn start() -> RunningWebhook {
         let router = Router::new()
             .route("/ok", get(|| async { "fine" }))
             .route("/panic", get(|| async { if true { panic!("a bug") } else { "never" } }));
-        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
-        let address = tcp.local_address().unwrap();
+        let (port, accept) = pipes();
         let (metrics, shutdown) = (Metrics::default(), CancellationToken::new());
         let mut tasks = JoinSet::new();
-        tasks.spawn(serve(tcp, router, metrics.clone(), shutdown.clone()));
-        RunningWebhook { address, metrics, shutdown, tasks }
+        tasks.spawn(serve(accept, router, metrics.clone(), shutdown.clone()));
+        RunningWebhook { port, metrics, shutdown, tasks }
     }
 
     /// Sends one request on a new connection and returns the response.
-    async fn send_request(address: SocketAddr, path: &str) -> io::Result<String> {
-        let mut tcp = TcpStream::connect(address).await?;
+    async fn send_request(port: &PipeConnect, path: &str) -> io::Result<String> {
+        let mut connection = port.open(1 << 16).await?;
         let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
-        tcp.write_all(request.as_bytes()).await?;
+        connection.write_all(request.as_bytes()).await?;
         let mut response = String::new();
-        timeout(DEADLINE, tcp.read_to_string(&mut response)).await??;
+        timeout(DEADLINE, connection.read_to_string(&mut response)).await??;
         Ok(response)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn panic_only_fails_its_own_request() {
-        let mut running = start().await;
+        let mut running = start();
         for _ in 0..2 {
-            let response = send_request(running.address, "/panic").await.unwrap();
+            let response = send_request(&running.port, "/panic").await.unwrap();
             assert!(response.starts_with("HTTP/1.1 500 "), "{response}");
-            let response = send_request(running.address, "/ok").await.unwrap();
+            let response = send_request(&running.port, "/ok").await.unwrap();
             assert!(
                 response.starts_with("HTTP/1.1 200 ") && response.ends_with("fine"),
                 "{response}"
@@ -191,7 +188,7 @@ mod tests {
         running.shutdown.cancel();
         timeout(DEADLINE, running.tasks.join_next()).await.unwrap().unwrap().unwrap();
         assert!(
-            send_request(running.address, "/ok").await.is_err(),
+            send_request(&running.port, "/ok").await.is_err(),
             "the server still runs after shutdown"
         );
     }
@@ -199,14 +196,13 @@ mod tests {
     /// Without the timeout, 128 idle clients could occupy all connections for an hour.
     #[tokio::test(start_paused = true)]
     async fn idle_connection_is_closed() {
-        let running = start().await;
+        let running = start();
         let settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
         for sent in [&b""[..], b"GET /ok", settings] {
             let start = Instant::now();
-            let mut tcp = TcpStream::connect(running.address).await.unwrap();
-            tcp.write_all(sent).await.unwrap();
-            // A clean close and a reset are both acceptable.
-            drop(tcp.read_to_end(&mut Vec::new()).await);
+            let mut connection = running.port.open(1 << 16).await.unwrap();
+            connection.write_all(sent).await.unwrap();
+            connection.read_to_end(&mut Vec::new()).await.unwrap();
             assert!(start.elapsed() < Duration::from_secs(60), "{sent:?}");
         }
     }

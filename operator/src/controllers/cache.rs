@@ -250,7 +250,7 @@ impl Cache {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn deletions_of_one_namespace_do_not_delay_others() {
         let deleted = DeletedObjects::default();
         let many: Vec<_> = (10..25).map(|name| ObjectKey::stream("a", &name.to_string())).collect();

@@ -811,7 +811,7 @@ mod tests {
         assert_eq!(lanes(), [all(), vec![]]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn transient_failure_stops_cleanup_of_a_writer() {
         const RETRY_DELAY: Duration = Duration::from_secs(7);
         let names = ["a", "b", "c"].map(|name| ObjectKey::stream("shop", name));

@@ -525,7 +525,7 @@ mod tests {
         (reported, failed)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn rejected_child_is_reported_in_the_status() {
         for code in [400, 403, 422] {
             let (reported, failed) = reconcile_with_failures(&new_writer(), code).await;
@@ -550,7 +550,7 @@ mod tests {
     }
 
     /// If both field managers wrote the recovery point, they would keep overwriting each other.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn status_update_omits_the_recovery_point() {
         let mut writer = new_writer();
         let since = fixture::from(json!("2030-01-01T00:00:00Z"));
@@ -559,7 +559,7 @@ mod tests {
         assert_eq!((reported.len(), reported[0].get("recoveryPoint")), (1, None));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn missing_leader_is_reported_while_applies_fail() {
         for code in [429, 500, 503] {
             for (writer, reason) in

@@ -464,7 +464,7 @@ mod tests {
         body["response"].take()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn annotated_pod_gets_base64_patch_and_warning() {
         let state = state();
         let pod = pod(&json!({ "pyramid.dev/subscriptions": "orders" }));
@@ -485,7 +485,7 @@ mod tests {
         assert_eq!(state.0.metrics.injections.get(ReviewOutcome::Injected), 1);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn dry_run_gets_the_same_response() {
         let state = state();
         let mut review = admission_review(&pod(&json!({ "pyramid.dev/append": "*" })));
@@ -495,7 +495,7 @@ mod tests {
         assert!(regular["patch"].is_string());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn refused_pod_gets_422_with_message() {
         let state = state();
         let pod = pod(&json!({ "pyramid.dev/append": "*", "pyramid.dev/readiness": "yes" }));
@@ -514,7 +514,7 @@ mod tests {
         assert_eq!(state.0.metrics.injections.get(ReviewOutcome::Annotation), 1);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn irrelevant_review_is_allowed_unchanged() {
         let annotations = json!({ "pyramid.dev/append": "*" });
         let opted_out = json!({ "pyramid.dev/append": "*", "pyramid.dev/inject": "false" });
@@ -532,7 +532,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn invalid_review_gets_400() {
         let good = admission_review(&pod(&json!({})));
         let changed = |pointer: &str, value: Value| {
@@ -573,7 +573,7 @@ mod tests {
         assert_eq!(send_to(&state, serde_json::to_vec(&good).unwrap()).await.0, StatusCode::OK);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn review_size_is_limited_to_3_mib() {
         let state = state();
         let mut body = serde_json::to_vec(&admission_review(&pod(&json!({})))).unwrap();
@@ -587,7 +587,7 @@ mod tests {
         assert_eq!(state.0.metrics.injections.get(ReviewOutcome::BadRequest), 1);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn pod_is_limited_to_65536_values() {
         let state = state();
         // The values are the Pod itself, two strings, the metadata with two members, and the spec
@@ -607,7 +607,7 @@ mod tests {
         assert_eq!(text, "the Pod has more than 65536 JSON values; make the Pod smaller");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn update_is_not_decoded() {
         let state = state();
         let mut review = admission_review(&json!([[[1, 2, 3]]]));
@@ -658,7 +658,7 @@ mod tests {
         assert_eq!(state.0.metrics.injections.get(ReviewOutcome::Overloaded), 185);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn each_client_gets_one_slot_in_the_queue() {
         let good = serde_json::to_vec(&admission_review(&pod(&json!({})))).unwrap();
         let state = state();

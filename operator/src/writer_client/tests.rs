@@ -299,7 +299,7 @@ fn info(version: &str) -> pb::GetInfoResponse {
     pb::GetInfoResponse { version: version.to_owned(), ..Default::default() }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn replica_is_dialed_by_headless_name_once() {
     let fixture = Fixture::new();
     for version in ["1", "2"] {
@@ -313,7 +313,7 @@ async fn replica_is_dialed_by_headless_name_once() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn calls_carry_the_term_after_election() {
     let fixture = Fixture::new();
     let term = OperatorTerm::from_lease(1_764_000_000, 3);
@@ -328,7 +328,7 @@ async fn calls_carry_the_term_after_election() {
     assert_eq!(fixture.fake.script().terms, [None, Some(term)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_transport_errors_drop_the_connection() {
     let fixture = Fixture::new();
     let refused = Refusal::new(Reason::Unavailable, "starting").with_retry_after_ms(250);
@@ -364,7 +364,7 @@ async fn unresponsive_replica_times_out() {
     assert_eq!(start.elapsed(), CALL_TIMEOUT);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn forget_closes_only_that_writers_connections() {
     let fixture = Fixture::new();
     fixture.fake.script().infos.extend([Ok(info("1")), Ok(info("2")), Ok(info("3"))]);
@@ -380,7 +380,7 @@ async fn forget_closes_only_that_writers_connections() {
     assert_eq!(fixture.connection_count(), 3);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn put_streams_returns_a_result_per_stream() {
     let fixture = Fixture::new();
     let stream = pb::StreamInfo { stream_id: 5, ..Default::default() };
@@ -402,7 +402,7 @@ async fn put_streams_returns_a_result_per_stream() {
     assert!(matches!(error, AdminError::Internal { .. }), "{error:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn put_subscriptions_returns_a_result_per_item() {
     let fixture = Fixture::new();
     let refused = Some(Refusal::new(Reason::Invalid, "no streams"));
@@ -421,7 +421,7 @@ async fn list_all(fixture: &Fixture) -> Result<Vec<pb::ConfiguredObject>, AdminE
     Ok(objects)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn list_config_follows_page_tokens() {
     let fixture = Fixture::new();
     let object = |name: &str| pb::ConfiguredObject { name: name.to_owned(), ..Default::default() };
@@ -437,7 +437,7 @@ async fn list_config_follows_page_tokens() {
 }
 
 /// An empty object takes two bytes on the wire and three hundred in memory.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn oversized_listing_is_rejected() {
     let fixture = Fixture::new();
     let page = |count: usize, next: &str| pb::ListConfigResponse {
@@ -544,7 +544,7 @@ async fn stats_of_a_hostile_writer_are_bounded() {
     assert_eq!(start.elapsed(), STATS_TIMEOUT);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refusals_map_to_error_variants() {
     let fixture = Fixture::new();
     let replica = fixture.replica();
@@ -581,7 +581,7 @@ fn only_retryable_refusals_are_transient() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn response_from_another_pod_is_discarded() {
     let fixture = Fixture::new();
     let from = |pod: &str| pb::GetInfoResponse { instance_id: pod.to_owned(), ..info("1") };
@@ -591,7 +591,7 @@ async fn response_from_another_pod_is_discarded() {
     assert_eq!(fixture.connection_count(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deposed_leader_is_reported_once() {
     let fixture = Fixture::new();
     for ordinal in [2, 1] {

@@ -180,14 +180,14 @@ mod tests {
         std::iter::from_fn(|| queue.next().now_or_never()).collect()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn namespaces_take_turns_and_duplicates_are_dropped() {
         let queue = WorkQueue::default();
         queue.extend(["a/3", "a/1", "a/3", "a/2", "b/1", "c/1", "c/2"].map(object));
         assert_eq!(start_all(&queue), ["a/3", "b/1", "c/1", "a/1", "c/2", "a/2"].map(object));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn object_pushed_while_running_runs_again_afterwards() {
         let queue = WorkQueue::default();
         queue.push(object("a/1"));

@@ -538,7 +538,7 @@ status:
         Cache::new(Arc::new(context), stores, Arc::default())
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn retry_annotation_alone_enqueues_the_subscription() {
         let cache = new_cache(store().0, store().0);
         let mut fingerprints = FingerprintMap::default();
@@ -557,7 +557,7 @@ status:
         assert!(is_enqueued_by("pyramid.dev/retry: b"));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn stream_change_enqueues_only_its_subscriptions() {
         let (streams, mut write_streams) = store();
         let (subscriptions, mut write_subscriptions) = store();

@@ -292,7 +292,7 @@ mod tests {
         assert_eq!(reasons(missing, 1), ["Pending"; 2]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn invented_subscriptions_are_not_kept() {
         let (cache, _) = cache(vec![subscription("s", &idle())]);
         let mut report = WriterReport::new();
