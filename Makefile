@@ -22,7 +22,7 @@ include e2e/release/release.mk
 .DEFAULT_GOAL := help
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
 	examples examples-all generate test sim torture fuzz canaries monitoring-test stores-test \
-	cluster-up cluster-down cluster-test cluster-test-ipv6 ha-test \
+	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
 	bench bench-failover bench-members bench-recovery bench-history bench-soak bench-operator bench-cluster
 
 help:
@@ -177,12 +177,12 @@ cluster-up: cluster-tools test-images ## start three Kubernetes nodes, or load n
 cluster-down: build ## stop the nodes and remove their data
 	@$(TARGET)/debug/pyramid-cluster down
 
-cluster-test: cluster-tools test-images ## run the suite that needs a cluster; SCENARIOS="mesh:: broadcast" selects scenarios
-	PYRAMID_SCENARIOS="$(SCENARIOS)" $(CARGO) test --workspace --locked --test cluster \
-		$(if $(SCENARIOS),nothing_is_lost) -- --test-threads=1
+cluster-smoke: ## run the quickstart, a failover and ten more scenarios on one cluster
+	$(MAKE) cluster-test SCENARIOS=smoke
 
-ha-test: cluster-tools test-images ## break three replicas in every way under load, and print the pauses; SCENARIOS selects scenarios
-	PYRAMID_SCENARIOS="$(SCENARIOS)" $(CARGO) test --workspace --locked --test cluster -- --ignored three_replicas
+cluster-test: cluster-tools test-images ## run all scenarios that need a cluster; SCENARIOS="mesh:: broadcast" selects some
+	PYRAMID_SCENARIOS="$(SCENARIOS)" $(CARGO) test --workspace --locked --test cluster \
+		$(if $(SCENARIOS),scenarios::) -- --test-threads=1
 
 cluster-test-ipv6: ## run some scenarios on an IPv6-only cluster
 	PYRAMID_IPV6_ONLY=1 $(MAKE) cluster-test SCENARIOS="$(or $(SCENARIOS),delivery:: shop::)"

@@ -27,6 +27,7 @@ jobs:
       matrix:
         include:
           - {id: ci, command: .ci/run, minutes: 120, tools: true, root: true}
+          - {id: cluster, command: make cluster-test, minutes: 120, tools: true, root: true}
           - {id: torture, command: make torture, minutes: 180, tools: true, root: true}
           - {id: monitoring, command: make monitoring-test, minutes: 60, tools: true}
           - {id: stores, command: make stores-test, minutes: 60, tools: true}
@@ -69,6 +70,11 @@ jobs:
       - name: Install PostgreSQL
         if: matrix.id == 'torture'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends postgresql
+      - name: Install the packages of the local cluster
+        if: matrix.id == 'cluster'
+        run: >-
+          sudo apt-get update && sudo apt-get install --yes --no-install-recommends
+          buildah containerd runc containernetworking-plugins iproute2 iptables nftables conntrack curl
       - name: Run the suite
         if: ${{ !matrix.root }}
         run: ${{ matrix.command }}

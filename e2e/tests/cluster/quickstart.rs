@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
-use pyramid_e2e::process::{DEADLINE, TestDir, log_line};
+use pyramid_e2e::process::{DEADLINE, log_line};
 
 use crate::scenarios::replicas::ReplicatedWriter;
 use crate::scenarios::shop::Shop;
@@ -15,6 +15,16 @@ const QUICKSTART_DOC: &str = include_str!("../../../docs/quickstart-kubernetes.m
 const JOB_ORDERS: u64 = 2;
 /// The minimum number of orders: those of the Job and some from the producer.
 const ORDERS_MIN: u64 = 50;
+
+/// Deletes the Writer, its claims, its key and the CA, which the quickstart retains. The CRDs stay,
+/// and the next release adopts them. The objects in the bucket stay too, under the old cluster id.
+///
+/// The Pods go first, because a namespace that still has Pods is checked again only after half of
+/// their grace period.
+const CLEANUP_SCRIPT: &str = "
+kubectl delete --namespace pyramid-system statefulsets,pods --all --grace-period=1 --timeout=600s
+kubectl delete namespace pyramid-system --timeout=600s
+";
 
 /// A shell block of a page, with the heading above it.
 #[derive(Debug, PartialEq, Eq)]
@@ -51,14 +61,7 @@ fn shell_blocks_are_extracted_with_their_headings() {
     assert_eq!(shell_blocks(page), [step("A", "one\ntwo\n"), step("B", "three\n")]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn quickstart_commands_work_as_documented() {
-    let dir = TestDir::new().unwrap();
-    let cluster = Cluster::start(&dir.join("cluster")).await.unwrap();
-    run_quickstart(&cluster).await.unwrap();
-}
-
-async fn run_quickstart(cluster: &Cluster) -> anyhow::Result<()> {
+pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop { cluster, namespace: "shop" };
     let mut installed = None;
     let mut complete = None;
@@ -83,7 +86,7 @@ async fn run_quickstart(cluster: &Cluster) -> anyhow::Result<()> {
     }
     let orders = complete.context("the page has no Remove section")?;
     ensure!(orders >= ORDERS_MIN, "only {orders} orders were delivered");
-    Ok(())
+    cluster.shell(CLEANUP_SCRIPT).await.map(drop)
 }
 
 /// Waits until orders from the Job and the producer have been delivered.

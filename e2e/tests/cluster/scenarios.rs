@@ -1,10 +1,11 @@
-//! Failure and usage scenarios that share one cluster.
+//! The table of all scenarios, and the tests that run them on three clusters.
 //!
 //! A typical scenario creates its own namespace, appends numbered records, injects a fault, and
 //! then checks the application's table for lost, duplicated or reordered records.
 //!
-//! `make cluster-test SCENARIOS="mesh:: broadcast"` selects scenarios by parts of their names. With
-//! `PYRAMID_CLUSTER`, they run on the cluster that has this state directory.
+//! `make cluster-test SCENARIOS="mesh:: broadcast"` selects scenarios by parts of their names, or
+//! by their mark. A cluster starts only if one of its scenarios is selected. With
+//! `PYRAMID_CLUSTER`, all but the recovery run on the cluster that has this state directory.
 
 mod admission;
 mod authorization;
@@ -32,7 +33,6 @@ mod webhook;
 mod wiring;
 
 use std::path::Path;
-use std::time::Instant;
 
 use anyhow::ensure;
 use futures::future::LocalBoxFuture;
@@ -40,6 +40,9 @@ use futures::stream;
 use futures::{FutureExt, StreamExt};
 use pyramid_e2e::cluster::{Cluster, INSTALL_COMMAND, PREPARE_SCRIPT};
 use pyramid_e2e::process::{TestDir, log_line};
+use tokio::time::Instant;
+
+use crate::quickstart;
 
 /// The namespace of the Helm release.
 const SYSTEM_NAMESPACE: &str = "pyramid-system";
@@ -72,75 +75,70 @@ pub(crate) fn install() -> String {
     )
 }
 
-/// The number of scenarios that run concurrently. More would only compete for the CPU. The first
-/// scenario spends most of its time waiting for certificates to expire.
+/// The number of scenarios that run concurrently. More would only compete for the CPU.
 const CONCURRENCY: usize = 5;
 
-type Scenario = (&'static str, fn(&Cluster) -> LocalBoxFuture<'_, anyhow::Result<()>>);
+/// The state of the cluster that a scenario needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Pyramid is not installed. The scenario leaves the cluster that way.
+    Quickstart,
+    /// The chart is installed by [`install`], and other scenarios run at the same time.
+    Concurrent,
+    /// The same installation, for a scenario that disrupts shared components or observes the whole
+    /// cluster.
+    Exclusive,
+    /// The chart has its default values, and the scenario disrupts the default Writer's replicas.
+    Replicas,
+    /// Pyramid is not installed, and no other scenario can use the cluster afterwards.
+    Recovery,
+}
 
-/// Builds a list of named scenarios.
+struct Scenario {
+    stage: Stage,
+    name: &'static str,
+    /// A word that selects this scenario, or the empty string.
+    mark: &'static str,
+    run: fn(&Cluster) -> LocalBoxFuture<'_, anyhow::Result<()>>,
+}
+
+impl Scenario {
+    fn matches(&self, word: &str) -> bool {
+        self.mark == word || self.name.contains(word)
+    }
+}
+
+/// Builds the table of scenarios.
 macro_rules! scenarios {
-    ($($module:ident :: $scenario:ident),+ $(,)?) => {
-        vec![$((
-            concat!(stringify!($module), "::", stringify!($scenario)),
-            |cluster| $module::$scenario(cluster).boxed_local(),
-        )),+]
+    ($($stage:ident { $($(#[$mark:ident])? $module:ident :: $scenario:ident,)+ })+) => {
+        &[$($(Scenario {
+            stage: Stage::$stage,
+            name: concat!(stringify!($module), "::", stringify!($scenario)),
+            mark: concat!($(stringify!($mark))?),
+            run: |cluster| $module::$scenario(cluster).boxed_local(),
+        },)+)+]
     };
 }
 
-/// Runs the selected scenarios, `concurrency` at a time, and continues after failures.
+/// All scenarios, in the order in which each stage starts them.
 ///
-/// # Errors
-/// Lists the failed scenarios. Each one's error has already been printed.
-async fn run(
-    cluster: &Cluster,
-    scenarios: Vec<Scenario>,
-    concurrency: usize,
-) -> anyhow::Result<()> {
-    let selected = scenarios.into_iter().filter(|(name, _)| is_selected(name));
-    let timed = selected.map(|(name, scenario)| async move {
-        let start = Instant::now();
-        let outcome = scenario(cluster).await;
-        let took = start.elapsed();
-        match &outcome {
-            Ok(()) => log_line(&format!("{name}: {took:.1?}")),
-            Err(error) => log_line(&format!("{name} failed after {took:.1?}: {error:#}")),
-        }
-        outcome.is_err().then_some(name)
-    });
-    let failed: Vec<_> = stream::iter(timed).buffer_unordered(concurrency).collect().await;
-    let failed: Vec<_> = failed.into_iter().flatten().collect();
-    ensure!(failed.is_empty(), "failed: {failed:?}");
-    Ok(())
-}
-
-#[expect(clippy::disallowed_methods, reason = "tests are configured through the environment")]
-fn env_var(name: &str) -> Option<String> {
-    std::env::var(name).ok()
-}
-
-fn is_selected(name: &str) -> bool {
-    let parts = selection();
-    parts.is_empty() || parts.iter().any(|part| name.contains(part))
-}
-
-/// Returns the parts of names that select scenarios.
-fn selection() -> Vec<String> {
-    let parts = env_var("PYRAMID_SCENARIOS").unwrap_or_default();
-    parts.split_whitespace().map(str::to_owned).collect()
-}
-
-/// Returns the scenarios that can run concurrently.
-fn concurrent_scenarios() -> Vec<Scenario> {
-    scenarios!(
+/// `make cluster-smoke` runs those with the mark `smoke`. They must belong to the first three
+/// stages, which share a cluster. They must not wait for long timers, measure a duration, or
+/// depend on another scenario.
+const SCENARIOS: &[Scenario] = scenarios! {
+    Quickstart {
+        #[smoke] quickstart::commands_work_as_documented,
+    }
+    Concurrent {
         certificates::renewal_needs_no_restart,
         replicas::writer_grows_heals_and_shrinks,
+        #[smoke] replicas::killed_leader_loses_no_order,
         wiring::subscription_reports_delivery_state,
         admission::injection_changes_nothing_else,
         admission::invalid_and_reserved_names_are_rejected,
         admission::only_new_pods_in_enabled_namespaces_are_injected,
-        admission::policy_rejects_pods_that_the_webhook_skipped,
-        deletion::deleted_stream_loses_its_records,
+        #[smoke] admission::policy_rejects_pods_that_the_webhook_skipped,
+        #[smoke] deletion::deleted_stream_loses_its_records,
         deletion::retention_deletes_old_chunks,
         deletion::replaced_stream_halts_its_consumer,
         deletion::recreated_retained_stream_is_the_same,
@@ -151,24 +149,24 @@ fn concurrent_scenarios() -> Vec<Scenario> {
         delivery::subscriptions_use_their_own_ports,
         delivery::exclusive_subscription_fails_over,
         delivery::label_selector_follows_new_streams,
-        remote::writer_serves_two_namespaces,
-        authorization::unauthorized_pods_cannot_append_read_or_attach,
-        authorization::issuer_trusts_only_valid_tokens,
+        #[smoke] remote::writer_serves_two_namespaces,
+        #[smoke] authorization::unauthorized_pods_cannot_append_read_or_attach,
+        #[smoke] authorization::issuer_trusts_only_valid_tokens,
         authorization::revoked_access_stops_traffic_until_restored,
         volumes::lost_volume_is_never_reinitialized,
         mesh::earlier_proxy_starts_first,
         mesh::prepended_proxy_starts_first,
         mesh::appended_proxy_starts_last,
-        http::curl_appends_and_a_handler_receives,
+        #[smoke] http::curl_appends_and_a_handler_receives,
         cli::cli_needs_only_a_kubeconfig,
         shop::lost_database_is_refilled_from_bucket,
-        validation::server_validates_samples,
+        #[smoke] validation::server_validates_samples,
         validation::server_validates_update_samples,
         validation::helm_rejects_invalid_values,
         validation::server_accepts_rendered_charts,
         validation::incompatible_pods_are_rejected,
         validation::only_listed_appenders_can_append,
-        pods::restricted_pods_run_and_jobs_complete,
+        #[smoke] pods::restricted_pods_run_and_jobs_complete,
         pods::pod_waits_for_its_subscription,
         pods::readiness_follows_the_annotation,
         pods::programs_serve_ipv6_clients,
@@ -178,13 +176,9 @@ fn concurrent_scenarios() -> Vec<Scenario> {
         volumes::writer_keeps_running_during_expansion,
         webhook::direct_calls_have_no_side_effects,
         webhook::broken_webhook_blocks_only_annotated_pods,
-        wiring::misconfiguration_is_reported_until_fixed,
-    )
-}
-
-/// Returns the scenarios that disrupt shared components or observe the whole cluster.
-fn exclusive_scenarios() -> Vec<Scenario> {
-    scenarios!(
+        #[smoke] wiring::misconfiguration_is_reported_until_fixed,
+    }
+    Exclusive {
         webhook::ca_bundle_is_restored,
         // This scenario measures the latency of Pod creation.
         webhook::request_flood_delays_no_other_pod,
@@ -204,16 +198,12 @@ fn exclusive_scenarios() -> Vec<Scenario> {
         remote::force_delete_unblocks_a_dead_writer,
         wiring::missing_bucket_suggests_a_working_fix,
         rbac::only_one_operator_can_be_evicted,
-        rbac::permissions_are_minimal,
+        #[smoke] rbac::permissions_are_minimal,
         rbac::pods_are_hardened,
         // This scenario must be last, because it audits the API calls that all others caused.
         rbac::grants_match_the_audit_log,
-    )
-}
-
-/// Returns the scenarios that disrupt the three replicas of the default Writer.
-fn availability_scenarios() -> Vec<Scenario> {
-    scenarios!(
+    }
+    Replicas {
         replicas::leader_is_deleted_killed_and_cut_off,
         replicas::second_drain_waits,
         replicas::deleted_claims_are_replaced,
@@ -222,44 +212,121 @@ fn availability_scenarios() -> Vec<Scenario> {
         replicas::every_size_is_reached,
         replicas::leader_dies_with_its_node,
         replicas::last_survivor_continues,
-    )
+    }
+    Recovery {
+        recovery::writer_is_recovered_from_its_bucket,
+    }
+};
+
+#[expect(clippy::disallowed_methods, reason = "tests are configured through the environment")]
+fn env_var(name: &str) -> Option<String> {
+    std::env::var(name).ok()
 }
 
-/// Returns the cluster in `PYRAMID_CLUSTER` or a new one, on which `install` has run. Panics if a
-/// part of the selection matches none of `scenarios`.
-async fn prepare_cluster(dir: &TestDir, install: &str, scenarios: &[Scenario]) -> Cluster {
-    let names: Vec<&str> = scenarios.iter().map(|(name, _)| *name).collect();
-    for part in selection() {
-        let is_known = names.iter().any(|name| name.contains(&part));
-        assert!(is_known, "no scenario matches {part:?}; choose from:\n{}", names.join("\n"));
+/// Returns the selected scenarios of a stage. Panics if a word of the selection matches no scenario
+/// of any stage.
+fn selected(stage: Stage) -> Vec<&'static Scenario> {
+    let selection = env_var("PYRAMID_SCENARIOS").unwrap_or_default();
+    let words: Vec<&str> = selection.split_whitespace().collect();
+    let names: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.name).collect();
+    for word in &words {
+        let is_known = SCENARIOS.iter().any(|scenario| scenario.matches(word));
+        assert!(is_known, "no scenario matches {word:?}; choose from:\n{}", names.join("\n"));
     }
-    let cluster = match env_var("PYRAMID_CLUSTER") {
+    SCENARIOS
+        .iter()
+        .filter(|scenario| scenario.stage == stage)
+        .filter(|scenario| words.is_empty() || words.iter().any(|word| scenario.matches(word)))
+        .collect()
+}
+
+fn has_selected(stages: &[Stage]) -> bool {
+    stages.iter().any(|stage| !selected(*stage).is_empty())
+}
+
+/// Runs one step of a test, and prints its duration and its error.
+async fn timed<T>(name: &str, step: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let start = Instant::now();
+    let outcome = step.await;
+    let took = start.elapsed();
+    match &outcome {
+        Ok(_) => log_line(&format!("{name}: {took:.1?}")),
+        Err(error) => log_line(&format!("{name} failed after {took:.1?}: {error:#}")),
+    }
+    outcome
+}
+
+/// Runs the selected scenarios of a stage, and continues after failures.
+///
+/// # Errors
+/// Lists the failed scenarios. Each one's error has already been printed.
+async fn run(cluster: &Cluster, stage: Stage) -> anyhow::Result<()> {
+    let concurrency = if stage == Stage::Concurrent { CONCURRENCY } else { 1 };
+    let runs = selected(stage).into_iter().map(|scenario| async move {
+        timed(scenario.name, (scenario.run)(cluster)).await.is_err().then_some(scenario.name)
+    });
+    let failed: Vec<_> = stream::iter(runs).buffer_unordered(concurrency).collect().await;
+    let failed: Vec<_> = failed.into_iter().flatten().collect();
+    ensure!(failed.is_empty(), "failed: {failed:?}");
+    Ok(())
+}
+
+async fn start_cluster(dir: &TestDir) -> Cluster {
+    timed("start the cluster", Cluster::start(&dir.join("cluster"))).await.unwrap()
+}
+
+/// Returns the cluster in `PYRAMID_CLUSTER`, or a new one.
+async fn open_or_start_cluster(dir: &TestDir) -> Cluster {
+    match env_var("PYRAMID_CLUSTER") {
         Some(state) => Cluster::open(Path::new(&state)).unwrap(),
-        None => Cluster::start(&dir.join("cluster")).await.unwrap(),
-    };
+        None => start_cluster(dir).await,
+    }
+}
+
+/// Installs the chart with these commands, unless an earlier run has installed it.
+async fn ensure_installed(cluster: &Cluster, install: &str) {
     if cluster.shell(&format!("helm status pyramid --namespace {SYSTEM_NAMESPACE}")).await.is_err()
     {
-        cluster.shell(&format!("{PREPARE_SCRIPT}{install}")).await.unwrap();
+        let script = format!("{PREPARE_SCRIPT}{install}");
+        timed("install the chart", cluster.shell(&script)).await.unwrap();
     }
-    cluster
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_duplicated_or_reordered() {
+    if !has_selected(&[Stage::Quickstart, Stage::Concurrent, Stage::Exclusive]) {
+        return;
+    }
     let dir = TestDir::new().unwrap();
-    let all = [concurrent_scenarios(), exclusive_scenarios()].concat();
-    let cluster = prepare_cluster(&dir, &install(), &all).await;
-    let concurrent = run(&cluster, concurrent_scenarios(), CONCURRENCY).await;
-    // Both groups run even if the first one failed.
-    let exclusive = run(&cluster, exclusive_scenarios(), 1).await;
-    concurrent.unwrap();
-    exclusive.unwrap();
+    let cluster = open_or_start_cluster(&dir).await;
+    // A failed quickstart leaves its installation behind, so the other stages cannot run.
+    run(&cluster, Stage::Quickstart).await.unwrap();
+    if has_selected(&[Stage::Concurrent, Stage::Exclusive]) {
+        ensure_installed(&cluster, &install()).await;
+        let concurrent = run(&cluster, Stage::Concurrent).await;
+        // Both stages run even if the first one failed.
+        let exclusive = run(&cluster, Stage::Exclusive).await;
+        concurrent.unwrap();
+        exclusive.unwrap();
+    }
+}
+
+/// These scenarios need their own cluster, because they use up most of its volumes.
+#[tokio::test(flavor = "multi_thread")]
+async fn three_replicas_stay_available() {
+    if has_selected(&[Stage::Replicas]) {
+        let dir = TestDir::new().unwrap();
+        let cluster = open_or_start_cluster(&dir).await;
+        ensure_installed(&cluster, INSTALL_COMMAND).await;
+        run(&cluster, Stage::Replicas).await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a quarter of an hour; run it with `make ha-test`"]
-async fn three_replicas_stay_available() {
-    let dir = TestDir::new().unwrap();
-    let cluster = prepare_cluster(&dir, INSTALL_COMMAND, &availability_scenarios()).await;
-    run(&cluster, availability_scenarios(), 1).await.unwrap();
+async fn lost_cluster_is_recovered() {
+    if has_selected(&[Stage::Recovery]) {
+        let dir = TestDir::new().unwrap();
+        let cluster = start_cluster(&dir).await;
+        run(&cluster, Stage::Recovery).await.unwrap();
+    }
 }

@@ -1,6 +1,6 @@
 //! Recovers a Writer from its bucket with the commands of `docs/disaster-recovery.md`.
 //!
-//! This test removes the whole installation, so it has its own cluster.
+//! This scenario removes the whole installation, so it has its own cluster.
 
 use std::path::PathBuf;
 
@@ -149,11 +149,9 @@ async fn recover_from_lost_volumes(user: &ShellUser<'_>) -> anyhow::Result<()> {
     user.append_and_ship(&shop, "bread", 4).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn writer_is_recovered_from_its_bucket() {
-    let dir = TestDir::new().unwrap();
-    let cluster = Cluster::start(&dir.join("cluster")).await.unwrap();
-    let user = ShellUser { cluster: &cluster, home: dir.join("home") };
-    recover_from_lost_cluster(&user).await.unwrap();
-    recover_from_lost_volumes(&user).await.unwrap();
+pub(crate) async fn writer_is_recovered_from_its_bucket(cluster: &Cluster) -> anyhow::Result<()> {
+    let dir = TestDir::new()?;
+    let user = ShellUser { cluster, home: dir.join("home") };
+    recover_from_lost_cluster(&user).await?;
+    recover_from_lost_volumes(&user).await
 }

@@ -1,5 +1,6 @@
-//! Tests a Writer with several replicas under load. The producer must see no error, and the consumer
-//! every order once and in order. Each event logs how long acknowledgements paused.
+//! Tests a Writer with several replicas under load. The consumer must get every order once and in
+//! order. In a [`Trial`], the producer must also see no error, and each event logs how long
+//! acknowledgements paused.
 
 use std::os::unix::fs::FileExt as _;
 use std::time::{Duration, Instant};
@@ -14,7 +15,9 @@ use pyramid_e2e::process::{DEADLINE, log_line, program};
 use serde_json::json;
 
 use super::metrics::PodMetrics;
-use super::shop::{Shop, TIMEOUT_FLAG, dedicated_writer, example};
+use super::shop::{
+    PRODUCER_DEPLOYMENT, Shop, TIMEOUT_FLAG, dedicated_writer, example, producer_with_rate,
+};
 use super::upgrade::{UPGRADE_SCRIPT, scale_operator, tag_next_version};
 
 /// The node of the producer and the consumer, which no scenario disrupts.
@@ -92,6 +95,18 @@ impl<'a> ReplicatedWriter<'a> {
         self.wait_members(count, |_| true).await
     }
 
+    /// Waits until the status names a leader, and returns its Pod.
+    async fn wait_leader(&self) -> anyhow::Result<String> {
+        let mut leader = String::new();
+        let is_known = async || {
+            leader = self.status().await?.leader.context("the Writer has no leader")?;
+            Ok(true)
+        };
+        let what = format!("Writer {} has a leader", self.name);
+        self.home.cluster.wait_for(&what, DEADLINE, is_known).await?;
+        Ok(leader)
+    }
+
     async fn scale(&self, count: usize) -> anyhow::Result<()> {
         self.home.kubectl(&["scale", &self.object(), &format!("--replicas={count}")]).await?;
         self.wait_healthy(count).await.map(drop)
@@ -155,7 +170,7 @@ impl<'a> ReplicatedWriter<'a> {
     pub(crate) async fn finish(&self, shop: &Shop<'_>, others: u64) -> anyhow::Result<u64> {
         let count = self.home.get(&[&self.object()], "{.spec.replicas}").await?.parse()?;
         self.wait_healthy(count).await?;
-        let leader = self.status().await?.leader.context("the Writer has no leader")?;
+        let leader = self.wait_leader().await?;
         shop.finish_on(PodMetrics::for_writer_pod(self.home.cluster, &leader), others).await
     }
 }
@@ -229,6 +244,38 @@ pub(crate) async fn writer_grows_heals_and_shrinks(cluster: &Cluster) -> anyhow:
     writer.scale(1).await?;
     writer.finish(&shop, 0).await?;
     shop.delete_with_writer(writer.name).await
+}
+
+/// The leader of three replicas is killed under load, on a Writer of its own. The producer may have
+/// to retry, because other scenarios compete for the CPU.
+pub(crate) async fn killed_leader_loses_no_order(cluster: &Cluster) -> anyhow::Result<()> {
+    let writer = ReplicatedWriter { home: Shop::system(cluster), name: "failover" };
+    let shop = Shop::new(cluster, "failover").await?;
+    writer.home.apply(&format!("{}  replicas: 3\n", dedicated_writer(writer.name))).await?;
+    let bound = "spec: {writerRef: {name: failover, namespace: pyramid-system}}\n";
+    shop.apply(&format!("{}{bound}", example("stream")?)).await?;
+    shop.apply_examples(&["subscription"]).await?;
+    shop.wait_subscribed().await?;
+    shop.apply_examples(&["consumer"]).await?;
+    shop.apply(&producer_with_rate(RATE)?).await?;
+    shop.kubectl(&["rollout", "status", PRODUCER_DEPLOYMENT, TIMEOUT_FLAG]).await?;
+    shop.wait_orders(RATE).await?;
+    writer.wait_healthy(3).await?;
+
+    let leader = writer.wait_leader().await?;
+    let restarts = async || {
+        writer.home.get(&["pod", &leader], "{.status.containerStatuses[*].restartCount}").await
+    };
+    let before = restarts().await?;
+    cluster.kill_pod(writer.home.namespace, &leader).await?;
+    // The Pod counts as ready until the kubelet notices the kill.
+    let has_restarted = async || Ok(restarts().await? != before);
+    cluster.wait_for("the killed replica restarts", DEADLINE, has_restarted).await?;
+    shop.wait_more_orders(2 * RATE).await?;
+    writer.finish(&shop, 0).await?;
+
+    shop.delete_with_writer(writer.name).await?;
+    writer.home.kubectl(&["delete", "pvc", &writer.selector(), "--wait=false"]).await.map(drop)
 }
 
 /// A failover needs no operator.

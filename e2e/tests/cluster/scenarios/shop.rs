@@ -451,7 +451,8 @@ pub(crate) fn example(file: &str) -> anyhow::Result<String> {
     Ok(std::fs::read_to_string(format!("{dir}/{file}.yaml"))?)
 }
 
-fn producer_with_rate(rate: u64) -> anyhow::Result<String> {
+/// Returns the example producer with this number of orders per second.
+pub(crate) fn producer_with_rate(rate: u64) -> anyhow::Result<String> {
     producer_with_args(&PRODUCER_ARGS.replace(r#""10""#, &format!(r#""{rate}""#)))
 }
 
