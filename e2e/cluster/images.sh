@@ -89,7 +89,7 @@ while read -r image program dir; do
         published=no
         mkdir -p "$context/libraries"
         cp --parents --dereference "${shared[@]}" "$context/libraries"
-        strip --strip-debug -o "$context/$program" "$programs/$program"
+        strip --strip-all -o "$context/$program" "$programs/$program"
         sed '/^FROM /a COPY libraries /' "$containerfile" >"$context/Containerfile"
         containerfile=$context/Containerfile
     else
