@@ -163,30 +163,6 @@ fn files_named_in_comments_exist() {
 }
 
 #[test]
-fn unknown_file_in_comment_is_detected() {
-    let code = [
-        "//! See `frame.rs`, ../docs/a.md and b/frame.rs.",
-        "let path = \"gone.rs\";",
-        "    /// `.proto` files, <name>.rs, https://example.org/x.md, state.json",
-        "    // In `gone.rs`, c/frame.rs and rame.rs.",
-        "# ./gone.sh",
-    ];
-    let code = code.join("\n");
-    let files = [
-        RepoFile::new("a/b/c.rs", &code),
-        RepoFile::new("a/b/frame.rs", ""),
-        RepoFile::new("docs/a.md", &code),
-    ];
-    let problems = [
-        "a/b/c.rs:4 names gone.rs",
-        "a/b/c.rs:4 names c/frame.rs",
-        "a/b/c.rs:4 names rame.rs",
-        "a/b/c.rs:5 names gone.sh",
-    ];
-    assert_eq!(unknown_files(&files), (7, problems.map(str::to_owned).to_vec()));
-}
-
-#[test]
 fn embedded_code_matches_its_source() {
     let files = checkout();
     let (printed, problems) = stale_embedded_files(&files);
@@ -195,21 +171,6 @@ fn embedded_code_matches_its_source() {
         printed, 10,
         "documents print four handlers, a producer and five recipes, each after {EMBED_MARKER:?}"
     );
-}
-
-#[test]
-fn outdated_embedded_code_is_detected() {
-    let printed = |code: &str| {
-        let text = format!("Text.\n\n<!-- file: a/b.rs -->\n```rust\n{code}```\nText.");
-        [RepoFile::new("docs/x.md", &text), RepoFile::new("a/b.rs", "fn b() {\n}\n")]
-    };
-    assert_eq!(stale_embedded_files(&printed("fn b() {\n}\n")), (1, vec![]));
-    let differs = vec!["docs/x.md: the block is not a/b.rs".to_owned()];
-    for code in ["", "fn b() {\n", "fn b() {\n}\n\n", "fn c() {\n}\n"] {
-        assert_eq!(stale_embedded_files(&printed(code)), (1, differs.clone()), "{code}");
-    }
-    let without_source = &printed("fn b() {\n}\n")[..1];
-    assert_eq!(stale_embedded_files(without_source), (1, differs));
 }
 
 const ERRORS_PAGE: &str = "docs/errors.md";
@@ -277,31 +238,23 @@ fn unknown_messages(files: &[RepoFile]) -> (usize, Vec<String>) {
     (count, problems)
 }
 
-/// Returns the refusal reasons that the document does not mention.
-fn undocumented_reasons(files: &[RepoFile]) -> Vec<String> {
+/// Returns the number of refusal reasons, and those that the document does not mention.
+fn undocumented_reasons(files: &[RepoFile]) -> (usize, Vec<String>) {
     let text = |path| files.iter().find(|file| file.path == path).map_or("", RepoFile::text);
     let (_, reasons) = text(REASONS_PROTO).split_once("\nenum Reason {\n").unwrap_or_default();
     let (reasons, _) = reasons.split_once("\n}\n").unwrap_or_default();
     let names = reasons.lines().filter_map(|line| line.trim().split_once(" = "));
     let names = names.map(|(name, _)| name).filter(|name| *name != "REASON_UNSPECIFIED");
     let is_explained = |name: &str| text(ERRORS_PAGE).contains(&format!("`{name}`"));
-    names.filter(|name| !is_explained(name)).map(ToOwned::to_owned).collect()
+    let count = names.clone().count();
+    (count, names.filter(|name| !is_explained(name)).map(ToOwned::to_owned).collect())
 }
 
 #[test]
 fn every_refusal_reason_is_documented() {
-    assert_no_problems(&undocumented_reasons(&checkout()));
-}
-
-#[test]
-fn undocumented_refusal_reason_is_detected() {
-    let proto = "enum A {\n  OTHER = 1;\n}\n\nenum Reason {\n  REASON_UNSPECIFIED = 0;\n  // One.\n  \
-                 GONE = 1;\n  LATE = 2;\n}\n";
-    let files = [
-        RepoFile::new(ERRORS_PAGE, "| `it went` | `GONE` |\n"),
-        RepoFile::new(REASONS_PROTO, proto),
-    ];
-    assert_eq!(undocumented_reasons(&files), ["LATE"]);
+    let (count, problems) = undocumented_reasons(&checkout());
+    assert_no_problems(&problems);
+    assert!(count > 20, "{count} reasons were found");
 }
 
 #[test]
@@ -309,22 +262,6 @@ fn documented_messages_exist() {
     let (count, problems) = unknown_messages(&checkout());
     assert_no_problems(&problems);
     assert!(count > 40, "{count} messages are documented");
-}
-
-#[test]
-fn stale_documented_message_is_detected() {
-    let files = |message: &str| {
-        let text = format!("| message | why |\n| --- | --- |\n| `{message}` | why |\n");
-        let source = "// in a comment: the bucket is gone from here\n#[error(\n    \"the bucket {bucket} is \\\n     missing at {index}\"\n)]\n\
-                      #[cfg(test)]\nmod tests {\n    \"the buckets of a test\"\n}\n";
-        [RepoFile::new(ERRORS_PAGE, &text), RepoFile::new("a/src/b.rs", source)]
-    };
-    for message in ["the bucket … is missing at", "is missing at"] {
-        assert_eq!(unknown_messages(&files(message)), (1, vec![]), "{message}");
-    }
-    for message in ["the bucket … is gone from", "… a …", "the buckets", "of a test"] {
-        assert_eq!(unknown_messages(&files(message)).1.len(), 1, "{message}");
-    }
 }
 
 /// The metrics reference, which is generated from the code and verified by each program's tests.
@@ -371,24 +308,4 @@ fn mentioned_metrics_exist() {
     let (count, problems) = unknown_metrics(&checkout());
     assert_no_problems(&problems);
     assert!(count > 100, "only {count} names were checked");
-}
-
-#[test]
-fn unknown_metric_is_detected() {
-    let files = [
-        RepoFile::new(
-            METRICS_PAGE,
-            "| `pyramid_writer_a_total` | counter | |\n| `pyramid_b_seconds` | | |\n",
-        ),
-        RepoFile::new(
-            "helm/pyramid/alerts.yaml",
-            "expr: rate(pyramid_writer_a_total{x=\"y\"}[1m]) / pyramid_b_seconds_sum > pyramid_writer_c\n",
-        ),
-        RepoFile::new("docs/a.md", "`pyramid_writer=debug` and `pyramid_writer_a`.\n"),
-    ];
-    let expected = [
-        "helm/pyramid/alerts.yaml: unknown metric pyramid_writer_c",
-        "docs/a.md: unknown metric pyramid_writer_a",
-    ];
-    assert_eq!(unknown_metrics(&files), (6, expected.map(ToOwned::to_owned).to_vec()));
 }

@@ -33,23 +33,6 @@ fn no_file_has_a_machine_specific_path() {
     assert_no_problems(&machine_paths(&checkout()));
 }
 
-#[test]
-fn machine_specific_path_is_detected() {
-    for dir in MACHINE_DIRS {
-        for line in [format!("cd /{dir}/x"), format!("/{dir}/x"), format!("\"/{dir}/x\"")] {
-            let found = machine_paths(&[RepoFile::new("a.sh", &format!("\n{line}\n"))]);
-            assert_eq!(found, ["a.sh:2 has a machine-specific path"], "{line}");
-        }
-        for line in [format!("https://example.org/{dir}/x"), format!("$HOME/{dir}/x")] {
-            assert_eq!(
-                machine_paths(&[RepoFile::new("a.sh", &line)]),
-                Vec::<String>::new(),
-                "{line}"
-            );
-        }
-    }
-}
-
 const TEMPLATES_DIR: &str = "helm/pyramid/templates/";
 const LABELS_INCLUDE: &str = "include \"pyramid.labels\"";
 

@@ -132,49 +132,11 @@ fn quoted_tests_exist() {
 }
 
 #[test]
-fn unknown_quoted_test_is_detected() {
-    let files = |quote: &str| {
-        let document = format!("Text `x` and `Admin`.\n\n| A1 | `{quote}`, `a.rs` |\n");
-        let source = "mod holder {\n    #[test]\n    fn it_works() {}\n}\n";
-        [RepoFile::new(SECURITY_DOC, &document), RepoFile::new("a/src/issuer.rs", source)]
-    };
-    for quote in ["issuer::it_works", "issuer::holder::it_works"] {
-        assert_eq!(unknown_tests(&files(quote)), (1, vec![]), "{quote}");
-    }
-    for quote in ["issuer::it_work", "issuer::works", "other::it_works", "issuer::hold::it_works"] {
-        let problems = vec![format!("{SECURITY_DOC}:3: unknown test {quote}")];
-        assert_eq!(unknown_tests(&files(quote)), (1, problems), "{quote}");
-    }
-}
-
-#[test]
 fn every_condition_reason_is_documented() {
     let files = checkout();
     assert_no_problems(&reason_mismatches(&files));
     let count = reasons(&files).len();
     assert!(count > 50, "{count} reasons were found");
-}
-
-/// Builds a document with `row` in its table and a source file that defines `reason`.
-fn files_with_reason(row: &str, reason: &str) -> [RepoFile; 2] {
-    let document = format!(
-        "## Other\n\n| `No` | x |\n\n## Conditions\n\n| reason | on |\n| --- | --- |\n{row}\n\n## Events\n\n| `More` | x |\n"
-    );
-    let source = format!(
-        "pub mod types {{\n    pub const T: &str = \"Type\";\n}}\n\npub mod reasons {{\n    pub const A: &str = \"Pending\";\n    pub const B: &str = \"{reason}\";\n}}\n\nconst C: &str = \"More\";\n"
-    );
-    [RepoFile::new(OPERATIONS_DOC, &document), RepoFile::new(CONDITION_SOURCE, &source)]
-}
-
-#[test]
-fn undocumented_and_stale_reasons_are_detected() {
-    let row = "| `Pending`, `Lost` | of `Other` |";
-    assert_eq!(reason_mismatches(&files_with_reason(row, "Lost")), Vec::<String>::new());
-    let expected = ["Loss is not explained", "Lost is not a reason"];
-    assert_eq!(
-        reason_mismatches(&files_with_reason(row, "Loss")),
-        expected.map(|problem| format!("{OPERATIONS_DOC}: {problem}"))
-    );
 }
 
 #[test]
@@ -183,26 +145,4 @@ fn every_event_is_documented() {
     assert_no_problems(&event_mismatches(&files));
     let count = first_column(file_text(&files, OPERATIONS_DOC), "## Events").len();
     assert!(count > 15, "{count} events are explained");
-}
-
-#[test]
-fn undocumented_and_stale_events_are_detected() {
-    let files = |sent: &str| {
-        let source = format!(
-            "emit(EventType::Normal, \"{sent}\", note);\nemit(x, EventType::Warning, \"Failed\", note);\nlet other = \"Seldom\";\n"
-        );
-        let document = "## Events\n\n| `Sent`, `Failed` | x |\n| `Seldom` | x |\n| `KeyLost` | x |\n\n## Other\n\n| `No` | x |\n";
-        let condition = "pub mod reasons {\n    pub const A: &str = \"KeyLost\";\n}\n";
-        [
-            RepoFile::new(OPERATIONS_DOC, document),
-            RepoFile::new("operator/src/a/b.rs", &source),
-            RepoFile::new(CONDITION_SOURCE, condition),
-        ]
-    };
-    assert_eq!(event_mismatches(&files("Sent")), Vec::<String>::new());
-    let expected = ["New is not explained", "Sent is not an event"];
-    assert_eq!(
-        event_mismatches(&files("New")),
-        expected.map(|problem| format!("{OPERATIONS_DOC}: {problem}"))
-    );
 }

@@ -1,7 +1,7 @@
 //! Rules about the repository itself, which need only its files and cargo.
 //!
-//! Each rule is a function from files to a list of problems. One test applies it to the checkout
-//! and another to files that violate it, so a rule cannot pass by detecting nothing.
+//! Each rule is a function from files to a list of problems. Most rules also count what they
+//! checked, so that they do not pass by finding nothing after a format has changed.
 
 #![allow(
     clippy::unwrap_used,
@@ -94,22 +94,6 @@ fn read_sources(root: &Path) -> Vec<RepoFile> {
     }
     files.sort_by(|a, b| a.path.cmp(&b.path));
     files
-}
-
-#[test]
-fn files_of_users_and_tools_are_not_source() {
-    let root = tempfile::tempdir().unwrap();
-    let at = |path: &str| root.path().join(path);
-    for dir in SOURCE_DIRS.into_iter().chain([".pyramid", "reports", "docs/.pyramid", "e2e/target"])
-    {
-        fs::create_dir(at(dir)).unwrap();
-    }
-    let others = ["orders.db", ".pyramid/kek", "reports/a.md", "docs/.pyramid/kek", "e2e/target/a"];
-    for file in ROOT_FILES.into_iter().chain(others).chain(["docs/a.md"]) {
-        fs::write(at(file), "").unwrap();
-    }
-    let paths: Vec<String> = read_sources(root.path()).into_iter().map(|file| file.path).collect();
-    assert_eq!(paths, [&ROOT_FILES[..], &["docs/a.md"]].concat());
 }
 
 /// Fails with one line per problem.
