@@ -1,5 +1,5 @@
-//! The YAML files that are generated from the types. `crdgen` writes them, and a test checks that
-//! they are up to date.
+//! The chart's CRD templates, which are generated from the types. `crdgen` writes them, and a test
+//! checks that they are up to date.
 
 use serde_json::Value;
 
@@ -9,17 +9,13 @@ use crate::definition::{self, CrdManifest};
 const HEADER_COMMENT: &str =
     "Generated from the Rust types by `cargo run --bin crdgen`. Do not edit.";
 
-/// The directory of the plain manifests, relative to the repository root.
-pub const MANIFEST_DIR: &str = "crds/yaml";
 /// The directory of the Helm templates, relative to the repository root.
 pub const CHART_TEMPLATE_DIR: &str = "helm/pyramid/templates/crds";
 
 /// One generated file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GeneratedFile {
-    /// Either [`MANIFEST_DIR`] or [`CHART_TEMPLATE_DIR`].
-    pub dir: &'static str,
-    /// The file name.
+    /// The file name in [`CHART_TEMPLATE_DIR`].
     pub name: String,
     /// The file contents.
     pub text: String,
@@ -34,13 +30,7 @@ pub fn files() -> Result<Vec<GeneratedFile>, serde_saphyr::ser::Error> {
     let mut files = Vec::new();
     for definition in definition::all() {
         let name = format!("{}.yaml", definition.plural);
-        let text = format!("# {HEADER_COMMENT}\n{}", serde_saphyr::to_string(&definition.object)?);
-        files.push(GeneratedFile { dir: MANIFEST_DIR, name: name.clone(), text });
-        files.push(GeneratedFile {
-            dir: CHART_TEMPLATE_DIR,
-            name,
-            text: helm_template(&definition)?,
-        });
+        files.push(GeneratedFile { name, text: helm_template(&definition)? });
     }
     Ok(files)
 }

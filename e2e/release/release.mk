@@ -30,8 +30,9 @@ release-macos: ## build the CLI archive for ARCH; needs macOS
 	$(CARGO) build --profile $(PROFILE) --locked -p pyramid --target $(CPU)-apple-darwin
 	$(RELEASE) cli $(TARGET)/$(CPU)-apple-darwin/$(PROFILE_DIR) darwin-$(ARCH)
 
-release-files: tools $(SYFT)/installed ## package the chart for REGISTRY, and write the SBOM and the checksums
+release-files: tools $(SYFT)/installed ## package the chart for REGISTRY, and write the CRDs, the SBOM and the checksums
 	$(RELEASE) chart
+	$(RELEASE) crds
 	$(RELEASE) sbom $(SYFT)/bin/syft
 	$(RELEASE) checksums
 

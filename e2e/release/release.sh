@@ -58,6 +58,14 @@ check_chart() {
         fail "$chart does not default to $REGISTRY; run \`make release-files REGISTRY=$REGISTRY\`"
 }
 
+# The file is for users who apply the CRDs without Helm, so it omits the labels that name Helm.
+crds() {
+    mkdir -p "$files"
+    .tools/helm template helm/pyramid --set defaultWriter.create=false --show-only 'templates/crds/*' |
+        sed -e '/^# Source: /d' -e '\|^    app.kubernetes.io/managed-by: |d' -e '\|^    helm.sh/chart: |d' \
+            >"$files/pyramid-$version-crds.yaml"
+}
+
 # sbom SYFT. A stripped Rust program does not name its crates, so the source is the lock file.
 sbom() {
     cp Cargo.lock "$scratch"
@@ -101,6 +109,6 @@ push() {
 }
 
 case ${1:-} in
-check | cli | chart | sbom | checksums | push) "$@" ;;
-*) fail "usage: release.sh check|cli|chart|sbom|checksums|push [ARGUMENT...]" ;;
+check | cli | chart | crds | sbom | checksums | push) "$@" ;;
+*) fail "usage: release.sh check|cli|chart|crds|sbom|checksums|push [ARGUMENT...]" ;;
 esac

@@ -228,8 +228,8 @@ selfTest:
   namespace: default
 
 crds:
-  # Install and upgrade the three CRDs with the release. If disabled, apply crds/yaml from the
-  # repository yourself before each upgrade.
+  # Install and upgrade the three CRDs with the release. If disabled, apply the file
+  # pyramid-VERSION-crds.yaml of the new version yourself before each upgrade.
   install: true
   # Keep the CRDs when the release is uninstalled or "install" is disabled. Deleting them also
   # deletes all Writers, Streams and Subscriptions.

@@ -1,23 +1,20 @@
-//! Regenerates the CRD manifests in the repository. Run it after changing a type.
+//! Regenerates the chart's CRD templates. Run it after changing a type.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::Context;
-use pyramid_crds::generated::{CHART_TEMPLATE_DIR, MANIFEST_DIR, files};
+use pyramid_crds::generated::{CHART_TEMPLATE_DIR, files};
 
 fn main() -> anyhow::Result<()> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    for dir in [MANIFEST_DIR, CHART_TEMPLATE_DIR] {
-        let dir = root.join(dir);
-        // Start from an empty directory, so that the files of removed kinds are deleted.
-        if dir.exists() {
-            fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
-        }
-        fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(CHART_TEMPLATE_DIR);
+    // Start from an empty directory, so that the files of removed kinds are deleted.
+    if dir.exists() {
+        fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
     }
+    fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
     for file in files()? {
-        let path = root.join(file.dir).join(file.name);
+        let path = dir.join(file.name);
         fs::write(&path, file.text).with_context(|| format!("write {}", path.display()))?;
     }
     Ok(())

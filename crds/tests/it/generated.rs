@@ -1,12 +1,12 @@
-//! Tests that the plain manifests and the Helm templates match the types.
+//! Tests that the Helm templates match the types.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use pyramid_crds::definition;
-use pyramid_crds::generated::{CHART_TEMPLATE_DIR, MANIFEST_DIR, files};
-use serde_json::Value;
+use pyramid_crds::generated::{CHART_TEMPLATE_DIR, files};
+use serde_json::{Value, json};
 
 /// The maximum size of a manifest. Client-side apply copies an object into an annotation, which
 /// must stay far below 256 KiB.
@@ -28,36 +28,26 @@ fn read_files(dir: &str) -> BTreeMap<String, String> {
 
 #[test]
 fn files_match_the_types() {
-    for dir in [MANIFEST_DIR, CHART_TEMPLATE_DIR] {
-        let expected: BTreeMap<String, String> = files()
-            .unwrap()
-            .into_iter()
-            .filter(|file| file.dir == dir)
-            .map(|file| (file.name, file.text))
-            .collect();
-        assert_eq!(expected.len(), 3);
-        assert!(read_files(dir) == expected, "{dir} is out of date: cargo run --bin crdgen");
-    }
+    let expected: BTreeMap<String, String> =
+        files().unwrap().into_iter().map(|file| (file.name, file.text)).collect();
+    assert_eq!(expected.len(), 3);
+    assert!(
+        read_files(CHART_TEMPLATE_DIR) == expected,
+        "{CHART_TEMPLATE_DIR} is out of date: cargo run --bin crdgen"
+    );
 }
 
+/// Helm must leave the `spec` unchanged, so it must contain no template actions.
 #[test]
-fn manifests_parse_back_to_the_definitions() {
+fn templates_parse_back_to_the_definitions() {
+    let templates = read_files(CHART_TEMPLATE_DIR);
     for definition in definition::all() {
-        let text = read_files(MANIFEST_DIR).remove(&format!("{}.yaml", definition.plural)).unwrap();
-        assert_eq!(serde_saphyr::from_str::<Value>(&text).unwrap(), definition.object);
-    }
-}
-
-/// Both copies have an identical `spec`, and it contains no template actions.
-#[test]
-fn templates_contain_the_same_spec() {
-    let plain = read_files(MANIFEST_DIR);
-    for (name, template) in read_files(CHART_TEMPLATE_DIR) {
-        let from_spec =
-            |text: &str| text.get(text.find("\nspec:\n").unwrap()..).unwrap().to_owned();
-        let specification = from_spec(&plain[&name]);
-        assert!(!specification.contains("{{"), "{name} contains Helm template syntax");
-        assert_eq!(from_spec(&template), format!("{specification}{{{{- end }}}}\n"));
+        let name = format!("{}.yaml", definition.plural);
+        let template = templates[&name].strip_suffix("{{- end }}\n").unwrap();
+        let spec = template.get(template.find("\nspec:\n").unwrap()..).unwrap();
+        assert!(!spec.contains("{{"), "{name} contains Helm template syntax");
+        let parsed: Value = serde_saphyr::from_str(spec).unwrap();
+        assert_eq!(parsed, json!({ "spec": definition.object["spec"] }), "{name}");
     }
 }
 
