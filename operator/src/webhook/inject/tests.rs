@@ -394,25 +394,29 @@ fn containment_check_detects_removals() {
     }
 }
 
-// In these golden tests, `operator/tests/injection/<name>.yaml` is a Pod in the namespace `shop`,
-// and `<name>.injected.yaml` is the expected result.
+// In these golden tests, `operator/tests/injection/<name>.yaml` is a Pod in the namespace `shop`.
+// Only `subscription.injected.yaml` holds a full result. `<name>.diff.yaml` is a JSON patch that
+// turns that result into the result for `<name>.yaml`, after `index_by_name` has converted both.
 //
 // `UPDATE_GENERATED=1 cargo test --workspace golden` regenerates the results.
+
+/// The file with the full result for `subscription.yaml`.
+const FULL_RESULT: &str = "subscription.injected.yaml";
 
 fn golden_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/injection")
 }
 
-/// Returns the base names of the input files and of the result files.
+/// Returns the base names of the input files and of the diff files.
 fn files() -> (BTreeSet<String>, BTreeSet<String>) {
     let entries = fs::read_dir(golden_dir()).unwrap();
     let files = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let (after, before): (Vec<String>, Vec<String>) =
-        files.partition(|file| file.ends_with(".injected.yaml"));
+        files.filter(|file| file != FULL_RESULT).partition(|file| file.ends_with(".diff.yaml"));
     let names = |files: Vec<String>, ending| {
         files.iter().map(|file| file.strip_suffix(ending).unwrap().to_owned()).collect()
     };
-    (names(before, ".yaml"), names(after, ".injected.yaml"))
+    (names(before, ".yaml"), names(after, ".diff.yaml"))
 }
 
 fn read(file: &str) -> String {
@@ -440,20 +444,45 @@ fn outcome(pod: &Value) -> (Value, Value) {
     (json!({ "outcome": outcome, "warnings": warnings, "pod": after }), after)
 }
 
+/// Turns each list of uniquely named objects into a map by name, so that an insertion does not
+/// change the paths of the other items. The member `(order)` preserves their order.
+fn index_by_name(value: &Value) -> Value {
+    if let Some(members) = value.as_object() {
+        return members.iter().map(|(key, member)| (key, index_by_name(member))).collect();
+    }
+    let Some(items) = value.as_array() else { return value.clone() };
+    let order: Vec<&str> = items.iter().filter_map(|item| item["name"].as_str()).collect();
+    if items.is_empty() || order.iter().collect::<BTreeSet<_>>().len() < items.len() {
+        return value.clone();
+    }
+    let members = order.iter().copied().zip(items.iter().map(index_by_name));
+    members.chain([("(order)", json!(order.join(", ")))]).collect()
+}
+
+/// Parses a golden file, after writing `actual` to it if `UPDATE_GENERATED` is set.
+fn read_expected(file: &str, actual: &Value) -> Value {
+    if std::env::var_os("UPDATE_GENERATED").is_some() {
+        fs::write(golden_dir().join(file), serde_saphyr::to_string(actual).unwrap()).unwrap();
+    }
+    serde_saphyr::from_str(&read(file)).unwrap()
+}
+
 #[test]
 fn golden_files_match() {
+    let (full, _) = outcome(&golden_pod("subscription"));
+    assert_eq!(full, read_expected(FULL_RESULT, &full), "{FULL_RESULT}");
+    let full = index_by_name(&full);
+
     let (before, _) = files();
     assert!(before.len() >= 40, "{before:?}");
     for name in before {
-        let text = serde_saphyr::to_string(&outcome(&golden_pod(&name)).0).unwrap();
-        let file = format!("{name}.injected.yaml");
-        if std::env::var_os("UPDATE_GENERATED").is_some() {
-            fs::write(golden_dir().join(&file), &text).unwrap();
-        }
-        assert_eq!(text, read(&file), "{file} does not match the injection result for {name}.yaml");
-        // The comparison above is only meaningful if the YAML round-trips.
-        let shown: Value = serde_saphyr::from_str(&text).unwrap();
-        assert_eq!(shown, outcome(&golden_pod(&name)).0, "{file}");
+        let actual = index_by_name(&outcome(&golden_pod(&name)).0);
+        let file = format!("{name}.diff.yaml");
+        let diff = read_expected(&file, &json!(json_patch::diff(&full, &actual)));
+        let diff: Patch = serde_json::from_value(diff).unwrap();
+        let mut expected = full.clone();
+        json_patch::patch(&mut expected, &diff).unwrap_or_else(|error| panic!("{file}: {error}"));
+        assert!(actual == expected, "{file} lacks {:#}", json_patch::diff(&expected, &actual));
     }
 }
 

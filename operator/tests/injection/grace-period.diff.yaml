@@ -1,0 +1,6 @@
+- op: add
+  path: /pod/spec/terminationGracePeriodSeconds
+  value: 120
+- op: replace
+  path: /pod/spec/initContainers/pyramid-pusher/env/PYRAMID_GRACE_SECONDS/value
+  value: "120"

@@ -1,0 +1,2 @@
+- op: remove
+  path: /pod/metadata/labels/app

@@ -1,0 +1,3 @@
+- op: add
+  path: /pod/metadata/annotations/pyramid.dev~1inject
+  value: "true"

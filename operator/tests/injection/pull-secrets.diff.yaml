@@ -1,0 +1,6 @@
+- op: add
+  path: /pod/spec/imagePullSecrets
+  value:
+    own:
+      name: own
+    (order): own

@@ -1,0 +1,6 @@
+- op: add
+  path: /pod/metadata/annotations/pyramid.dev~1readiness
+  value: CaughtUp
+- op: replace
+  path: /pod/spec/initContainers/pyramid-pusher/env/PYRAMID_READINESS/value
+  value: CaughtUp

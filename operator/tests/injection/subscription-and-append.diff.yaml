@@ -1,0 +1,14 @@
+- op: add
+  path: /pod/metadata/annotations/pyramid.dev~1append
+  value: orders
+- op: add
+  path: /pod/spec/initContainers/pyramid-pusher/env/PYRAMID_APPEND
+  value:
+    name: PYRAMID_APPEND
+    value: orders
+- op: replace
+  path: /pod/spec/initContainers/pyramid-pusher/env/(order)
+  value: >-
+    PYRAMID_POD_NAME, PYRAMID_POD_NAMESPACE, PYRAMID_POD_UID,
+    PYRAMID_SUBSCRIPTIONS, PYRAMID_APPEND, PYRAMID_APPEND_PORT, PYRAMID_OPS_PORT, PYRAMID_GRACE_SECONDS,
+    PYRAMID_READINESS, PYRAMID_LOG
