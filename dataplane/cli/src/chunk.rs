@@ -11,8 +11,7 @@ use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::{Chunk, Keks};
 use serde_json::{Value, json};
 
-use crate::output::{Output, OutputFormat, format_bytes, format_time, pluralize};
-use crate::stream::read::print_record;
+use crate::output::{Output, OutputFormat, format_bytes, format_time, pluralize, print_record};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

@@ -6,6 +6,7 @@
 //!
 //! Every path starts with a random token, because other users and web pages can reach loopback.
 
+mod access;
 mod monitor;
 mod records;
 

@@ -259,7 +259,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     }
     check_exposure(&args)?;
     let manifests = Manifests::new(&args.plan);
-    let plan = Plan::new(&args.plan, &manifests)?;
+    let plan = Plan::new(&args.plan, manifests.plan()?)?;
     plan.check_targets(&args.plan)?;
     check_free_space(&args.data_dir, &args.limits, args.replicas.unwrap_or(1))?;
     let mut signals = SignalListener::listen()?;

@@ -13,10 +13,13 @@ use std::ops::RangeInclusive;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use anyhow::{Context, ensure};
 use clap::ValueEnum;
 use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
 use jiff::{Span, SpanRelativeTo, Timestamp};
-use pyramid_runtime::{Clock, SystemClock};
+use pyramid_protocol::json::JsonRecord;
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{Clock, Offset, Position, SystemClock};
 use pyramid_telemetry::terminal;
 pub(crate) use pyramid_telemetry::terminal::shell_quote;
 use serde::Serialize;
@@ -135,6 +138,36 @@ pub(crate) fn print_notice(text: &str) {
     let is_terminal = stderr.is_terminal();
     // A failure to write to standard error cannot be reported.
     drop(write_line(&mut stderr, text.as_bytes(), is_terminal));
+}
+
+/// Prints the value of a record as text, or the whole record as JSON. `stream` is any position in
+/// the record's epoch, if one is known.
+pub(crate) fn print_record(
+    stream: Option<Position>,
+    offset: Offset,
+    time_ms: u64,
+    record: &pb::Record,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    match output.format() {
+        OutputFormat::Text => output.line(&record.value),
+        OutputFormat::Json => output.json(&JsonRecord::new(stream, offset, time_ms, record)),
+    }
+}
+
+/// Fails unless the user answers yes on a terminal.
+pub(crate) async fn confirm(question: &str) -> anyhow::Result<()> {
+    ensure!(
+        io::stdin().is_terminal(),
+        "nothing was changed; pass --yes to confirm, because standard input is not a terminal"
+    );
+    let question = escape_for_terminal(question);
+    write!(io::stderr(), "{question} [y/N] ").context("ask for confirmation")?;
+    let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await?;
+    let answer = answer.context("read the answer")?.unwrap_or_default();
+    let is_yes = ["y", "yes"].iter().any(|yes| answer.trim().eq_ignore_ascii_case(yes));
+    ensure!(is_yes, "not confirmed; nothing was changed");
+    Ok(())
 }
 
 /// Escapes remote text wherever it is printed, for text that is measured or laid out first.

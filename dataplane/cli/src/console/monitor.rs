@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::access::StreamAccess;
 use super::or_error;
-use super::records::StreamAccess;
 use crate::cluster::Cluster;
 use crate::connection::{ChunkArgs, WriterTarget};
 use crate::stream::control::{retention_text, to_json};

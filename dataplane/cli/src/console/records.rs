@@ -4,21 +4,18 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use futures::StreamExt;
-use parking_lot::Mutex;
 use prost::Message as _;
+use pyramid_client::Reader;
 use pyramid_client::read::{Error, Options, ReadEvent, Start};
-use pyramid_client::{Client, Reader};
 use pyramid_protocol::json::JsonRecord;
-use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::pb::v1::read_response::Item;
-use pyramid_protocol::{Batch, Offset, Position, PositionToken, StreamName};
-use pyramid_storage::Fetcher;
+use pyramid_protocol::{Batch, Offset, Position, PositionToken};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
+use super::access::StreamAccess;
 use super::monitor::Monitor;
-use crate::connection::{AccessMethod, ChunkArgs, WriterTarget, explain_refusal};
+use crate::connection::explain_refusal;
 use crate::stream::control::get_stream;
 use crate::stream::selection::{HeaderFilter, Selection};
 
@@ -29,78 +26,6 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 const SCAN_TIME: Duration = Duration::from_millis(500);
 /// A read fails after this time without a response. The page then asks again.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
-/// The age at which a connection is replaced, so that it gets a renewed certificate.
-const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
-
-/// A connection through which one stream is read.
-pub(super) struct StreamAccess {
-    name: StreamName,
-    writers: Vec<String>,
-    client: Client,
-    fetcher: Fetcher,
-    access: AccessMethod,
-    opened_at: Instant,
-    /// The compression of the chunk that ends at this offset.
-    compression: Mutex<Option<(u64, f64)>>,
-}
-
-impl StreamAccess {
-    pub(super) async fn open(
-        target: &WriterTarget,
-        name: StreamName,
-        chunks: ChunkArgs,
-    ) -> anyhow::Result<Self> {
-        Ok(Self {
-            name,
-            writers: target.writers().to_vec(),
-            client: target.client().await?,
-            fetcher: target.fetcher(chunks)?,
-            access: target.access(),
-            opened_at: Instant::now(),
-            compression: Mutex::new(None),
-        })
-    }
-
-    pub(super) fn is_recent(&self) -> bool {
-        self.opened_at.elapsed() < CONNECTION_AGE_MAX
-    }
-
-    pub(super) fn can_serve(&self, target: &WriterTarget) -> bool {
-        self.is_recent() && self.writers == target.writers()
-    }
-
-    /// Shares the connection with another stream of the same Writer.
-    pub(super) fn for_stream(&self, name: StreamName) -> Self {
-        let (writers, client) = (self.writers.clone(), self.client.clone());
-        let (fetcher, compression) = (self.fetcher.clone(), Mutex::new(None));
-        Self { name, writers, client, fetcher, compression, ..*self }
-    }
-
-    /// Returns how many times smaller the newest chunk is than its records. No chunk is fetched.
-    pub(super) async fn compression(&self, info: &pb::StreamInfo) -> anyhow::Result<f64> {
-        if let Some((_, ratio)) = self.compression.lock().filter(|it| it.0 == info.shipped_offset) {
-            return Ok(ratio);
-        }
-        // This call also makes the client find the leader.
-        get_stream(&self.client, &self.name, self.access).await?;
-        let request = pb::ReadRequest {
-            stream: self.name.to_string(),
-            start: Some(pb::read_request::Start::Offset(info.shipped_offset.saturating_sub(1))),
-            want_locations: true,
-            max_records: 1,
-            ..Default::default()
-        };
-        let mut items = self.client.writer().grpc_client().read(request).await?.into_inner();
-        while let Some(response) = items.message().await? {
-            if let Some(Item::Chunk(chunk)) = response.item {
-                let ratio = chunk.plain_bytes as f64 / chunk.total_len as f64;
-                *self.compression.lock() = Some((info.shipped_offset, ratio));
-                return Ok(ratio);
-            }
-        }
-        bail!("the Writer returned no chunk")
-    }
-}
 
 #[derive(Deserialize)]
 pub(super) struct StreamQuery {

@@ -9,7 +9,6 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_pusher::application::Target;
 use pyramid_runtime::net::is_loopback;
 
-use super::manifests::Manifests;
 use crate::sub::ParkingArgs;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -99,11 +98,11 @@ fn subscription_name(stream: &str, number: usize) -> String {
 }
 
 impl Plan {
-    /// Combines the flags and the manifests, and checks them before anything is written.
-    pub(super) fn new(args: &PlanArgs, manifests: &Manifests) -> anyhow::Result<Self> {
+    /// Adds the flags to the plan of the manifests, and checks both before anything is written.
+    pub(super) fn new(args: &PlanArgs, from_manifests: Self) -> anyhow::Result<Self> {
         let parking = args.parking.to_request();
         ensure!(parking.is_none() || !args.subscribe.is_empty(), "--park-to requires --subscribe");
-        let mut plan = manifests.plan()?;
+        let mut plan = from_manifests;
         let mut counts = BTreeMap::new();
         for (stream, target) in &args.subscribe {
             let number = *counts.entry(stream).and_modify(|count| *count += 1).or_insert(1);
@@ -211,7 +210,7 @@ mod tests {
     /// Returns the routes of these flags as `NAME=TARGET`.
     fn routes(flags: &str) -> Option<String> {
         let args = Command::try_parse_from(format!("dev {flags}").split(' ')).ok()?.args;
-        let plan = Plan::new(&args, &Manifests::new(&args)).ok()?;
+        let plan = Plan::new(&args, Plan::default()).ok()?;
         let routes = plan.check_targets(&args).ok().map(|()| plan.routes())?;
         let routes = routes.iter().map(|it| format!("{}={}", it.name, it.application));
         Some(routes.collect::<Vec<_>>().join(" "))

@@ -77,7 +77,7 @@ impl Reloader {
     }
 
     async fn reload(&mut self) -> anyhow::Result<()> {
-        let plan = Plan::new(&self.args, &self.manifests)?;
+        let plan = Plan::new(&self.args, self.manifests.plan()?)?;
         if let Err(error) = plan.check_targets(&self.args) {
             print_notice(&format!("warning: {error}"));
         }

@@ -4,17 +4,14 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use pyramid_client::read::{Options, Start};
-use pyramid_protocol::json::JsonRecord;
-use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Offset, Position, StreamName};
-use pyramid_runtime::{Clock, SystemClock};
+use pyramid_protocol::{Clock, Offset, StreamName, SystemClock};
 use tokio::time::timeout;
 
 use super::scan::Scanner;
 use super::selection::{HeaderFilter, Selection};
 use crate::backend::BackendArgs;
 use crate::connection::ChunkArgs;
-use crate::output::{Output, OutputClosed, OutputFormat, parse_time};
+use crate::output::{Output, OutputClosed, parse_time};
 use crate::signals::{InterruptedError, ShutdownSignal};
 
 /// How long `--follow` continues after `--to-time`, for appends that are still in flight and for a
@@ -219,19 +216,4 @@ async fn print_selection(
         scanner.stop_following();
     }
     scanner.scan(selection, Some(output)).await
-}
-
-/// Prints the value of a record as text, or the whole record as JSON. `stream` is any position in
-/// the record's epoch, if one is known.
-pub(crate) fn print_record(
-    stream: Option<Position>,
-    offset: Offset,
-    time_ms: u64,
-    record: &pb::Record,
-    output: &mut Output,
-) -> anyhow::Result<()> {
-    match output.format() {
-        OutputFormat::Text => output.line(&record.value),
-        OutputFormat::Json => output.json(&JsonRecord::new(stream, offset, time_ms, record)),
-    }
 }

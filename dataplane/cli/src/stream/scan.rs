@@ -9,10 +9,9 @@ use pyramid_client::{Client, Reader};
 use pyramid_protocol::pb::v1::{Reason, refusal};
 use pyramid_protocol::{Batch, Offset, Position, StreamName};
 
-use super::read::print_record;
 use super::selection::Selection;
 use crate::connection::{AccessMethod, explain_refusal};
-use crate::output::{Output, ProgressIndicator, print_notice};
+use crate::output::{Output, ProgressIndicator, print_notice, print_record};
 
 /// Without `--follow`, a read fails after being disconnected for this long.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);

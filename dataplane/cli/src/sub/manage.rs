@@ -14,7 +14,7 @@ use super::writer;
 use crate::admin::{AdminConnection, CallerIdentity};
 use crate::backend::BackendArgs;
 use crate::dev_dir::certificates::IdentityArg;
-use crate::output::{Output, format_time, pluralize, print_notice};
+use crate::output::{Output, confirm, format_time, pluralize, print_notice};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -166,7 +166,7 @@ pub(super) async fn remove(
     if skips > 0 {
         let skips = pluralize(skips, "skip");
         print_notice(&format!("This deletes {skips}, so a later replay delivers those records."));
-        super::skip::confirm(&format!("Remove subscription {name}?")).await?;
+        confirm(&format!("Remove subscription {name}?")).await?;
     }
     let skips = client.remove(&name).await?;
     let more = match skips {

@@ -2,9 +2,7 @@
 //!
 //! What a command is about to do goes to standard error, and its result to standard output.
 
-use std::io::{self, IsTerminal, Write};
-
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use pyramid_protocol::limits::SKIP_REASON_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use pyramid_protocol::{PositionToken, StreamName};
@@ -16,7 +14,7 @@ use super::model::{Change, Skip, StreamProgress, Subscription, argument, is_new_
 use super::record::{self, RecordLookup, StreamRange};
 use super::status::STREAM_ROWS_MAX;
 use crate::backend::BackendArgs;
-use crate::output::{Output, escape_for_terminal, pluralize, print_notice};
+use crate::output::{Output, confirm, escape_for_terminal, pluralize, print_notice};
 
 /// The arguments that select a stream of a subscription.
 #[derive(Debug, clap::Args)]
@@ -404,21 +402,6 @@ fn move_consequence(from: pb::Position, to: pb::Position) -> String {
         (Some(0), false) | (None, _) => lost.to_owned(),
     };
     format!("The application continues at offset {start}. It {effect}.")
-}
-
-/// Fails unless the user answers yes on a terminal.
-pub(super) async fn confirm(question: &str) -> anyhow::Result<()> {
-    ensure!(
-        io::stdin().is_terminal(),
-        "nothing was changed; pass --yes to confirm, because standard input is not a terminal"
-    );
-    let question = escape_for_terminal(question);
-    write!(io::stderr(), "{question} [y/N] ").context("ask for confirmation")?;
-    let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await?;
-    let answer = answer.context("read the answer")?.unwrap_or_default();
-    let is_yes = ["y", "yes"].iter().any(|yes| answer.trim().eq_ignore_ascii_case(yes));
-    ensure!(is_yes, "not confirmed; nothing was changed");
-    Ok(())
 }
 
 #[cfg(test)]
