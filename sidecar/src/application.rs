@@ -156,7 +156,7 @@ impl ApplicationClient {
     }
 
     /// Makes the pushes count against a limit that is shared with other applications.
-    pub(crate) fn sharing(self, in_flight: InFlightBytes) -> Self {
+    pub(crate) fn with_shared_limit(self, in_flight: InFlightBytes) -> Self {
         Self { in_flight, ..self }
     }
 

@@ -14,7 +14,7 @@ use crate::application::http::interpret;
 use crate::halt_message::{HaltContext, MESSAGE_BYTES_MAX, halt_message};
 use crate::local::http::{append_options, body};
 use crate::negotiation::{HaltReason, PushAction, PushSummary, next_step};
-use crate::status::StreamKey;
+use crate::status::SubscribedStream;
 
 /// A fuzz target. It accepts any bytes and panics if they expose a bug.
 pub type FuzzTarget = fn(&[u8]);
@@ -94,7 +94,7 @@ fn push_result(mut bytes: &[u8]) {
         Ok(PushAction::Rejected { offset, reason }) => {
             assert!(offset == base.offset && offset < next.offset, "not the first pushed record");
             let Ok(stream) = "a".parse() else { return };
-            let key = StreamKey { subscription: "s".into(), stream };
+            let key = SubscribedStream { subscription: "s".into(), stream };
             let halt = HaltReason::Rejected { offset, reason, not_parked: None };
             let message = halt_message(&key, &halt, &HaltContext::default());
             assert!(message.len() <= MESSAGE_BYTES_MAX, "the halt message is too long");

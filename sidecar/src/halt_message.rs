@@ -5,7 +5,7 @@ use pyramid_runtime::text::truncate;
 use pyramid_telemetry::terminal::shell_quote;
 
 use crate::negotiation::{HaltReason, StreamView};
-use crate::status::StreamKey;
+use crate::status::SubscribedStream;
 
 /// The part of a report's message that the Writer keeps. The cause is shortened so that the
 /// commands at the end fit.
@@ -24,7 +24,11 @@ pub(crate) struct HaltContext {
 }
 
 /// Returns the message for a halt, of at most [`MESSAGE_BYTES_MAX`] bytes.
-pub(crate) fn halt_message(key: &StreamKey, halt: &HaltReason, context: &HaltContext) -> String {
+pub(crate) fn halt_message(
+    key: &SubscribedStream,
+    halt: &HaltReason,
+    context: &HaltContext,
+) -> String {
     let mut commands = advice(&key.subscription, key.stream.as_str(), halt, context.stream);
     if commands.len() > MESSAGE_BYTES_MAX - CAUSE_BYTES_MIN {
         commands = advice("NAME", "STREAM", halt, context.stream);
@@ -107,7 +111,8 @@ mod tests {
     use crate::parking::NotParked;
 
     fn message(subscription: &str, stream: &str, halt: &HaltReason) -> String {
-        let key = StreamKey { subscription: subscription.into(), stream: stream.parse().unwrap() };
+        let key =
+            SubscribedStream { subscription: subscription.into(), stream: stream.parse().unwrap() };
         let (first_offset, next_offset) = (Offset::new(5), Offset::new(20));
         let stream_id = StreamId::new(8).unwrap();
         let stream = Some(StreamView { stream_id, epoch: 2, first_offset, next_offset });

@@ -6,7 +6,7 @@
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use pyramid_protocol::{Position, PositionToken, Records};
 
-use crate::status::StreamKey;
+use crate::status::SubscribedStream;
 
 /// The header with a parked record's source position. It also marks the record as a copy.
 const POSITION_HEADER: &str = "parked-position";
@@ -43,7 +43,7 @@ pub(crate) enum NotParked {
 /// A record that the application has rejected.
 #[derive(Clone, Debug)]
 pub(crate) struct RejectedRecord<'a> {
-    pub(crate) key: &'a StreamKey,
+    pub(crate) key: &'a SubscribedStream,
     pub(crate) at: Position,
     pub(crate) record: pb::Record,
     pub(crate) reason: &'a str,
@@ -188,7 +188,7 @@ mod tests {
     /// Returns the size of the encoded copy.
     fn park(record: pb::Record, in_a_row: u32) -> Result<usize, NotParked> {
         let target = ParkingTarget { stream: "p".to_owned(), in_a_row_max: 3, refusal: None };
-        let key = StreamKey { subscription: "s".into(), stream: "a".parse().unwrap() };
+        let key = SubscribedStream { subscription: "s".into(), stream: "a".parse().unwrap() };
         let rejected = RejectedRecord { key: &key, at: at(4), record, reason: "poison" };
         // The record is preceded by a tag and a length, which takes three bytes if it is large.
         target.request(rejected, in_a_row).map(|request| request.records.len() - 4)

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 /// Identifies a stream within a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct StreamKey {
+pub(crate) struct SubscribedStream {
     pub(crate) subscription: Arc<str>,
     pub(crate) stream: StreamName,
 }
@@ -73,13 +73,13 @@ pub(crate) struct StatusBoard(Arc<BoardInner>);
 
 #[derive(Debug)]
 struct BoardInner {
-    statuses: Mutex<BTreeMap<StreamKey, PushStatus>>,
+    statuses: Mutex<BTreeMap<SubscribedStream, PushStatus>>,
     /// A counter that increases with every status change.
     version: watch::Sender<u64>,
     /// The attachment state of each subscription. The set of subscriptions is fixed.
     links: BTreeMap<Arc<str>, AttachmentState>,
     /// The streams that have caught up at least once.
-    caught_up: Mutex<BTreeSet<StreamKey>>,
+    caught_up: Mutex<BTreeSet<SubscribedStream>>,
 }
 
 impl StatusBoard {
@@ -96,7 +96,11 @@ impl StatusBoard {
     }
 
     /// Updates the status of a stream, adding it if necessary. Returns whether the status changed.
-    pub(crate) fn update(&self, key: &StreamKey, change: impl FnOnce(&mut PushStatus)) -> bool {
+    pub(crate) fn update(
+        &self,
+        key: &SubscribedStream,
+        change: impl FnOnce(&mut PushStatus),
+    ) -> bool {
         let mut statuses = self.0.statuses.lock();
         let status = statuses.entry(key.clone()).or_default();
         let before = status.clone();
@@ -114,7 +118,7 @@ impl StatusBoard {
         true
     }
 
-    pub(crate) fn remove(&self, key: &StreamKey) {
+    pub(crate) fn remove(&self, key: &SubscribedStream) {
         self.0.statuses.lock().remove(key);
         self.0.version.send_modify(|version| *version += 1);
     }
@@ -166,7 +170,7 @@ impl StatusBoard {
     }
 
     /// Returns the last failed push of each stream that has had no record accepted since.
-    pub(crate) fn failed_pushes(&self) -> Vec<(StreamKey, FailedPush)> {
+    pub(crate) fn failed_pushes(&self) -> Vec<(SubscribedStream, FailedPush)> {
         self.0
             .statuses
             .lock()
@@ -209,7 +213,7 @@ impl StatusBoard {
     }
 
     /// Records that a stream has caught up.
-    pub(crate) fn mark_caught_up(&self, key: &StreamKey) {
+    pub(crate) fn mark_caught_up(&self, key: &SubscribedStream) {
         let mut caught_up = self.0.caught_up.lock();
         if !caught_up.contains(key) {
             caught_up.insert(key.clone());
@@ -244,7 +248,7 @@ impl StatusBoard {
     pub(crate) fn count_lagging(&self) -> (usize, usize) {
         let statuses = self.0.statuses.lock();
         let caught_up = self.0.caught_up.lock();
-        let is_lagging = |(key, status): &(&StreamKey, &PushStatus)| {
+        let is_lagging = |(key, status): &(&SubscribedStream, &PushStatus)| {
             status.state != PushState::Standby && !caught_up.contains(*key)
         };
         let lagging = statuses.iter().filter(is_lagging).count();
@@ -308,7 +312,7 @@ impl Drop for AttachGuard {
     }
 }
 
-fn report(key: &StreamKey, status: &PushStatus) -> pb::StreamReport {
+fn report(key: &SubscribedStream, status: &PushStatus) -> pb::StreamReport {
     let retrying = status.retrying_since.map(|since| since.elapsed());
     pb::StreamReport {
         stream: key.stream.to_string(),
@@ -330,7 +334,7 @@ mod tests {
     async fn report_includes_the_retry_duration() {
         let subscription: Arc<str> = "s".into();
         let board = StatusBoard::new([Arc::clone(&subscription)]);
-        let key = StreamKey { subscription, stream: "a".parse().unwrap() };
+        let key = SubscribedStream { subscription, stream: "a".parse().unwrap() };
         let mut retrying = Vec::new();
         for (state, push_records) in [
             (PushState::Pushing, 8),

@@ -33,7 +33,7 @@ use crate::push_size::PushSize;
 use crate::retry_delays::RetryDelays;
 use crate::settings::StreamSettings;
 use crate::source::{PushContent, ReadContext, StreamSource};
-use crate::status::{FailedPush, StatusBoard, StreamKey};
+use crate::status::{FailedPush, StatusBoard, SubscribedStream};
 
 /// The number of consecutive failures after which the read-ahead buffer is released for other
 /// streams. It is refilled when the application recovers.
@@ -59,7 +59,7 @@ pub(crate) struct WorkerContext {
 /// Pushes one stream.
 pub(crate) struct StreamWorker {
     shared: WorkerContext,
-    key: StreamKey,
+    key: SubscribedStream,
     application: ApplicationClient,
     settings: watch::Receiver<Arc<StreamSettings>>,
     lease: watch::Receiver<Lease>,
@@ -102,7 +102,7 @@ enum PushResult {
 impl StreamWorker {
     pub(crate) fn new(
         shared: WorkerContext,
-        key: StreamKey,
+        key: SubscribedStream,
         application: ApplicationClient,
         settings: watch::Receiver<Arc<StreamSettings>>,
         lease: watch::Receiver<Lease>,

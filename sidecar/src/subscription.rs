@@ -25,7 +25,7 @@ use crate::push_size::InFlightBytes;
 use crate::routes::{DeliveryRoute, Routes};
 use crate::settings::StreamSettings;
 use crate::source::ReadContext;
-use crate::status::{StatusBoard, StreamKey};
+use crate::status::{StatusBoard, SubscribedStream};
 use crate::stream_worker::{StreamWorker, WorkerContext};
 
 /// The number of records that a subscription parks at the same time. Each is copied outside the
@@ -106,7 +106,7 @@ impl SubscriptionTask {
         let DeliveryRoute { upstream, application } = delivery;
         let application = ApplicationClient::new(Arc::clone(&self.connect), application)
             .map_err(|_invalid| Error::Application { address: application.to_string() })?
-            .sharing(self.in_flight.clone());
+            .with_shared_limit(self.in_flight.clone());
         let (assignment, assigned) = watch::channel(None);
         let attachment = AttachmentTask {
             client: upstream.client.clone(),
@@ -281,7 +281,7 @@ impl WorkerSet {
         });
     }
 
-    fn key(&self, stream: &StreamName) -> StreamKey {
-        StreamKey { subscription: Arc::clone(&self.subscription), stream: stream.clone() }
+    fn key(&self, stream: &StreamName) -> SubscribedStream {
+        SubscribedStream { subscription: Arc::clone(&self.subscription), stream: stream.clone() }
     }
 }

@@ -224,7 +224,8 @@ impl ReadDriver {
                 }
                 ReadCallOutcome::Refused(refusal) => {
                     if is_foreign(&refusal) {
-                        // The caller's epoch may be right too, so its next read starts elsewhere.
+                        // The caller's epoch is wrong, or is newer than this replica's because a
+                        // recovery replaced its Writer. Switch replicas for the next read.
                         writer.report_failure(&Refusal::new(Reason::Unavailable, ""));
                     }
                     // The reader may have been dropped.

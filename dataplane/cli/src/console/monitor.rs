@@ -240,7 +240,7 @@ impl Monitor {
             "age_ms": millis(list.listed_at.elapsed()),
             "count": list.streams.len(),
             "rate": list.streams.iter().map(|(_, rate)| *rate).sum::<Option<f64>>(),
-            "bytes": infos().map(size).fold(0, u64::saturating_add),
+            "bytes": infos().map(stream_bytes).fold(0, u64::saturating_add),
             "recovery_point_ms": infos().map(|it| it.recovery_point_ms).filter(|it| *it > 0).min(),
             "notes": list.notes.iter().take(PAGE_LEN).collect::<Vec<_>>(),
         }))
@@ -256,7 +256,7 @@ impl Monitor {
         json!({
             "info": to_json(info),
             "rate": rate,
-            "bytes": size(info),
+            "bytes": stream_bytes(info),
             "compression": compression,
             "retention": retention_text(&info.settings.unwrap_or_default()),
         })
@@ -290,7 +290,8 @@ async fn latest<T: Clone>(samples: &watch::Sender<Option<T>>) -> Option<T> {
     samples.subscribe().wait_for(Option::is_some).await.ok()?.clone()
 }
 
-fn size(info: &pb::StreamInfo) -> u64 {
+/// Returns the size of the chunks plus that of the records that are not shipped yet.
+fn stream_bytes(info: &pb::StreamInfo) -> u64 {
     info.chunk_bytes.saturating_add(info.live_bytes)
 }
 
@@ -342,7 +343,7 @@ impl StreamList {
                 // The bits of floats that are not negative sort as their values do.
                 SortKey::Rate => rate.unwrap_or(0.0).to_bits(),
                 SortKey::Records => info.next_offset.saturating_sub(info.first_offset),
-                SortKey::Size => size(info),
+                SortKey::Size => stream_bytes(info),
                 SortKey::Recent => info.last_time_ms,
             })
         });

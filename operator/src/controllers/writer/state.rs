@@ -481,7 +481,8 @@ impl<'a> Member<'a> {
         self.peer.is_none()
     }
 
-    /// Returns the member's own response.
+    /// Returns the `GetInfo` response of the member's replica, or `None` if the replica did not
+    /// respond or has another member's volume.
     pub(crate) fn info(&self) -> Option<&'a pb::GetInfoResponse> {
         self.slot.filter(|_| self.is_present)?.info.as_ref()
     }

@@ -29,7 +29,7 @@ const ATTRIBUTE_PREFIX: &str = "ce-";
 const CURL_DEFAULT_TYPE: &str = "application/x-www-form-urlencoded";
 
 /// The number of attributes or headers above which they are not even parsed.
-const MEMBERS_MAX: usize = 1_000;
+const FIELDS_MAX: usize = 1_000;
 
 type ParsedRecord = Result<pb::Record, String>;
 
@@ -62,7 +62,7 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Records, Problem
         }
         "application/vnd.pyramid.records+jsonl" if !has_attributes => {
             let record = |line| {
-                check_member_count(line)?;
+                check_field_count(line)?;
                 JsonRecord::parse(line).map_err(|error| error.to_string())
             };
             collect("line", lines(&body).map(|(number, line)| (number, record(line))), &shared)
@@ -162,10 +162,10 @@ fn event_batch(body: &[u8]) -> Result<Vec<&RawValue>, Problem> {
 
 /// Refuses an object with far more attributes or headers than a record can have, before they take
 /// twenty times the memory of their text.
-fn check_member_count(json: &[u8]) -> Result<(), String> {
-    struct MemberCounter;
+fn check_field_count(json: &[u8]) -> Result<(), String> {
+    struct FieldCounter;
 
-    impl<'de> Visitor<'de> for MemberCounter {
+    impl<'de> Visitor<'de> for FieldCounter {
         type Value = usize;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -182,16 +182,16 @@ fn check_member_count(json: &[u8]) -> Result<(), String> {
         }
     }
 
-    let count = serde_json::Deserializer::from_slice(json).deserialize_map(MemberCounter);
+    let count = serde_json::Deserializer::from_slice(json).deserialize_map(FieldCounter);
     match count.map_err(|error| error.to_string())? {
-        0..=MEMBERS_MAX => Ok(()),
-        _ => Err(format!("it has more than {MEMBERS_MAX} attributes or headers")),
+        0..=FIELDS_MAX => Ok(()),
+        _ => Err(format!("it has more than {FIELDS_MAX} attributes or headers")),
     }
 }
 
 /// Parses the JSON event format of CloudEvents 1.0. JSON data keeps its exact bytes.
 fn structured_event(json: &[u8]) -> ParsedRecord {
-    check_member_count(json)?;
+    check_field_count(json)?;
     let mut fields: BTreeMap<String, &RawValue> =
         serde_json::from_slice(json).map_err(|error| error.to_string())?;
     let data = fields.remove("data");
@@ -337,12 +337,12 @@ mod tests {
     }
 
     #[test]
-    fn members_are_counted_before_they_are_parsed() {
-        for (extra, is_allowed) in [(MEMBERS_MAX - 1, true), (MEMBERS_MAX, false)] {
+    fn fields_are_counted_before_they_are_parsed() {
+        for (extra, is_allowed) in [(FIELDS_MAX - 1, true), (FIELDS_MAX, false)] {
             let attributes = format!("{{{}\"a\":1}}", "\"a\":1,".repeat(extra));
             let headers = format!("{{\"headers\":[{}1]}}", "1,".repeat(extra));
             for json in [attributes, headers] {
-                assert_eq!(check_member_count(json.as_bytes()).is_ok(), is_allowed);
+                assert_eq!(check_field_count(json.as_bytes()).is_ok(), is_allowed);
             }
         }
     }
