@@ -2,7 +2,11 @@
 
 mod bootstrap;
 mod cache;
+#[cfg(test)]
+mod fixture;
+mod orphans;
 mod pause;
+mod poll;
 mod reconcile_loop;
 mod resolve;
 mod stats;
@@ -14,6 +18,7 @@ pub(crate) mod writer;
 use std::sync::Arc;
 
 use futures::FutureExt;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -65,7 +70,10 @@ async fn run_cached(
     tasks.spawn(stream::run(Arc::clone(&cache), stop()));
     tasks.spawn(subscription::run(Arc::clone(&cache), stop()));
     tasks.spawn(bootstrap::run(Arc::clone(&cache), stop()));
-    tasks.spawn(stats::run(Arc::clone(&cache), stop()));
+    tasks.spawn(orphans::run(Arc::clone(&cache), stop()));
+    let (report_sender, reports) = watch::channel(Arc::default());
+    tasks.spawn(poll::run(Arc::clone(&cache), report_sender, stop()));
+    tasks.spawn(stats::run(Arc::clone(&cache), reports, stop()));
     // Stop everything when one task exits, because a missing controller would go unnoticed.
     while let Some(ended) = tasks.join_next().await {
         if let Err(error) = ended {

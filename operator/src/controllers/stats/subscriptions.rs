@@ -29,10 +29,10 @@ const REPORT_AGE_MAX: Duration = Duration::from_secs(60);
 const BACKLOG_TURN: Duration = Duration::from_secs(5);
 
 /// The report of each Writer, or `None` if it did not respond.
-pub(super) type WriterReports = BTreeMap<WriterName, Option<Arc<WriterReport>>>;
+pub(crate) type WriterReports = BTreeMap<WriterName, Option<Arc<WriterReport>>>;
 
 /// The statistics of one Writer's subscriptions.
-pub(super) struct WriterReport {
+pub(crate) struct WriterReport {
     requested_at: Instant,
     by_uid: HashMap<String, SubscriptionReport>,
 }
@@ -48,7 +48,7 @@ impl WriterReport {
         Self { requested_at: Instant::now(), by_uid: HashMap::new() }
     }
 
-    pub(super) async fn fetch(cache: &Cache, leader: &ReplicaClient) -> Result<Self, AdminError> {
+    pub(crate) async fn fetch(cache: &Cache, leader: &ReplicaClient) -> Result<Self, AdminError> {
         let mut report = Self::new();
         leader.list_subscription_stats(|stats| report.add(cache, stats)).await?;
         Ok(report)
@@ -192,8 +192,8 @@ mod tests {
     use super::*;
     use crate::context::Context;
     use crate::controllers::cache::ReflectorStores;
+    use crate::controllers::fixture::{object, store};
     use crate::controllers::stats::delivery::tests::{halted, idle, lagging};
-    use crate::controllers::stats::tests::{object, store};
     use crate::settings::Settings;
 
     /// Returns a Subscription of generation 1 to shop/orders, whose status shows `stats`.
