@@ -205,7 +205,7 @@ def measure_slow(tools, arguments):
 
         def replay(name):
             start = time.monotonic()
-            assert writer.stream("read", name, "--object-store-http").count(b"\n") == seals
+            assert writer.stream("read", name, "--store-http").count(b"\n") == seals
             return time.monotonic() - start
 
         for seals in range(step, arguments.seals + 1, step):

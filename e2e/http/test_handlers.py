@@ -121,7 +121,7 @@ class Handlers(TestCase):
             server.handle_error = lambda *_: None  # Cancelled pushes cause errors.
             threading.Thread(target=server.serve_forever).start()
             try:
-                results = self.results("--bad-record=bad", "--count", "curl -s 127.0.0.1:8081")
+                results = self.results("--bad-record=bad", "--count-command", "curl -s 127.0.0.1:8081")
             finally:
                 server.shutdown()
         return [rule for rule, result in results.items() if result == "FAIL"]

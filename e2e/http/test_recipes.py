@@ -80,7 +80,7 @@ class Recipes(TestCase):
         self.assertEqual(set(self.values("parked")), {"bad"})
         count = f"""{sys.executable} -c 'import os, psycopg; db = psycopg.connect(os.environ["DATABASE_URL"])
 print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
-        self.pyramid("test-app", "http://127.0.0.1:8081/", "--record", '{"customer":"a","cents":1}', "--count", count,
+        self.pyramid("test-app", "http://127.0.0.1:8081/", "--record", '{"customer":"a","cents":1}', "--count-command", count,
                      "--bad-record", '{"customer":"a","cents":1e30}')
 
     def test_outbox(self):

@@ -105,7 +105,7 @@ def start_dev(run, programs):
               "--listen", f"{LOOPBACK}:0", "--admin-listen", f"{LOOPBACK}:0", "--local-listen", f"{LOOPBACK}:0",
               "--subscribe", f"orders={port}", "--chunk-age-ms", 1000)
     dev = json.loads(run.line("dev"))
-    run.start("producer", programs / "orders", "produce", "--endpoint", f"http://{dev['local']}", "--rate", 100)
+    run.start("producer", programs / "orders", "produce", "--pusher", f"http://{dev['local']}", "--rate", 100)
     # Produce a refusal too.
     run.start("refused", "/bin/sh", "-c", f"while sleep 1; do {programs}/pyramid stream info none; done",
               PYRAMID_DATA_DIR="data", PATH="/usr/bin:/bin")
@@ -148,8 +148,8 @@ def start_operator(run, programs):
     settings.write_text(output(*kubectl, "get", "configmap", "pyramid-operator", "--namespace", NAMESPACE,
                                "--output", r"jsonpath={.data.settings\.yaml}"))
     output(*kubectl, "apply", "-f", EXAMPLES / "stream.yaml", "-f", EXAMPLES / "subscription.yaml")
-    run.start("operator", programs / "pyramid-operator", "--settings", settings, "--namespace", NAMESPACE,
-              "--pod", "pyramid-operator-0", "--identity", run.directory / "identity", "--ops-listen", ops,
+    run.start("operator", programs / "pyramid-operator", "--settings", settings, "--pod-namespace", NAMESPACE,
+              "--pod-name", "pyramid-operator-0", "--identity-dir", run.directory / "identity", "--ops-listen", ops,
               "--webhook-listen", f"{LOOPBACK}:0", "--issuer-listen", f"{LOOPBACK}:0", KUBECONFIG=str(config))
     run.until("the operator is ready", lambda: get(ops, "/readyz"))
     return ops
@@ -240,7 +240,7 @@ def scale_from_zero(run, programs, dev, prometheus):
     expect(1, alerts)
     run.start("pusher", programs / "pyramid-pusher", "--writer", dev["writer"], "--tls", "keda",
               "--subscriptions", name, "--app-port", run.line("application").strip().rsplit(":")[-1],
-              "--local", f"{LOOPBACK}:0", "--ops-listen", f"{LOOPBACK}:0", "--chunk-directory", "data/objects")
+              "--local-listen", f"{LOOPBACK}:0", "--ops-listen", f"{LOOPBACK}:0", "--chunk-directory", "data/objects")
     expect(0, set())
     pusher = run.processes.pop()
     pusher.terminate()

@@ -209,7 +209,7 @@ pub struct CallArgs {
     bootstrap_dir: BootstrapDir,
     /// Directory that contains the key, certificate and trust bundle.
     #[arg(long)]
-    identity: PathBuf,
+    identity_dir: PathBuf,
     /// The Writer, as namespace/name.
     #[arg(long, default_value = "pyramid-system/default")]
     writer: String,
@@ -221,7 +221,7 @@ impl CallArgs {
     fn client(&self) -> anyhow::Result<Client> {
         let config = self.bootstrap_dir.config()?;
         let writer = config.writers.get(&self.writer).context("unknown Writer")?;
-        let tls = Tls::open(&self.identity, Arc::new(SystemClock))?;
+        let tls = Tls::open(&self.identity_dir, Arc::new(SystemClock))?;
         let connect = Arc::new(tls.connect(Arc::new(TcpConnect)));
         let addresses = writer.replicas.clone();
         Ok(Client::new(Options { connect, ..Options::tcp(addresses) })?)

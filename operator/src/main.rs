@@ -36,11 +36,11 @@ struct Args {
     #[arg(long, required = true, value_name = "FILE")]
     settings: Option<PathBuf>,
     /// Namespace that the operator runs in.
-    #[arg(long, required = true, env = "PYRAMID_NAMESPACE", value_name = "NAME")]
-    namespace: Option<String>,
+    #[arg(long, required = true, env = "PYRAMID_POD_NAMESPACE", value_name = "NAME")]
+    pod_namespace: Option<String>,
     /// Name of the operator's Pod.
-    #[arg(long, required = true, env = "PYRAMID_POD", value_name = "NAME")]
-    pod: Option<String>,
+    #[arg(long, required = true, env = "PYRAMID_POD_NAME", value_name = "NAME")]
+    pod_name: Option<String>,
     /// Listen address of the admission webhook (HTTPS).
     #[arg(long, default_value = "[::]:10250", value_name = "ADDRESS")]
     webhook_listen: SocketAddr,
@@ -48,11 +48,11 @@ struct Args {
     #[arg(long, default_value = "[::]:8443", value_name = "ADDRESS")]
     issuer_listen: SocketAddr,
     /// Listen address for health probes and metrics (plain HTTP).
-    #[arg(long, default_value = "[::]:8444", value_name = "ADDRESS")]
+    #[arg(long, env = "PYRAMID_OPS_LISTEN", default_value = "[::]:8444", value_name = "ADDRESS")]
     ops_listen: SocketAddr,
     /// Directory for the operator's key and certificate; should be memory-backed.
-    #[arg(long, default_value = "/var/run/pyramid/identity", value_name = "DIRECTORY")]
-    identity: PathBuf,
+    #[arg(long, default_value = "/var/run/pyramid/identity", value_name = "DIR")]
+    identity_dir: PathBuf,
     #[command(flatten)]
     logs: logs::Args,
 }
@@ -67,12 +67,12 @@ fn main() -> ExitCode {
     let Args {
         command,
         settings,
-        namespace,
-        pod,
+        pod_namespace,
+        pod_name,
         webhook_listen,
         issuer_listen,
         ops_listen,
-        identity,
+        identity_dir: identity,
         logs: logs::Args { log, log_format },
     } = Args::parse();
     if let Err(error) = logs::init(&log, log_format) {
@@ -86,7 +86,7 @@ fn main() -> ExitCode {
             Err(error) => report_error(&error),
         };
     }
-    let (Some(settings), Some(namespace), Some(pod)) = (settings, namespace, pod) else {
+    let (Some(settings), Some(namespace), Some(pod)) = (settings, pod_namespace, pod_name) else {
         // This is unreachable, because clap requires these arguments unless a subcommand is given.
         Args::command().error(ErrorKind::MissingRequiredArgument, "--settings").exit()
     };

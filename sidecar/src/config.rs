@@ -63,13 +63,18 @@ pub struct Args {
 
     /// Name that identifies this pusher within its subscriptions. Of several pushers with one name,
     /// the status shows only the newest. Defaults to a random name.
-    #[arg(long, env = "PYRAMID_POD", value_name = "NAME")]
-    pod: Option<String>,
+    #[arg(long, env = "PYRAMID_POD_NAME", value_name = "NAME")]
+    pod_name: Option<String>,
 
     /// Loopback address on which the pusher serves appends and reads for the application. Port 0
     /// selects a free port.
-    #[arg(long, env = "PYRAMID_LOCAL", default_value = "127.0.0.1:7410", value_name = "ADDRESS")]
-    local: SocketAddr,
+    #[arg(
+        long,
+        env = "PYRAMID_LOCAL_LISTEN",
+        default_value = "127.0.0.1:7410",
+        value_name = "ADDRESS"
+    )]
+    local_listen: SocketAddr,
 
     /// Address for health checks and metrics, over plain HTTP without authentication. Port 0
     /// selects a free port.
@@ -95,13 +100,13 @@ pub struct Args {
     tls: Option<PathBuf>,
 
     /// PEM file with the CAs to trust for the object store. Defaults to the system's CAs.
-    #[arg(long, env = "PYRAMID_OBJECT_STORE_CA", value_name = "FILE")]
-    object_store_ca: Option<PathBuf>,
+    #[arg(long, env = "PYRAMID_STORE_CA", value_name = "FILE")]
+    store_ca: Option<PathBuf>,
 
     /// Allow fetching chunks over plain HTTP, from an object store without TLS. Chunks are still
     /// encrypted and verified.
-    #[arg(long, env = "PYRAMID_OBJECT_STORE_HTTP")]
-    object_store_http: bool,
+    #[arg(long, env = "PYRAMID_STORE_HTTP")]
+    store_http: bool,
 
     /// Timeout for one push in milliseconds, unless the subscription sets one. If a single record
     /// keeps timing out, the timeout is increased, up to 5 minutes.
@@ -238,14 +243,14 @@ impl TryFrom<Args> for Config {
         Ok(Self {
             writers: args.writer,
             subscriptions,
-            pod: args.pod.unwrap_or_else(random_pod_name),
-            local: Some(args.local),
+            pod: args.pod_name.unwrap_or_else(random_pod_name),
+            local: Some(args.local_listen),
             ops: Some(args.ops_listen),
             readiness: args.readiness,
             chunk_directory: args.chunk_directory,
             tls: args.tls,
-            object_store_ca: args.object_store_ca,
-            object_store_http: args.object_store_http,
+            object_store_ca: args.store_ca,
+            object_store_http: args.store_http,
             pushes_max,
             timing: Timing { push_timeout, ..Timing::DEFAULT },
         })
@@ -280,8 +285,14 @@ mod tests {
     }
 
     fn config(subscriptions: &str) -> Result<Config, Error> {
-        let flags =
-            ["pusher", "--writer", "a:1,b:2", "--pod=pusher", "--subscriptions", subscriptions];
+        let flags = [
+            "pusher",
+            "--writer",
+            "a:1,b:2",
+            "--pod-name=pusher",
+            "--subscriptions",
+            subscriptions,
+        ];
         Config::try_from(Command::try_parse_from(flags).unwrap().args)
     }
 

@@ -23,7 +23,7 @@ pub enum Error {
     )]
     NoTls { address: String },
     /// The CA file for the object store is invalid.
-    #[error("load the --object-store-ca file")]
+    #[error("load the --store-ca file")]
     ObjectStoreCa(#[source] TrustError),
     /// An application's address is invalid.
     #[error("invalid application address {address:?}")]

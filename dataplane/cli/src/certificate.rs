@@ -45,7 +45,7 @@ cannot be decrypted without it. Client certificates are valid for 90 days. Runni
 again renews those that are older than 45 days, and keeps the CA and the key file.")]
 pub(crate) struct InitArgs {
     /// Directory for the CA, the certificates and the key file. Created if it does not exist.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, env = "PYRAMID_DATA_DIR", value_name = "DIR")]
     data_dir: PathBuf,
 }
 

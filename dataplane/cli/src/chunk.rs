@@ -26,7 +26,7 @@ Examples:
   pyramid chunk inspect CHUNK.pyc              # Show header and frames; needs no key
   pyramid chunk inspect CHUNK.pyc --kek-file .pyramid/kek
                                                # Verify every byte
-  pyramid chunk inspect CHUNK.pyc --kek-file .pyramid/kek --records")]
+  pyramid chunk inspect CHUNK.pyc --kek-file .pyramid/kek --print-records")]
 pub(crate) struct InspectArgs {
     /// Path of the chunk file (.pyc).
     #[arg(value_name = "FILE")]
@@ -43,13 +43,13 @@ pub(crate) struct InspectArgs {
 
     /// Print the records instead of the header.
     #[arg(long, requires = "kek_file")]
-    records: bool,
+    print_records: bool,
 }
 
 /// Inspects the chunk. Fails if it is invalid or damaged, or if its keys are missing.
 pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result<()> {
     let Command::Inspect(args) = command;
-    let InspectArgs { file, kek_file, key_object, records } = args;
+    let InspectArgs { file, kek_file, key_object, print_records } = args;
     let bytes = fs::read(&file).with_context(|| format!("read {}", file.display()))?;
     let name = file.display().to_string();
     let outline = outline(&name, &bytes).ok().with_context(|| {
@@ -78,7 +78,7 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
     };
     let stream = open_key(&candidates, &outline.header, &keks)?;
     let verified = verify(&name, &bytes, &outline, &stream)?;
-    if records {
+    if print_records {
         for batch in &verified.batches {
             for record in batch.iter() {
                 let (offset, record) = record?;

@@ -94,21 +94,20 @@ pub(crate) struct Args {
 pub(crate) struct ChunkArgs {
     /// PEM file with the CA certificates of the object store. Default: the CA file that `pyramid
     /// dev` uses, or the system trust store.
-    #[arg(long, env = "PYRAMID_OBJECT_STORE_CA", value_name = "FILE")]
-    object_store_ca: Option<PathBuf>,
+    #[arg(long, env = "PYRAMID_STORE_CA", value_name = "FILE")]
+    store_ca: Option<PathBuf>,
 
     /// Allow fetching chunks over plain HTTP. Chunks are still encrypted and verified. Enabled
     /// automatically if `pyramid dev` uses an HTTP endpoint.
-    #[arg(long, env = "PYRAMID_OBJECT_STORE_HTTP")]
-    object_store_http: bool,
+    #[arg(long, env = "PYRAMID_STORE_HTTP")]
+    store_http: bool,
 }
 
 impl ChunkArgs {
     fn settings(self, dev: Option<&DevInfo>) -> HttpSettings {
         HttpSettings {
-            ca_file: self.object_store_ca.or_else(|| dev?.object_store_ca.clone()),
-            allows_plain_http: self.object_store_http
-                || dev.is_some_and(|dev| dev.object_store_http),
+            ca_file: self.store_ca.or_else(|| dev?.object_store_ca.clone()),
+            allows_plain_http: self.store_http || dev.is_some_and(|dev| dev.object_store_http),
         }
     }
 }
@@ -399,7 +398,7 @@ impl WriterTarget {
         match Fetcher::new().with_http(settings) {
             // Without a system trust store, the Writer sends the records instead.
             Err(_) if !is_named => Ok(Fetcher::new()),
-            fetcher => fetcher.context("--object-store-ca"),
+            fetcher => fetcher.context("--store-ca"),
         }
     }
 
@@ -766,8 +765,8 @@ mod tests {
             kek_file: PathBuf::new(),
         };
         let flags = |ca: Option<&str>, http| ChunkArgs {
-            object_store_ca: ca.map(PathBuf::from),
-            object_store_http: http,
+            store_ca: ca.map(PathBuf::from),
+            store_http: http,
         };
         let dev_with_ca = Some(dev(Some("dev.pem"), false));
         for (flags, dev, ca, http) in [
@@ -788,12 +787,9 @@ mod tests {
         let target = WriterTarget::plain(Vec::new());
         assert!(target.fetcher(ChunkArgs::default()).is_ok());
         let dir = tempfile::tempdir().unwrap();
-        let missing = ChunkArgs {
-            object_store_ca: Some(dir.path().join("ca.pem")),
-            object_store_http: false,
-        };
+        let missing = ChunkArgs { store_ca: Some(dir.path().join("ca.pem")), store_http: false };
         let error = format!("{:#}", target.fetcher(missing).unwrap_err());
-        assert!(error.starts_with("--object-store-ca: "), "{error}");
+        assert!(error.starts_with("--store-ca: "), "{error}");
     }
 
     #[test]

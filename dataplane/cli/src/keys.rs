@@ -68,7 +68,7 @@ When the rotation is complete, nothing in the object store depends on the older 
 Existing chunks are not rewritten. An old key and a copy of an old key object still decrypt them.")]
 struct RotateArgs {
     /// Local path of the Writer's key file. Default: the key file of `pyramid dev`.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
     kek_file: Option<PathBuf>,
 
     /// Return immediately instead of waiting for the rotation to complete.

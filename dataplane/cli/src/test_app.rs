@@ -56,7 +56,7 @@ pub(crate) struct Args {
     import: bool,
 
     /// Value of a record that the application rejects or fails on.
-    #[arg(long, value_name = "VALUE", requires = "count")]
+    #[arg(long, value_name = "VALUE", requires = "count_command")]
     bad_record: Option<String>,
 
     /// Shell command that kills the application and starts it again. It must not return before the
@@ -67,7 +67,7 @@ pub(crate) struct Args {
     /// Shell command that prints how many records the application has applied in total. With it,
     /// each rule also checks the effects, and not only the responses.
     #[arg(long, value_name = "COMMAND")]
-    count: Option<String>,
+    count_command: Option<String>,
 
     /// Start of the stream names, for a handler that looks at them.
     #[arg(long, value_name = "TEXT", default_value = "test-app")]
@@ -115,9 +115,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         "Not visible from outside: effects beyond the database, such as emails; a crash between two \
          commits; and a race between several Pods.",
     );
-    if args.count.is_none() {
+    if args.count_command.is_none() {
         print_notice(
-            "Without --count, it is also not visible whether records were applied at all.",
+            "Without --count-command, it is also not visible whether records were applied at all.",
         );
     }
     ensure!(failed == 0, "{} failed; see docs/push-protocol.md", pluralize(failed, "rule"));
@@ -131,7 +131,7 @@ async fn check(rule: &Rule, probe: &mut Probe, args: &Args) -> Result<Verdict, F
     let accepted = probe.accepted_records - accepted_before;
     match count(args).await?.zip(counted_before).map(|(after, before)| after - before) {
         Some(applied) if applied != i128::from(accepted) => Err(Failure::Broken(format!(
-            "the application accepted {}, but --count changed by {applied}",
+            "the application accepted {}, but --count-command changed by {applied}",
             pluralize(accepted, "record")
         ))),
         Some(_) | None => Ok(verdict),
@@ -139,12 +139,16 @@ async fn check(rule: &Rule, probe: &mut Probe, args: &Args) -> Result<Verdict, F
 }
 
 async fn count(args: &Args) -> anyhow::Result<Option<i128>> {
-    let Some(command) = &args.count else { return Ok(None) };
+    let Some(command) = &args.count_command else { return Ok(None) };
     let ran = shell(command).stdout(Stdio::piped()).spawn()?.wait_with_output().await?;
-    ensure!(ran.status.success(), "the command of --count failed with {}", ran.status);
+    ensure!(ran.status.success(), "--count-command failed with {}", ran.status);
     let text = String::from_utf8_lossy(&ran.stdout);
     let count = text.trim().parse::<u64>().ok();
-    Ok(Some(count.with_context(|| format!("--count printed {text:?} instead of a number"))?.into()))
+    Ok(Some(
+        count
+            .with_context(|| format!("--count-command printed {text:?} instead of a number"))?
+            .into(),
+    ))
 }
 
 fn shell(command: &str) -> Command {

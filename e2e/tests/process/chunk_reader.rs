@@ -43,7 +43,9 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
         let mut of_reader = Command::new(&python);
         of_reader.arg(READER).args(arguments);
         let mut of_command = Command::new(&pyramid);
-        of_command.args(["chunk", "inspect", "--records", "--output", "json"]).args(arguments);
+        of_command
+            .args(["chunk", "inspect", "--print-records", "--output", "json"])
+            .args(arguments);
         let found = run_for_json(&mut of_reader).await.unwrap();
         // `assert_eq` would print records of several hundred kilobytes.
         assert!(found == run_for_json(&mut of_command).await.unwrap(), "records of {path} differ");

@@ -116,7 +116,7 @@ async fn run_test_app(
     let _application = application_spec(command, port, database, dir)?.start().await?;
     let scheme = if command.iter().any(|word| word == "--http") { "http://" } else { "" };
     let mut test = Command::new(program("pyramid")?);
-    test.args(["test-app", &format!("{scheme}127.0.0.1:{port}"), "--count", count]);
+    test.args(["test-app", &format!("{scheme}127.0.0.1:{port}"), "--count-command", count]);
     let report = capture_output(test.args(["--record", "tea", "--record", ""]), None).await?;
     ensure!(
         report.success && report.stdout.matches("PASS").count() == 9,

@@ -17,8 +17,8 @@ wait_for() { until "$@"; do sleep 0.2; done; }
 shows() { pyramid sub status billing | grep -E -- "$1"; }
 start_pusher() {
     pyramid-pusher --writer 127.0.0.1:7400,127.0.0.2:7400,127.0.0.3:7400 --tls tls-billing \
-        --subscriptions billing --pod billing-1 --chunk-directory .pyramid/objects \
-        --local 127.0.0.1:0 --ops-listen 127.0.0.1:0 2>>pusher.log &
+        --subscriptions billing --pod-name billing-1 --chunk-directory .pyramid/objects \
+        --local-listen 127.0.0.1:0 --ops-listen 127.0.0.1:0 2>>pusher.log &
     pusher=$!
 }
 start_application() {

@@ -138,10 +138,10 @@ impl TestEnv {
             let subscription = format!("{subscription}={application}");
             let spec = ProcessSpec::new(name, program("pyramid-pusher")?, "ready ", &dir)
                 .args(["--writer", &writers.join(","), "--subscriptions", &subscription])
-                .flags([("--local", loopback(local)), ("--ops-listen", loopback(0))])
+                .flags([("--local-listen", loopback(local)), ("--ops-listen", loopback(0))])
                 .flags([("--chunk-directory", dir.join("objects").display())])
                 .flags([("--tls", identities.pusher.display())])
-                .args(["--object-store-http"]);
+                .args(["--store-http"]);
             anyhow::Ok(spec.through("env", ALLOCATOR_ENV))
         };
         let (application, target) = application_command(application, pushes_over_http, ports)?;

@@ -106,10 +106,10 @@ impl Installation {
             ProcessSpec::new("pusher", program("pyramid-pusher").unwrap(), "ready ", &self.dir)
                 .args(["--writer", &writer.address().to_string(), "--subscriptions", SUBSCRIPTION])
                 .args(["--ops-listen", "127.0.0.1:0", "--app-port", &port.to_string()])
-                .flags([("--local", format!("127.0.0.1:{}", free_port().unwrap()))]);
+                .flags([("--local-listen", format!("127.0.0.1:{}", free_port().unwrap()))]);
         let spec = match &self.store.options.ca_file {
-            Some(ca) => spec.flags([("--object-store-ca", ca.display())]),
-            None => spec.args(["--object-store-http"]),
+            Some(ca) => spec.flags([("--store-ca", ca.display())]),
+            None => spec.args(["--store-http"]),
         };
         let pusher = self.with_environment(spec).start().await.unwrap();
         let has_all = async || Ok(application.stored.lock().1.len() >= self.values.len());

@@ -156,8 +156,8 @@ async fn replay_bypasses_the_writer() {
     let pusher = ProcessSpec::new("pusher", program("pyramid-pusher").unwrap(), "ready ", &env.dir)
         .args(["--writer", &between.address().to_string(), "--subscriptions", "replay"])
         .args(["--ops-listen", "127.0.0.1:0", "--app-port", &port.to_string()])
-        .flags([("--local", format!("127.0.0.1:{}", free_port().unwrap()))])
-        .flags([("--tls", identities.pusher.display()), ("--object-store-ca", ca.display())]);
+        .flags([("--local-listen", format!("127.0.0.1:{}", free_port().unwrap()))])
+        .flags([("--tls", identities.pusher.display()), ("--store-ca", ca.display())]);
     let stored = store.sent_by_server();
     let start = Instant::now();
     let pusher = pusher.start().await.unwrap();

@@ -67,11 +67,11 @@ spec:
             - --issuer-listen=[::]:{{ int .Values.operator.ports.issuer }}
             - --ops-listen=[::]:{{ int .Values.operator.ports.ops }}
           env:
-            - name: PYRAMID_NAMESPACE
+            - name: PYRAMID_POD_NAMESPACE
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
-            - name: PYRAMID_POD
+            - name: PYRAMID_POD_NAME
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name

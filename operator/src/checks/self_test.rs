@@ -281,8 +281,8 @@ struct IdentityArgs {
     #[arg(long, default_value = "/var/run/pyramid/token/token", value_name = "FILE")]
     token: PathBuf,
     /// Directory for the test's key and certificate; should be memory-backed.
-    #[arg(long, default_value = "/var/run/pyramid/identity", value_name = "DIRECTORY")]
-    identity: PathBuf,
+    #[arg(long, default_value = "/var/run/pyramid/identity", value_name = "DIR")]
+    identity_dir: PathBuf,
 }
 
 impl IdentityArgs {
@@ -315,7 +315,7 @@ impl IdentityArgs {
             connect: Arc::new(TcpConnect),
             clock: Arc::new(SystemClock),
         };
-        let issued = issuer.issue_into(&self.identity, token.trim().to_owned()).await;
+        let issued = issuer.issue_into(&self.identity_dir, token.trim().to_owned()).await;
         issued.map(drop).map_err(|error| error_chain(&error))
     }
 
@@ -328,7 +328,7 @@ impl IdentityArgs {
         let writer = bootstrap.writer_of(stream).and_then(|name| bootstrap.writers.get(name));
         let writer = writer.filter(|writer| !writer.replicas.is_empty());
         let writer = writer.ok_or_else(|| format!("{CONFIG_MAP} lists no Writer for {stream}"))?;
-        let tls = Tls::open(&self.identity, Arc::new(SystemClock));
+        let tls = Tls::open(&self.identity_dir, Arc::new(SystemClock));
         let tls = tls.map_err(|error| error_chain(&error))?;
         let ask = async |address: &String| {
             let channel = net::channel(Arc::new(tls.connect(Arc::new(TcpConnect))), address);

@@ -36,7 +36,7 @@ pub(crate) enum Error {
     #[error("issue the operator's certificate")]
     Issue(#[source] authority::Error),
     /// The directory is not writable. Check the volume mount.
-    #[error("write the operator's certificate to --identity")]
+    #[error("write the operator's certificate to --identity-dir")]
     Write(#[source] io::Error),
     /// The new certificate is unusable, which points to a wrong clock or bundle.
     #[error("load the operator's certificate")]

@@ -34,10 +34,10 @@ impl OperatorProcess<'_> {
         let log = File::create(directory.join("operator.log")).unwrap();
         Command::new(env!("CARGO_BIN_EXE_pyramid-operator"))
             .env("KUBECONFIG", self.kubeconfig)
-            .args(["--namespace", self.namespace, "--pod", "operator-0"])
+            .args(["--pod-namespace", self.namespace, "--pod-name", "operator-0"])
             .args(["--webhook-listen", "127.0.0.1:0", "--issuer-listen", "127.0.0.1:0"])
             .arg(format!("--ops-listen=127.0.0.1:{}", self.ops_port))
-            .arg("--identity")
+            .arg("--identity-dir")
             .arg(directory.join("identity"))
             .arg("--settings")
             .arg(settings)

@@ -88,14 +88,19 @@ impl Installation {
         let script = r#"mount --bind "$0" /etc/hosts && exec "$@""#;
         ProcessSpec::new("operator", find_program("pyramid-operator"), "", &self.directory)
             .args([
-                "--namespace",
+                "--pod-namespace",
                 SYSTEM_NAMESPACE,
-                "--pod=operator-0",
+                "--pod-name=operator-0",
                 "--ops-listen",
                 &self.ops_address,
             ])
             .args(["--webhook-listen=127.0.0.1:0", "--issuer-listen=127.0.0.1:0"])
-            .args(["--identity", &self.path("identity"), "--settings", &self.path("settings.yaml")])
+            .args([
+                "--identity-dir",
+                &self.path("identity"),
+                "--settings",
+                &self.path("settings.yaml"),
+            ])
             .through("env", [format!("KUBECONFIG={}", self.env.server.kubeconfig().display())])
             .through(
                 "unshare",

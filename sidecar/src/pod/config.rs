@@ -30,7 +30,7 @@ pub struct Args {
 
     /// In-memory directory that stores the key, certificate and trust bundle.
     #[arg(long, default_value = "/var/run/pyramid/identity", value_name = "DIR")]
-    identity: PathBuf,
+    identity_dir: PathBuf,
 
     /// Name of the pod.
     #[arg(long, env = "PYRAMID_POD_NAME")]
@@ -190,7 +190,7 @@ impl TryFrom<Args> for Config {
             readiness: args.readiness,
             bootstrap: args.bootstrap,
             token: args.token,
-            identity: args.identity,
+            identity: args.identity_dir,
             pushes_max: DEFAULT_PUSHES_MAX,
             timing,
             pod_timing: Timing::DEFAULT,

@@ -27,7 +27,7 @@ pub(crate) struct UsageError(String);
 #[command(after_help = "\
 Examples:
   pyramid stream read orders                   # Print all records, one per line
-  pyramid stream read orders --from 1000 --to-offset 1010
+  pyramid stream read orders --from-offset 1000 --to-offset 1010
   pyramid stream read orders --from-time 2026-11-24T18:30:00Z --output json
   pyramid stream read orders --from-time 15m --to-time 5m
   pyramid stream read orders --header source=shop --max-records 10
@@ -43,7 +43,7 @@ pub(super) struct ReadArgs {
     /// Start at this offset. Default: the oldest record.
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true,
         conflicts_with_all = ["from_time", "last"])]
-    from: Option<u64>,
+    from_offset: Option<u64>,
 
     /// Start at the first record appended at or after this time. Accepts an age such as 15m, 1h30m
     /// or 2d, an RFC 3339 timestamp, or milliseconds since the Unix epoch.
@@ -122,7 +122,8 @@ pub(super) async fn tail(
 ) -> anyhow::Result<()> {
     let TailArgs { name, last, common } = args;
     let last = Some(last);
-    let args = ReadArgs { name, from: None, from_time: None, last, max_records: None, common };
+    let args =
+        ReadArgs { name, from_offset: None, from_time: None, last, max_records: None, common };
     read(args, backend, output).await
 }
 
@@ -132,11 +133,11 @@ pub(super) async fn read(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     check_usage(&args, &backend)?;
-    let ReadArgs { name, from, from_time, last, max_records, common } = args;
+    let ReadArgs { name, from_offset, from_time, last, max_records, common } = args;
     let CommonArgs { to_offset, to_time, headers, follow, chunks } = common;
     let (target, name) = backend.resolve_stream(name).await?;
     let client = target.client().await?;
-    let start = match (from, from_time) {
+    let start = match (from_offset, from_time) {
         (Some(offset), _) => Start::Offset(Offset::new(offset)),
         (None, Some(time_ms)) => Start::TimeMs(time_ms),
         // A count beyond the stream's length reads all records.
@@ -174,7 +175,7 @@ pub(super) async fn read(
         return Ok(());
     }
     Err(match scanner.next_offset().filter(|_| selection.records_to_skip == 0) {
-        Some(next) => anyhow!("resume with --from {next}").context(InterruptedError),
+        Some(next) => anyhow!("resume with --from-offset {next}").context(InterruptedError),
         None => InterruptedError.into(),
     })
 }
@@ -187,8 +188,8 @@ fn check_usage(args: &ReadArgs, backend: &BackendArgs) -> Result<(), UsageError>
         )));
     }
     let is_reversed = |start: Option<u64>, end| start.zip(end).is_some_and(|(a, b)| a > b);
-    if is_reversed(args.from, args.common.to_offset) {
-        return Err(UsageError("--from is after --to-offset; swap them".to_owned()));
+    if is_reversed(args.from_offset, args.common.to_offset) {
+        return Err(UsageError("--from-offset is after --to-offset; swap them".to_owned()));
     }
     if is_reversed(args.from_time, args.common.to_time) {
         return Err(UsageError(

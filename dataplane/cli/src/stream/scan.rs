@@ -256,12 +256,12 @@ fn read_error(name: &StreamName, access: AccessMethod, error: Error) -> anyhow::
     let Error::Refused(refusal) = error else { return error.into() };
     match (refusal.reason(), &refusal.detail) {
         (Reason::Trimmed, Some(refusal::Detail::FirstOffset(first))) => {
-            anyhow!("{}; resume with --from {first}", refusal.message)
+            anyhow!("{}; resume with --from-offset {first}", refusal.message)
         }
         (Reason::BeyondNext, Some(refusal::Detail::NextOffset(next))) => {
             anyhow!(
                 "the offset is beyond the end of stream {name}, whose next offset is {next}; use \
-                 --from {next} to start there"
+                 --from-offset {next} to start there"
             )
         }
         _ => explain_refusal(name, access, &refusal),

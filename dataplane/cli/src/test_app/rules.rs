@@ -191,7 +191,9 @@ async fn large_offsets(probe: &mut Probe) -> Checked {
 
 async fn rejection(probe: &mut Probe, bad: Option<&str>) -> Checked {
     let Some(bad) = bad else {
-        return Ok(Verdict::NotSeen("pass --bad-record and --count to check this".to_owned()));
+        return Ok(Verdict::NotSeen(
+            "pass --bad-record and --count-command to check this".to_owned(),
+        ));
     };
     let mut stream = probe.started_stream(1).await?;
     let has_failed = probe.push_bad(&mut stream, bad).await?;

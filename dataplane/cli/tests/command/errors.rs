@@ -211,9 +211,9 @@ fn file_with_an_invalid_line_writes_nothing() {
 #[test]
 fn invalid_offsets_are_explained() {
     let dev = DevProcess::start().with_orders(&[]);
-    let error = dev.run(["stream", "read", "orders", "--from", "1"]).expect_failure(1);
+    let error = dev.run(["stream", "read", "orders", "--from-offset", "1"]).expect_failure(1);
     assert!(error.contains("beyond the end of stream orders, whose next offset is 0"), "{error}");
-    for arguments in [&["read", "orders", "--from", "-1"][..], &["trim", "orders", "-1"]] {
+    for arguments in [&["read", "orders", "--from-offset", "-1"][..], &["trim", "orders", "-1"]] {
         let error = run(command().arg("stream").args(arguments)).expect_failure(2);
         assert!(error.contains("expected a non-negative integer"), "{error}");
     }
@@ -237,11 +237,11 @@ fn invalid_arguments_are_usage_errors() {
         &["stream", "append", "orders", "tea", "--file", "f"],
         &["stream", "append", "orders", "tea", "--header", "no-value"],
         &["stream", "append", "orders", "tea", "--header", "=no-name"],
-        &["stream", "read", "orders", "--from", "1", "--last", "1"],
+        &["stream", "read", "orders", "--from-offset", "1", "--last", "1"],
         &["stream", "read", "orders", "--from-time", "yesterday"],
         &["stream", "read", "orders", "--from-time", "15"],
         &["stream", "read", "orders", "--max-records", "0"],
-        &["stream", "read", "orders", "--from", "2", "--to-offset", "1"],
+        &["stream", "read", "orders", "--from-offset", "2", "--to-offset", "1"],
         &["stream", "read", "orders", "--from-time", "5m", "--to-time", "15m"],
         &["stream", "read", "orders", "--header", "=no-name"],
         &["stream", "ls", "--output", "xml"],

@@ -145,7 +145,7 @@ impl ExampleSandbox {
 
     fn try_example(&self, line: &str) {
         if line.starts_with("pyramid console") {
-            let line = line.replace("--no-open --port 7420", "") + " --no-open";
+            let line = line.replace("--no-open --console-port 7420", "") + " --no-open";
             assert_eq!(self.run_and_interrupt(&line), Some(0), "{line}");
             return;
         }

@@ -96,9 +96,9 @@ fn read_flags_select_the_range() {
     let cases: [(&[&str], &str); 21] = [
         (&["read", "pairs", "--max-records", "3"], "a b c"),
         (&["read", "orders"], "0 1 2 3 4"),
-        (&["read", "orders", "--from", "3"], "3 4"),
-        (&["read", "orders", "--from", "5"], ""),
-        (&["read", "orders", "--from", "1", "--max-records", "2"], "1 2"),
+        (&["read", "orders", "--from-offset", "3"], "3 4"),
+        (&["read", "orders", "--from-offset", "5"], ""),
+        (&["read", "orders", "--from-offset", "1", "--max-records", "2"], "1 2"),
         (&["read", "orders", "--last", "2"], "3 4"),
         (&["read", "orders", "--from-time", &time_ms], "0 1 2 3 4"),
         (&["read", "orders", "--from-time", "2100-01-01T00:00:00Z"], ""),
@@ -109,8 +109,8 @@ fn read_flags_select_the_range() {
         (&["read", "orders", "--to-time", "1d"], ""),
         (&["read", "orders", "--to-time", &time_ms], ""),
         (&["read", "orders", "--to-time", "+1d"], "0 1 2 3 4"),
-        (&["read", "orders", "--from", "1", "--to-offset", "3"], "1 2"),
-        (&["read", "orders", "--from", "3", "--to-offset", "3"], ""),
+        (&["read", "orders", "--from-offset", "1", "--to-offset", "3"], "1 2"),
+        (&["read", "orders", "--from-offset", "3", "--to-offset", "3"], ""),
         (&["read", "orders", "--to-offset", "99"], "0 1 2 3 4"),
         (&["read", "orders", "--to-offset", "5", "--follow"], "0 1 2 3 4"),
         (&["tail", "orders", "--last", "2", "--to-offset", "3"], "1 2"),
@@ -357,8 +357,8 @@ fn stream_is_trimmed_and_removed() {
     assert!(trimmed.starts_with("trimmed orders to offset 2; older "), "{trimmed}");
     assert!(trimmed.ends_with("only older records will be deleted\n"), "{trimmed}");
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "c\n");
-    let error = dev.run(["stream", "read", "orders", "--from", "1"]).expect_failure(1);
-    assert!(error.contains("resume with --from 2"), "{error}");
+    let error = dev.run(["stream", "read", "orders", "--from-offset", "1"]).expect_failure(1);
+    assert!(error.contains("resume with --from-offset 2"), "{error}");
 
     dev.run(["stream", "rm", "orders"]).expect_failure(2);
     let removed = dev.run(["stream", "rm", "orders", "--yes"]).ok();

@@ -49,7 +49,8 @@ fn records_are_escaped_only_on_a_terminal() {
     dev.run_with_input(["stream", "append", "orders", "--binary"], b"\x9b2J\xff").ok();
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     let (chunk, kek) = (dev.objects("pyc").remove(0), dev.data_dir().join("kek"));
-    let inspect = ["chunk", "inspect", path_str(&chunk), "--kek-file", path_str(&kek), "--records"];
+    let inspect =
+        ["chunk", "inspect", path_str(&chunk), "--kek-file", path_str(&kek), "--print-records"];
     for arguments in [&["stream", "read", "orders"][..], &["tail", "orders"], &inspect] {
         let shown = run_on_terminal(dev.command(arguments), OnTerminal::Stdout);
         assert_eq!(shown, (Some(0), format!("{ESCAPED}\n\\x9b2J\\xff\n")), "{arguments:?}");
@@ -112,7 +113,7 @@ fn long_scan_shows_progress_until_a_record_matches() {
     dev.run_with_input(["stream", "append", "orders"], "x\n".repeat(10_001).as_bytes()).ok();
     dev.run(["stream", "append", "orders", "found", "--header", "wanted=1"]).ok();
     let read = |from| {
-        let arguments = ["stream", "read", "orders", "--header", "wanted", "--from", from];
+        let arguments = ["stream", "read", "orders", "--header", "wanted", "--from-offset", from];
         run_on_terminal(dev.command(arguments), OnTerminal::Both).1
     };
     // The bar appears after 10,000 records, and is erased before the record is printed.

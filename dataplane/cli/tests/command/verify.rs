@@ -319,7 +319,7 @@ fn inspect_verifies_a_chunk_only_with_keys() {
     assert_eq!(summary(&with), [cluster_id, json!(0), json!(2), json!(true), json!("orders")]);
     assert_eq!(with["record_count"], json!(2));
 
-    let records = dev.run(["chunk", "inspect", chunk, "--kek-file", kek, "--records"]).ok();
+    let records = dev.run(["chunk", "inspect", chunk, "--kek-file", kek, "--print-records"]).ok();
     assert_eq!(records, "jasmine tea\ncoffee\n");
     let key_object = dev.objects("pyk").remove(0);
     let named =
@@ -332,7 +332,8 @@ fn inspect_verifies_a_chunk_only_with_keys() {
 fn inspect_prints_nothing_from_a_damaged_chunk() {
     let (dev, chunk) = dev_with_one_chunk();
     let kek = dev.data_dir().join("kek");
-    let inspect = ["chunk", "inspect", path_str(&chunk), "--kek-file", path_str(&kek), "--records"];
+    let inspect =
+        ["chunk", "inspect", path_str(&chunk), "--kek-file", path_str(&kek), "--print-records"];
     let good = fs::read(&chunk).unwrap();
     for index in [0, 60, 230, 262, good.len() - 1] {
         let mut bad = good.clone();
@@ -372,7 +373,7 @@ fn inspect_reports_missing_keys() {
         .run(["chunk", "inspect", path_str(&copy), "--kek-file", path_str(&kek)])
         .expect_failure(1);
     assert!(error.contains("pass it with --key-object"), "{error}");
-    dev.run(["chunk", "inspect", path_str(&copy), "--records"]).expect_failure(2);
+    dev.run(["chunk", "inspect", path_str(&copy), "--print-records"]).expect_failure(2);
     let error = dev.run(["chunk", "inspect", path_str(&kek)]).expect_failure(1);
     assert!(error.contains("is not a chunk"), "{error}");
 }

@@ -43,7 +43,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const ERROR_BODY_LEN_MAX: usize = 16 << 10;
 
 /// The flag that error messages suggest for the object store's CA.
-const CA_SETTING: &str = "--object-store-ca";
+const CA_SETTING: &str = "--store-ca";
 
 /// Settings for `http:` and `https:` URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -42,7 +42,7 @@ const NOTE_BYTES_MAX: i64 = 500_000;
 pub(crate) struct Args {
     /// URL at which the pod's pusher accepts appends.
     #[arg(long, env = "PYRAMID_APPEND_ENDPOINT", default_value = "http://127.0.0.1:7410")]
-    endpoint: Endpoint,
+    pusher: Endpoint,
     /// Name of the stream to append orders to.
     #[arg(long, default_value = "orders")]
     stream: String,
@@ -165,7 +165,7 @@ impl ProducerSession {
     /// Queries the next number and opens the call. Resumes from `progress`, and updates it.
     async fn open(args: &Args, progress: &mut Option<OrderProgress>) -> anyhow::Result<Self> {
         let channel: Channel =
-            args.endpoint.connect().await.context("connect to the pod's pusher")?;
+            args.pusher.connect().await.context("connect to the pod's pusher")?;
         let mut local = LocalClient::new(channel);
         // Send the expected sequence, so that an expired producer does not silently restart at 0.
         let resume = progress
@@ -534,9 +534,7 @@ mod tests {
 
     /// Parses the flags of a producer that uses this endpoint.
     fn args(endpoint: &str, flags: &[&str]) -> Args {
-        Command::try_parse_from([&["produce", "--endpoint", endpoint], flags].concat())
-            .unwrap()
-            .args
+        Command::try_parse_from([&["produce", "--pusher", endpoint], flags].concat()).unwrap().args
     }
 
     /// Runs a producer until it is done or `stop` completes, and returns its report.

@@ -67,7 +67,7 @@ impl ProbePod<'_> {
 
     /// Calls the Writer with that certificate.
     async fn call(self, call: &str, name: &str) -> anyhow::Result<Value> {
-        self.probe(&[call, "--identity=/identity/own", name], None).await
+        self.probe(&[call, "--identity-dir=/identity/own", name], None).await
     }
 
     /// Presents a token to the issuer.

@@ -383,10 +383,7 @@ async fn only_the_configured_ca_is_trusted() {
     for other in [with("wrong", wrong.pem()), with("twin", twin.pem()), machine] {
         let error = read(&other, &url(&good), 0..10).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(
-            error_reason(&error).ends_with("set the correct CA with --object-store-ca"),
-            "{error}"
-        );
+        assert!(error_reason(&error).ends_with("set the correct CA with --store-ca"), "{error}");
     }
 
     let right_ca = with("right", right.pem());
