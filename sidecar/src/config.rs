@@ -21,8 +21,8 @@ pub(crate) const SUBSCRIPTIONS_MAX: usize = 64;
 
 /// The application's default port.
 const APP_PORT: u16 = 50051;
-/// The default port of the `Local` service.
-pub(crate) const APPEND_PORT: u16 = 7410;
+/// The default address of the `Local` service.
+pub(crate) const LOCAL_LISTEN: &str = "127.0.0.1:7410";
 
 /// Parses a port, returning `DEFAULT` for a URL. Kubernetes also sets `…_PORT` variables: a Service
 /// named `pyramid-app` causes `PYRAMID_APP_PORT=tcp://10.0.0.1:80` in every pod of its namespace.
@@ -71,7 +71,7 @@ pub struct Args {
     #[arg(
         long,
         env = "PYRAMID_LOCAL_LISTEN",
-        default_value = "127.0.0.1:7410",
+        default_value = LOCAL_LISTEN,
         value_name = "ADDRESS"
     )]
     local_listen: SocketAddr,

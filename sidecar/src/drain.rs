@@ -4,7 +4,7 @@
 //! no new pushes, waits for those in flight, and releases the leases by detaching from the
 //! subscriptions. The `Local` service keeps running until the process is signalled.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{APPEND_PORT, parse_port_or_default};
+use crate::config::LOCAL_LISTEN;
 
 /// The part of the pod's grace period that is reserved for shutting down after the drain.
 const SHUTDOWN_RESERVE: Duration = Duration::from_secs(5);
@@ -86,10 +86,9 @@ impl DrainCoordinator {
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// Port of the pusher's Local service on 127.0.0.1.
-    #[arg(long, env = "PYRAMID_APPEND_PORT", default_value_t = APPEND_PORT,
-          value_parser = parse_port_or_default::<APPEND_PORT>)]
-    append_port: u16,
+    /// Address of the pusher's Local service.
+    #[arg(long, env = "PYRAMID_LOCAL_LISTEN", default_value = LOCAL_LISTEN, value_name = "ADDRESS")]
+    local_listen: SocketAddr,
 
     /// Termination grace period of the pod, in seconds.
     #[arg(long, env = "PYRAMID_GRACE_SECONDS", default_value_t = 30)]
@@ -113,7 +112,7 @@ pub enum Error {
 ///
 /// Fails if the call fails or times out.
 pub async fn run(args: &Args) -> Result<(), Error> {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, args.append_port));
+    let address = args.local_listen;
     let grace = Duration::from_secs(args.grace_seconds.into());
     let refused = |message: String| Error::Refused { address, message };
     let channel = net::channel(Arc::new(TcpConnect), &address.to_string())

@@ -1,15 +1,13 @@
 //! The settings of a pusher in a pod, which the injector writes into its container.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::{APPEND_PORT, DEFAULT_PUSHES_MAX, SUBSCRIPTIONS_MAX, parse_port_or_default};
+use crate::config::{DEFAULT_PUSHES_MAX, LOCAL_LISTEN, SUBSCRIPTIONS_MAX, parse_port_or_default};
 use crate::health::Readiness;
 use crate::{config, drain};
 
-/// The default port for health checks and metrics.
-const OPS_PORT: u16 = 7411;
 /// The maximum number of streams in the `append` annotation.
 const APPEND_STREAMS_MAX: usize = 64;
 /// The maximum length of a Kubernetes object name.
@@ -50,22 +48,20 @@ pub struct Args {
 
     /// Comma-separated streams that the application appends to (NAME or NAMESPACE/NAME), or *. The
     /// Writer enforces the permissions.
-    #[arg(long, env = "PYRAMID_APPEND", default_value = "")]
-    append: String,
+    #[arg(long, env = "PYRAMID_APPEND_STREAMS", default_value = "")]
+    append_streams: String,
 
     /// Port of the application on 127.0.0.1. Defaults to the port in each Subscription.
     #[arg(long, env = "PYRAMID_APP_PORT", value_parser = parse_port_or_default::<0>)]
     app_port: Option<u16>,
 
-    /// Port of the Local service on 127.0.0.1.
-    #[arg(long, env = "PYRAMID_APPEND_PORT", default_value_t = APPEND_PORT,
-          value_parser = parse_port_or_default::<APPEND_PORT>)]
-    append_port: u16,
+    /// Loopback address on which the pusher serves appends and reads for the application.
+    #[arg(long, env = "PYRAMID_LOCAL_LISTEN", default_value = LOCAL_LISTEN, value_name = "ADDRESS")]
+    local_listen: SocketAddr,
 
-    /// Port for health checks and metrics, on all addresses of the pod.
-    #[arg(long, env = "PYRAMID_OPS_PORT", default_value_t = OPS_PORT,
-          value_parser = parse_port_or_default::<OPS_PORT>)]
-    ops_port: u16,
+    /// Address for health checks and metrics. The default covers the pod's IPv4 and IPv6 addresses.
+    #[arg(long, env = "PYRAMID_OPS_LISTEN", default_value = "[::]:7411", value_name = "ADDRESS")]
+    ops_listen: SocketAddr,
 
     /// Termination grace period of the pod, in seconds.
     #[arg(long, env = "PYRAMID_GRACE_SECONDS", default_value_t = 30)]
@@ -155,6 +151,9 @@ pub enum Error {
     /// The pod's name or namespace is invalid. The injector sets both.
     #[error("PYRAMID_POD_NAME and PYRAMID_POD_NAMESPACE must be valid names, not {text:?}")]
     Pod { text: String },
+    /// The `Local` service has no authentication, so other pods must not reach it.
+    #[error("--local-listen {address} is not a loopback address")]
+    NotLoopback { address: SocketAddr },
 }
 
 impl TryFrom<Args> for Config {
@@ -166,11 +165,14 @@ impl TryFrom<Args> for Config {
                 return Err(Error::Pod { text: text.clone() });
             }
         }
+        if !args.local_listen.ip().is_loopback() {
+            return Err(Error::NotLoopback { address: args.local_listen });
+        }
         let subscriptions = parse_name_list(&args.subscriptions, SUBSCRIPTIONS_MAX)?;
         if let Some(text) = subscriptions.iter().find(|name| !is_object_name(name)) {
             return Err(Error::Subscription { text: text.clone() });
         }
-        let append = parse_name_list(&args.append, APPEND_STREAMS_MAX)?;
+        let append = parse_name_list(&args.append_streams, APPEND_STREAMS_MAX)?;
         if let Some(text) = append.iter().find(|stream| !is_stream_name(stream)) {
             return Err(Error::Append { text: text.clone() });
         }
@@ -184,9 +186,8 @@ impl TryFrom<Args> for Config {
             subscriptions,
             append,
             app_port: args.app_port.filter(|port| *port != 0),
-            local: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), args.append_port),
-            // The kubelet probes the pod's IP address, which may be IPv4 or IPv6.
-            ops: SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), args.ops_port),
+            local: args.local_listen,
+            ops: args.ops_listen,
             readiness: args.readiness,
             bootstrap: args.bootstrap,
             token: args.token,
@@ -267,12 +268,9 @@ mod tests {
             pod_timing: Timing::DEFAULT,
         };
         assert_eq!(config(&[]), Ok(expected.clone()));
-        // Kubernetes sets such values for Services named `pyramid-app`, `pyramid-append` and
-        // `pyramid-ops`.
-        let link = "tcp://10.0.0.1:80";
-        let links = ["--app-port", link, "--append-port", link, "--ops-port", link];
-        assert_eq!(config(&links), Ok(expected.clone()));
-        let flags = ["--subscriptions", "a, b", "--append", "orders,other/orders"];
+        // Kubernetes sets such a value for a Service named `pyramid-app`.
+        assert_eq!(config(&["--app-port", "tcp://10.0.0.1:80"]), Ok(expected.clone()));
+        let flags = ["--subscriptions", "a, b", "--append-streams", "orders,other/orders"];
         let more = ["--app-port", "8080", "--grace-seconds", "60", "--readiness", "CaughtUp"];
         let given = Config {
             subscriptions: vec!["a".to_owned(), "b".to_owned()],
@@ -286,6 +284,12 @@ mod tests {
     }
 
     #[test]
+    fn local_service_stays_on_loopback() {
+        let address = "0.0.0.0:7410".parse().unwrap();
+        assert_eq!(config(&["--local-listen=0.0.0.0:7410"]), Err(Error::NotLoopback { address }));
+    }
+
+    #[test]
     fn names_are_validated() {
         let long = "n".repeat(NAME_LEN_MAX + 1);
         for text in ["A", "a/b", "a,,b", "*", &long] {
@@ -296,9 +300,9 @@ mod tests {
         assert!(config(&["--subscriptions", &long[1..]]).is_ok());
         for text in ["a/b/c", "/b", "a/", "A", "a/*"] {
             let error = Err(Error::Append { text: text.to_owned() });
-            assert_eq!(config(&["--append", text]), error);
+            assert_eq!(config(&["--append-streams", text]), error);
         }
-        assert_eq!(config(&["--append", "*"]).unwrap().append, ["*"]);
+        assert_eq!(config(&["--append-streams", "*"]).unwrap().append, ["*"]);
         let twice = Err(Error::Duplicate { name: "a".to_owned() });
         assert_eq!(config(&["--subscriptions", "a,b,a"]), twice);
     }
@@ -307,7 +311,7 @@ mod tests {
     fn pod_has_at_most_64_subscriptions_and_streams() {
         let names = |count: usize| (0..count).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
         for (flag, max) in
-            [("--subscriptions", SUBSCRIPTIONS_MAX), ("--append", APPEND_STREAMS_MAX)]
+            [("--subscriptions", SUBSCRIPTIONS_MAX), ("--append-streams", APPEND_STREAMS_MAX)]
         {
             assert!(config(&[flag, &names(max)]).is_ok());
             let error = Err(Error::TooMany { given: max + 1, max });

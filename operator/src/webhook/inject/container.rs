@@ -179,10 +179,10 @@ fn env(requested: &InjectionRequest, grace_seconds: u64, log_level: &str) -> Vec
     let list = |names: &[String]| (!names.is_empty()).then(|| names.join(","));
     let values = [
         ("PYRAMID_SUBSCRIPTIONS", list(&requested.subscriptions)),
-        ("PYRAMID_APPEND", list(&requested.append)),
+        ("PYRAMID_APPEND_STREAMS", list(&requested.append)),
         ("PYRAMID_APP_PORT", requested.app_port.map(|port| port.to_string())),
-        ("PYRAMID_APPEND_PORT", Some(APPEND_PORT.to_string())),
-        ("PYRAMID_OPS_PORT", Some(OPS_PORT.to_string())),
+        ("PYRAMID_LOCAL_LISTEN", Some(format!("127.0.0.1:{APPEND_PORT}"))),
+        ("PYRAMID_OPS_LISTEN", Some(format!("[::]:{OPS_PORT}"))),
         ("PYRAMID_GRACE_SECONDS", Some(grace_seconds.to_string())),
         ("PYRAMID_READINESS", Some(requested.readiness.name().to_owned())),
         ("PYRAMID_LOG", Some(log_level.to_owned())),
