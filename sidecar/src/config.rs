@@ -181,8 +181,8 @@ pub struct Timing {
     pub check_gap: Duration,
     /// How long a unary call to the Writer is retried.
     pub call_timeout: Duration,
-    /// How long a drain waits for an in-flight push.
-    pub drain: Duration,
+    /// How long a graceful stop waits for an in-flight push.
+    pub graceful_stop: Duration,
 }
 
 impl Timing {
@@ -193,7 +193,7 @@ impl Timing {
         halt_check: Duration::from_secs(5),
         check_gap: Duration::from_millis(500),
         call_timeout: Duration::from_secs(10),
-        drain: Duration::from_secs(25),
+        graceful_stop: Duration::from_secs(25),
     };
 }
 

@@ -15,18 +15,18 @@
 //! In a [`pod`], the pusher is configured with names only. The namespace's bootstrap configuration
 //! provides the addresses of the Writers and the issuer, a service account token is exchanged for a
 //! certificate, and the `routes` are built from both. `lease` tracks which pusher may push an
-//! exclusive stream, and [`drain`] stops pushes before the pod terminates.
+//! exclusive stream, and [`graceful_stop`] stops pushes before the pod terminates.
 //!
 //! The pusher deliberately stores no state. After a restart, it queries the application.
 
 pub mod application;
 mod attachment;
 pub mod config;
-pub mod drain;
 mod error;
 mod fault_log;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+pub mod graceful_stop;
 mod halt_message;
 pub mod health;
 mod lease;

@@ -37,7 +37,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_health::server::health_reporter;
 use tower::ServiceExt as _;
 
-use crate::drain::DrainCoordinator;
+use crate::graceful_stop::GracefulStop;
 use crate::routes::{Routes, Upstream};
 use crate::status::{PushStatus as StreamStatus, StatusBoard};
 
@@ -57,7 +57,7 @@ pub(crate) struct LocalService {
     /// The memory budget shared by all local reads.
     pub(crate) memory: ByteBudget,
     pub(crate) board: StatusBoard,
-    pub(crate) drain: DrainCoordinator,
+    pub(crate) graceful_stop: GracefulStop,
 }
 
 impl LocalService {
@@ -226,17 +226,19 @@ impl Local for LocalService {
         Ok(Response::new(pb::StatusResponse { connected, streams: self.board.all() }))
     }
 
-    async fn drain(
+    async fn stop_pushes(
         &self,
-        request: Request<pb::DrainRequest>,
-    ) -> Result<Response<pb::DrainResponse>, Status> {
+        request: Request<pb::StopPushesRequest>,
+    ) -> Result<Response<pb::StopPushesResponse>, Status> {
         // Only `pyramid dev --expose` has other peers.
         let peer = net::Peer::source_of(request.extensions());
         if !peer.is_loopback() && !peer.is_unspecified() {
-            return Err(Refusal::new(Reason::Denied, "only a local process may drain").into());
+            return Err(
+                Refusal::new(Reason::Denied, "only a local process may stop the pushes").into()
+            );
         }
-        self.drain.drain().await;
-        Ok(Response::new(pb::DrainResponse {}))
+        self.graceful_stop.stop_pushes().await;
+        Ok(Response::new(pb::StopPushesResponse {}))
     }
 }
 
@@ -579,7 +581,7 @@ mod tests {
             routes: watch::channel(Arc::new(Routes::single_writer(Arc::new(upstream), []))).1,
             memory: ByteBudget::new(1 << 20),
             board: StatusBoard::new([]),
-            drain: DrainCoordinator::new(&CancellationToken::new(), 0, Duration::ZERO),
+            graceful_stop: GracefulStop::new(&CancellationToken::new(), 0, Duration::ZERO),
         };
         let cause = Refusal::new(Reason::Unavailable, refusal(Reason::NotLeader).message);
         for (follow, seconds) in [(false, 30..=32), (true, 60..=62)] {

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Parser;
-use pyramid_pusher::{Config, ListenAddresses, config, drain, pod};
-use pyramid_runtime::open_files;
+use pyramid_protocol::open_files;
+use pyramid_pusher::{Config, ListenAddresses, config, graceful_stop, pod};
 use pyramid_telemetry::logs;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -41,8 +41,8 @@ struct Command {
 enum RunMode {
     /// Run as an injected sidecar in a Kubernetes pod.
     Run(Box<PodArgs>),
-    /// Drain this pod's pusher: stop new pushes and wait for in-flight pushes to finish.
-    Drain(drain::Args),
+    /// Stop the pushes of this pod's pusher, and wait for those in flight. Appends keep working.
+    StopPushes(graceful_stop::Args),
 }
 
 #[derive(Debug, clap::Args)]
@@ -64,7 +64,7 @@ async fn main() -> ExitCode {
     drop(writeln!(std::io::stderr(), "pyramid-pusher: {error:#}"));
     match error.downcast_ref::<pyramid_pusher::Error>() {
         Some(pyramid_pusher::Error::Task(_)) => ExitCode::FAILURE,
-        Some(_) | None if error.is::<drain::Error>() => ExitCode::FAILURE,
+        Some(_) | None if error.is::<graceful_stop::Error>() => ExitCode::FAILURE,
         Some(_) | None => ExitCode::from(EX_CONFIG),
     }
 }
@@ -86,7 +86,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
             let pusher = pod::run(config, environment, sender, shutdown.clone());
             run_until_signal(pusher, ready, shutdown).await
         }
-        Some(RunMode::Drain(args)) => Ok(drain::run(&args).await?),
+        Some(RunMode::StopPushes(args)) => Ok(graceful_stop::run(&args).await?),
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
         command.map_err(|error| error.kind()).map(|command| match command.mode {
             None => "flags",
             Some(RunMode::Run(_)) => "run",
-            Some(RunMode::Drain(_)) => "drain",
+            Some(RunMode::StopPushes(_)) => "stop-pushes",
         })
     }
 
@@ -143,11 +143,11 @@ mod tests {
         for (arguments, expected) in [
             (&in_pod[..], Ok("run")),
             (&in_pod[..3], Err(MissingRequiredArgument)),
-            (&["drain"], Ok("drain")),
+            (&["stop-pushes"], Ok("stop-pushes")),
             (&plain, Ok("flags")),
             (&plain[..2], Err(MissingRequiredArgument)),
             (&[], Err(MissingRequiredArgument)),
-            (&["drain", "--writer", "a:1"], Err(UnknownArgument)),
+            (&["stop-pushes", "--writer", "a:1"], Err(UnknownArgument)),
         ] {
             assert_eq!(mode(arguments), expected, "{arguments:?}");
         }

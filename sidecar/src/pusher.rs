@@ -22,8 +22,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Timing};
-use crate::drain::DrainCoordinator;
 use crate::error::Error;
+use crate::graceful_stop::GracefulStop;
 use crate::health::{HealthSampler, Readiness};
 use crate::local;
 use crate::metrics::Metrics;
@@ -254,12 +254,12 @@ pub(crate) async fn serve(
     let Ports { local, ops, local_hosts } = ports;
     let metrics = Metrics::default();
     let board = StatusBoard::new(subscriptions.iter().cloned());
-    let drain = DrainCoordinator::new(&stop, subscriptions.len(), timing.drain);
+    let graceful_stop = GracefulStop::new(&stop, subscriptions.len(), timing.graceful_stop);
     let vitals = Arc::new(HealthSampler::new(
         readiness,
         board.clone(),
         routes.clone(),
-        drain.stop_token().clone(),
+        graceful_stop.stop_token().clone(),
     ));
     let registry = metrics.registry(board.clone(), parts.certificate);
     let (mut watching, ops) = serve_ops(ops, &vitals, registry);
@@ -281,18 +281,18 @@ pub(crate) async fn serve(
             push_slots: Arc::new(Semaphore::new(pushes_max)),
             in_flight: in_flight.clone(),
             timing,
-            drain: drain.clone(),
+            graceful_stop: graceful_stop.clone(),
         };
         let stop = stop.clone();
         tasks.spawn(async move {
             task.run().await?;
-            // A drained subscription must not exit yet, because that would stop the other tasks.
+            // A stopped subscription must not exit yet, because that would stop the other tasks.
             stop.cancelled().await;
             Ok(())
         });
     }
     let local = local.map(|(address, accept)| {
-        let service = local::LocalService { routes, memory: memory(), board, drain };
+        let service = local::LocalService { routes, memory: memory(), board, graceful_stop };
         tasks.spawn(local::serve(service, accept, local_hosts, stop.clone()).map(Ok));
         address
     });

@@ -18,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::application::{self, ApplicationClient};
 use crate::config::Timing;
-use crate::drain::DrainCoordinator;
 use crate::fault_log::FaultLog;
+use crate::graceful_stop::GracefulStop;
 use crate::health::has_caught_up;
 use crate::lease::{self, Lease};
 use crate::metrics::{PushFailure, PushOutcome};
@@ -53,7 +53,7 @@ pub(crate) struct WorkerContext {
     pub(crate) checks: CheckSchedule,
     pub(crate) faults: FaultLog,
     pub(crate) timing: Timing,
-    pub(crate) drain: DrainCoordinator,
+    pub(crate) graceful_stop: GracefulStop,
 }
 
 /// Pushes one stream.
@@ -336,7 +336,7 @@ impl StreamWorker {
                     biased;
                     result = &mut result => break Some(result),
                     () = self.stop.cancelled() => {
-                        let wait = self.shared.drain.final_push_timeout();
+                        let wait = self.shared.graceful_stop.final_push_timeout();
                         break timeout(wait, &mut result).await.ok();
                     }
                     // The application may hang on the record for minutes. As after a timeout, the

@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use crate::application::ApplicationClient;
 use crate::attachment::{AttachmentTask, ReceivedAssignment};
 use crate::config::Timing;
-use crate::drain::DrainCoordinator;
 use crate::error::Error;
 use crate::fault_log::FaultLog;
+use crate::graceful_stop::GracefulStop;
 use crate::lease::Lease;
 use crate::metrics::Metrics;
 use crate::position_checks::CheckSchedule;
@@ -46,14 +46,14 @@ pub(crate) struct SubscriptionTask {
     pub(crate) push_slots: Arc<Semaphore>,
     pub(crate) in_flight: InFlightBytes,
     pub(crate) timing: Timing,
-    pub(crate) drain: DrainCoordinator,
+    pub(crate) graceful_stop: GracefulStop,
 }
 
 impl SubscriptionTask {
     /// Runs until pushes stop. Waits for a route, and restarts whenever the route changes.
     /// Returns [`Error::Application`] or [`Error::Task`].
     pub(crate) async fn run(mut self) -> Result<(), Error> {
-        let stop = self.drain.stop_token().clone();
+        let stop = self.graceful_stop.stop_token().clone();
         while !stop.is_cancelled() {
             let delivery = self.routes.borrow_and_update().delivery(&self.name).cloned();
             if let Some(delivery) = delivery {
@@ -66,7 +66,7 @@ impl SubscriptionTask {
                 changed = self.routes.changed() => if changed.is_err() { break },
             }
         }
-        self.drain.subscription_finished();
+        self.graceful_stop.subscription_finished();
         Ok(())
     }
 
@@ -130,7 +130,7 @@ impl SubscriptionTask {
             checks: CheckSchedule::new(self.timing.check_gap),
             faults: FaultLog::default(),
             timing: self.timing,
-            drain: self.drain.clone(),
+            graceful_stop: self.graceful_stop.clone(),
         };
         let (board, name) = (self.board.clone(), Arc::clone(&self.name));
         let workers = WorkerSet::new(shared, Arc::clone(&self.name), application);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::config::{DEFAULT_PUSHES_MAX, LOCAL_LISTEN, SUBSCRIPTIONS_MAX, parse_port_or_default};
 use crate::health::Readiness;
-use crate::{config, drain};
+use crate::{config, graceful_stop};
 
 /// The maximum number of streams in the `append` annotation.
 const APPEND_STREAMS_MAX: usize = 64;
@@ -177,8 +177,10 @@ impl TryFrom<Args> for Config {
             return Err(Error::Append { text: text.clone() });
         }
         let grace = Duration::from_secs(args.grace_seconds.into());
-        let timing =
-            config::Timing { drain: drain::drain_timeout(grace), ..config::Timing::DEFAULT };
+        let timing = config::Timing {
+            graceful_stop: graceful_stop::push_wait(grace),
+            ..config::Timing::DEFAULT
+        };
         Ok(Self {
             pod_name: args.pod_name,
             namespace: args.pod_namespace,
@@ -277,7 +279,10 @@ mod tests {
             append: vec!["orders".to_owned(), "other/orders".to_owned()],
             app_port: Some(8080),
             readiness: Readiness::CaughtUp,
-            timing: config::Timing { drain: Duration::from_secs(55), ..config::Timing::DEFAULT },
+            timing: config::Timing {
+                graceful_stop: Duration::from_secs(55),
+                ..config::Timing::DEFAULT
+            },
             ..expected
         };
         assert_eq!(config(&[&flags[..], &more[..]].concat()), Ok(given));

@@ -209,7 +209,7 @@ async fn status_line(connection: &mut BoxIo, request: &str) -> String {
 #[tokio::test(start_paused = true)]
 async fn web_page_cannot_reach_the_grpc_methods() {
     let (writer, application, pusher) = start_all().await;
-    let request = "POST /pyramid.v1.Local/Drain HTTP/1.1\r\nHost: localhost\r\n\
+    let request = "POST /pyramid.v1.Local/StopPushes HTTP/1.1\r\nHost: localhost\r\n\
                    Content-Type: application/grpc\r\nContent-Length: 5\r\n\r\n\0\0\0\0\0";
     let mut connection = connect(pusher.local).await;
     assert_eq!(status_line(&mut connection, request).await, "HTTP/1.1 403");

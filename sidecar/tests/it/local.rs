@@ -1,4 +1,4 @@
-//! Tests the `Local` service, including the drain at pod shutdown.
+//! Tests the `Local` service, including the graceful stop at pod shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -396,7 +396,7 @@ async fn non_loopback_addresses_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_waits_for_the_push_and_keeps_appends_open() {
+async fn stop_waits_for_the_push_and_keeps_appends_open() {
     let (writer, application, pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     let opened = CancellationToken::new();
@@ -406,33 +406,33 @@ async fn drain_waits_for_the_push_and_keeps_appends_open() {
     application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
     let expected = writer.values("a");
 
-    let (mut draining, mut local) = (local_client(&pusher), local_client(&pusher));
-    let drain = draining.drain(pb::DrainRequest {});
-    let during_drain = async {
+    let (mut stopping, mut local) = (local_client(&pusher), local_client(&pusher));
+    let stop_pushes = stopping.stop_pushes(pb::StopPushesRequest {});
+    let during_stop = async {
         wait_for_response(&pusher, "/readyz", (503, "no: shutting down\n")).await;
-        assert_eq!(append(&mut local, vec![request("a", "during the drain")]).await, [Ok(41)]);
+        assert_eq!(append(&mut local, vec![request("a", "during the stop")]).await, [Ok(41)]);
         assert_eq!(application.values("a").len(), 40, "the push is still in flight");
         opened.cancel();
     };
-    let (drained, ()) = tokio::join!(timeout(DEADLINE, drain), during_drain);
-    drained.unwrap().unwrap();
+    let (stopped, ()) = tokio::join!(timeout(DEADLINE, stop_pushes), during_stop);
+    stopped.unwrap().unwrap();
     assert_eq!(application.values("a"), expected);
     writer.wait_for("the pusher to release its leases", |state| state.attached == 0).await;
 
-    assert_eq!(append(&mut local, vec![request("a", "after the drain")]).await, [Ok(42)]);
-    let again = local.drain(pb::DrainRequest {}).await;
-    assert!(again.is_ok(), "a second drain succeeds");
+    assert_eq!(append(&mut local, vec![request("a", "after the stop")]).await, [Ok(42)]);
+    let again = local.stop_pushes(pb::StopPushesRequest {}).await;
+    assert!(again.is_ok(), "a second stop succeeds");
     assert_eq!(application.values("a"), expected);
     application.check();
-    drop((draining, local));
+    drop((stopping, local));
     pusher.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_is_bounded_by_the_grace_period() {
+async fn stop_is_bounded_by_the_grace_period() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let mut config = config(&writer, &[("s", &application)]);
-    config.timing.drain = Duration::from_millis(100);
+    config.timing.graceful_stop = Duration::from_millis(100);
     let pusher = TestPusher::start_with(&writer, config).await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.set_fault("a", Some(ApplicationFault::Hang));
@@ -440,7 +440,7 @@ async fn drain_is_bounded_by_the_grace_period() {
     writer.append("a", &["never accepted"]);
     application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
     let mut local = local_client(&pusher);
-    timeout(DEADLINE, local.drain(pb::DrainRequest {})).await.unwrap().unwrap();
+    timeout(DEADLINE, local.stop_pushes(pb::StopPushesRequest {})).await.unwrap().unwrap();
     application.check();
     drop(local);
     pusher.stop().await;

@@ -51,7 +51,7 @@ const TIMING: Timing = Timing {
     halt_check: Duration::from_millis(50),
     check_gap: Duration::ZERO,
     call_timeout: DEADLINE,
-    drain: LONG_TIMEOUT,
+    graceful_stop: LONG_TIMEOUT,
 };
 
 /// A running pusher.

@@ -524,11 +524,11 @@ mod tests {
             Err(Status::unimplemented("status"))
         }
 
-        async fn drain(
+        async fn stop_pushes(
             &self,
-            _request: Request<pb::DrainRequest>,
-        ) -> Result<Response<pb::DrainResponse>, Status> {
-            Err(Status::unimplemented("drain"))
+            _request: Request<pb::StopPushesRequest>,
+        ) -> Result<Response<pb::StopPushesResponse>, Status> {
+            Err(Status::unimplemented("stop_pushes"))
         }
     }
 

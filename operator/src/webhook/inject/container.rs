@@ -136,7 +136,7 @@ impl PusherTemplate {
                 "failureThreshold": 3,
             },
             "lifecycle": {
-                "preStop": { "exec": { "command": ["/pyramid-pusher", "drain"] } },
+                "preStop": { "exec": { "command": ["/pyramid-pusher", "stop-pushes"] } },
             },
             "resources": resources,
             "securityContext": {

@@ -1,7 +1,7 @@
-//! [`DrainCoordinator`]: stops pushing before the pusher exits.
+//! [`GracefulStop`]: stops pushing before the pusher exits.
 //!
-//! An application may still append while its pod shuts down, so pushes stop first. A drain starts
-//! no new pushes, waits for those in flight, and releases the leases by detaching from the
+//! An application may still append while its pod shuts down, so pushes stop first. A graceful stop
+//! starts no new pushes, waits for those in flight, and releases the leases by detaching from the
 //! subscriptions. The `Local` service keeps running until the process is signalled.
 
 use std::net::SocketAddr;
@@ -17,24 +17,24 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::LOCAL_LISTEN;
 
-/// The part of the pod's grace period that is reserved for shutting down after the drain.
+/// The part of the pod's grace period that is reserved for shutting down after the pushes.
 const SHUTDOWN_RESERVE: Duration = Duration::from_secs(5);
-/// The minimum time that a drain waits for an in-flight push.
-const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// The time that an in-flight push gets when the pusher stops without a drain.
+/// The minimum time that a graceful stop waits for an in-flight push.
+const PUSH_WAIT_MIN: Duration = Duration::from_secs(1);
+/// The time that an in-flight push gets when the pusher exits without a graceful stop.
 const FINAL_PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time allowed for detaching from the subscriptions.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns how long a drain waits for an in-flight push, given the pod's grace period. The push's
-/// own deadline may expire sooner.
-pub(crate) fn drain_timeout(grace: Duration) -> Duration {
-    grace.saturating_sub(SHUTDOWN_RESERVE).max(DRAIN_TIMEOUT_MIN)
+/// Returns how long a graceful stop waits for an in-flight push, given the pod's grace period. The
+/// push's own deadline may expire sooner.
+pub(crate) fn push_wait(grace: Duration) -> Duration {
+    grace.saturating_sub(SHUTDOWN_RESERVE).max(PUSH_WAIT_MIN)
 }
 
-/// Coordinates the drain of one pusher. Clones share the state.
+/// Coordinates the graceful stop of one pusher. Clones share the state.
 #[derive(Clone, Debug)]
-pub(crate) struct DrainCoordinator {
+pub(crate) struct GracefulStop {
     requested: CancellationToken,
     stop_pushes: CancellationToken,
     /// The number of subscriptions that are still running.
@@ -42,8 +42,8 @@ pub(crate) struct DrainCoordinator {
     wait: Duration,
 }
 
-impl DrainCoordinator {
-    /// Creates a drain for this many subscriptions. Cancelling `stop` also stops their pushes.
+impl GracefulStop {
+    /// Creates the state for this many subscriptions. Cancelling `stop` also stops their pushes.
     pub(crate) fn new(stop: &CancellationToken, subscriptions: usize, wait: Duration) -> Self {
         Self {
             requested: CancellationToken::new(),
@@ -72,8 +72,8 @@ impl DrainCoordinator {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the drain continues in the background.
-    pub(crate) async fn drain(&self) {
+    /// If the future is dropped, the stop continues in the background.
+    pub(crate) async fn stop_pushes(&self) {
         self.requested.cancel();
         self.stop_pushes.cancel();
         let mut left = self.active_subscriptions.subscribe();
@@ -82,7 +82,7 @@ impl DrainCoordinator {
     }
 }
 
-/// The flags of `pyramid-pusher drain`.
+/// The flags of `pyramid-pusher stop-pushes`.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
@@ -95,18 +95,18 @@ pub struct Args {
     grace_seconds: u32,
 }
 
-/// The reason why a drain did not complete.
+/// The reason why a graceful stop did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The call failed. The pusher may have exited already or may listen on another port.
-    #[error("failed to drain the pusher at {address}: {message}")]
+    #[error("failed to stop the pushes of the pusher at {address}: {message}")]
     Refused { address: SocketAddr, message: String },
-    /// The call timed out. The drain continues in the background.
-    #[error("the pusher at {address} did not drain within {waited:?}")]
+    /// The call timed out. The stop continues in the background.
+    #[error("the pusher at {address} did not stop its pushes within {waited:?}")]
     Timeout { address: SocketAddr, waited: Duration },
 }
 
-/// Drains the pusher in this pod and waits for it to finish.
+/// Stops the pushes of this pod's pusher, and waits for those in flight.
 ///
 /// # Errors
 ///
@@ -117,10 +117,10 @@ pub async fn run(args: &Args) -> Result<(), Error> {
     let refused = |message: String| Error::Refused { address, message };
     let channel = net::channel(Arc::new(TcpConnect), &address.to_string())
         .map_err(|error| refused(error.to_string()))?;
-    let waited = drain_timeout(grace) + DETACH_TIMEOUT;
+    let waited = push_wait(grace) + DETACH_TIMEOUT;
     let mut local = LocalClient::new(channel);
-    match timeout(waited, local.drain(pb::DrainRequest {})).await {
-        Ok(Ok(_drained)) => Ok(()),
+    match timeout(waited, local.stop_pushes(pb::StopPushesRequest {})).await {
+        Ok(Ok(_response)) => Ok(()),
         Ok(Err(status)) => Err(refused(status.message().to_owned())),
         Err(_elapsed) => Err(Error::Timeout { address, waited }),
     }
@@ -133,18 +133,18 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn drain_leaves_five_seconds_of_the_grace_period() {
+    fn stop_leaves_five_seconds_of_the_grace_period() {
         for (grace, wait) in [(30, 25), (7, 2), (6, 1), (5, 1), (0, 1)] {
-            assert_eq!(drain_timeout(grace * SECOND), wait * SECOND, "{grace}");
+            assert_eq!(push_wait(grace * SECOND), wait * SECOND, "{grace}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn drain_waits_for_subscriptions_without_stopping() {
+    async fn graceful_stop_waits_for_subscriptions_without_exiting() {
         let stop = CancellationToken::new();
-        let drain = DrainCoordinator::new(&stop, 2, 25 * SECOND);
-        assert_eq!(drain.final_push_timeout(), FINAL_PUSH_TIMEOUT);
-        let (one, start) = (drain.clone(), tokio::time::Instant::now());
+        let graceful_stop = GracefulStop::new(&stop, 2, 25 * SECOND);
+        assert_eq!(graceful_stop.final_push_timeout(), FINAL_PUSH_TIMEOUT);
+        let (one, start) = (graceful_stop.clone(), tokio::time::Instant::now());
         let ends = async {
             one.stop_token().cancelled().await;
             for _ in 0..2 {
@@ -152,18 +152,18 @@ mod tests {
                 one.subscription_finished();
             }
         };
-        tokio::join!(drain.drain(), ends);
+        tokio::join!(graceful_stop.stop_pushes(), ends);
         assert_eq!(start.elapsed(), 2 * SECOND);
-        assert_eq!(drain.final_push_timeout(), 25 * SECOND);
+        assert_eq!(graceful_stop.final_push_timeout(), 25 * SECOND);
         assert!(!stop.is_cancelled());
     }
 
     #[test]
-    fn stop_without_drain_uses_the_short_timeout() {
+    fn exit_without_graceful_stop_uses_the_short_timeout() {
         let stop = CancellationToken::new();
-        let drain = DrainCoordinator::new(&stop, 1, 25 * SECOND);
+        let graceful_stop = GracefulStop::new(&stop, 1, 25 * SECOND);
         stop.cancel();
-        assert!(drain.stop_token().is_cancelled());
-        assert_eq!(drain.final_push_timeout(), FINAL_PUSH_TIMEOUT);
+        assert!(graceful_stop.stop_token().is_cancelled());
+        assert_eq!(graceful_stop.final_push_timeout(), FINAL_PUSH_TIMEOUT);
     }
 }
