@@ -24,6 +24,11 @@ const APP_PORT: u16 = 50051;
 /// The default address of the `Local` service.
 pub(crate) const LOCAL_LISTEN: &str = "127.0.0.1:7410";
 
+// The headings in `--help`.
+const NETWORK_HEADING: &str = "Network options";
+const STORE_HEADING: &str = "Object store options";
+const PUSH_HEADING: &str = "Push options";
+
 /// Parses a port, returning `DEFAULT` for a URL. Kubernetes also sets `…_PORT` variables: a Service
 /// named `pyramid-app` causes `PYRAMID_APP_PORT=tcp://10.0.0.1:80` in every pod of its namespace.
 /// Such a value is not meant as a setting.
@@ -68,22 +73,14 @@ pub struct Args {
 
     /// Loopback address on which the pusher serves appends and reads for the application. Port 0
     /// selects a free port.
-    #[arg(
-        long,
-        env = "PYRAMID_LOCAL_LISTEN",
-        default_value = LOCAL_LISTEN,
-        value_name = "ADDRESS"
-    )]
+    #[arg(long, env = "PYRAMID_LOCAL_LISTEN", default_value = LOCAL_LISTEN, value_name = "ADDRESS",
+        help_heading = NETWORK_HEADING)]
     local_listen: SocketAddr,
 
     /// Address for health checks and metrics, over plain HTTP without authentication. Port 0
     /// selects a free port.
-    #[arg(
-        long,
-        env = "PYRAMID_OPS_LISTEN",
-        default_value = "127.0.0.1:7411",
-        value_name = "ADDRESS"
-    )]
+    #[arg(long, env = "PYRAMID_OPS_LISTEN", default_value = "127.0.0.1:7411",
+        value_name = "ADDRESS", help_heading = NETWORK_HEADING)]
     ops_listen: SocketAddr,
 
     /// Condition under which the pod reports ready.
@@ -91,7 +88,7 @@ pub struct Args {
     readiness: Readiness,
 
     /// Directory to read chunks from if the Writer uses a `file:` object store.
-    #[arg(long, env = "PYRAMID_CHUNK_DIRECTORY", value_name = "DIR")]
+    #[arg(long, env = "PYRAMID_CHUNK_DIRECTORY", value_name = "DIR", help_heading = STORE_HEADING)]
     chunk_directory: Option<PathBuf>,
 
     /// Directory with `tls.key`, `tls.crt` and `ca.crt`, reloaded when they change. Without it, the
@@ -100,33 +97,34 @@ pub struct Args {
     tls: Option<PathBuf>,
 
     /// PEM file with the CAs to trust for the object store. Defaults to the system's CAs.
-    #[arg(long, env = "PYRAMID_STORE_CA", value_name = "FILE")]
+    #[arg(long, env = "PYRAMID_STORE_CA", value_name = "FILE", help_heading = STORE_HEADING)]
     store_ca: Option<PathBuf>,
 
     /// Allow fetching chunks over plain HTTP, from an object store without TLS. Chunks are still
     /// encrypted and verified.
-    #[arg(long, env = "PYRAMID_STORE_HTTP")]
+    #[arg(long, env = "PYRAMID_STORE_HTTP", help_heading = STORE_HEADING)]
     store_http: bool,
 
     /// Timeout for one push in milliseconds, unless the subscription sets one. If a single record
     /// keeps timing out, the timeout is increased, up to 5 minutes.
     #[arg(long, env = "PYRAMID_PUSH_TIMEOUT_MS", default_value_t = 30_000, value_name = "MS",
-          value_parser = clap::value_parser!(u32).range(1..))]
+        value_parser = clap::value_parser!(u32).range(1..), help_heading = PUSH_HEADING)]
     push_timeout_ms: u32,
 
     /// Maximum number of concurrent pushes to one application, across streams (1 to 65536).
-    #[arg(long, env = "PYRAMID_PUSHES_MAX", default_value_t = DEFAULT_PUSHES_MAX, value_name = "N")]
+    #[arg(long, env = "PYRAMID_PUSHES_MAX", default_value_t = DEFAULT_PUSHES_MAX, value_name = "N",
+        help_heading = PUSH_HEADING)]
     pushes_max: usize,
 
     /// Maximum number of records in one push. A push over HTTP never has more than 4096.
     #[arg(long, env = "PYRAMID_PUSH_RECORDS_MAX", value_name = "N",
-          value_parser = clap::value_parser!(u32).range(1..))]
+        value_parser = clap::value_parser!(u32).range(1..), help_heading = PUSH_HEADING)]
     push_records_max: Option<u32>,
 
     /// Maximum size of the records in one push. A larger record is pushed alone. Defaults to 3 MiB
     /// for gRPC and 1 MiB for HTTP.
     #[arg(long, env = "PYRAMID_PUSH_BYTES_MAX", value_name = "BYTES",
-          value_parser = clap::value_parser!(u32).range(1..=3 << 20))]
+        value_parser = clap::value_parser!(u32).range(1..=3 << 20), help_heading = PUSH_HEADING)]
     push_bytes_max: Option<u32>,
 }
 

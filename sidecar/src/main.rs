@@ -33,7 +33,7 @@ struct Command {
     mode: Option<RunMode>,
     #[command(flatten)]
     config: config::Args,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Log options")]
     logs: logs::Args,
 }
 

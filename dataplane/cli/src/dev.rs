@@ -53,7 +53,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use self::manifests::Manifests;
-use self::plan::{Delivery, Plan, PlanArgs};
+use self::plan::{Delivery, NETWORK_HEADING, Plan, PlanArgs};
 use self::pusher::{DevPusher, Reloader, SharedListener};
 use self::supervisor::{ChildSpec, Supervisor};
 use crate::admin::replicas::ReplicaClients;
@@ -77,6 +77,8 @@ const PUSHER_MEMORY_BYTES: u64 = PUSHER_BYTES_MAX as u64;
 
 /// A notice is printed if shutdown takes longer than this.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
+
+const LOG_HEADING: &str = "Log options";
 
 const STOPPED_MESSAGE: &str = "stopped; all acknowledged records are on disk";
 
@@ -103,9 +105,6 @@ pub(crate) struct Args {
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 
-    #[command(flatten)]
-    plan: PlanArgs,
-
     /// Number of replicas. Several replicas run as child processes on 127.0.0.1, 127.0.0.2 and so
     /// on, share --memory-bytes-max, and are restarted when they die. Default: the number that the
     /// data directory was created with, or 1.
@@ -117,47 +116,41 @@ pub(crate) struct Args {
     #[arg(long, hide = true, value_name = "JSON", value_parser = child_spec)]
     as_replica: Option<ChildSpec>,
 
+    #[command(flatten, next_help_heading = "Subscription options")]
+    plan: PlanArgs,
+
     /// Listen address for producers and the CLI. Port 0 picks a free port.
-    #[arg(long, env = "PYRAMID_LISTEN", default_value = "127.0.0.1:7400", value_name = "ADDRESS")]
+    #[arg(long, env = "PYRAMID_LISTEN", default_value = "127.0.0.1:7400", value_name = "ADDRESS",
+        help_heading = NETWORK_HEADING)]
     listen: SocketAddr,
 
     /// Listen address of the Admin service. Port 0 picks a free port.
-    #[arg(
-        long,
-        env = "PYRAMID_ADMIN_LISTEN",
-        default_value = "127.0.0.1:7402",
-        value_name = "ADDRESS"
-    )]
+    #[arg(long, env = "PYRAMID_ADMIN_LISTEN", default_value = "127.0.0.1:7402",
+        value_name = "ADDRESS", help_heading = NETWORK_HEADING)]
     admin_listen: SocketAddr,
 
     /// Listen address for applications that append and read through the pusher, with gRPC or HTTP.
     /// Port 0 picks a free port.
-    #[arg(
-        long,
-        env = "PYRAMID_LOCAL_LISTEN",
-        default_value = "127.0.0.1:7410",
-        value_name = "ADDRESS"
-    )]
+    #[arg(long, env = "PYRAMID_LOCAL_LISTEN", default_value = "127.0.0.1:7410",
+        value_name = "ADDRESS", help_heading = NETWORK_HEADING)]
     local_listen: SocketAddr,
 
     /// HTTP listen address for the Writer's health checks and metrics. Port 0 picks a free port.
-    #[arg(long, env = "PYRAMID_OPS_LISTEN", default_value = "127.0.0.1:0", value_name = "ADDRESS")]
+    #[arg(long, env = "PYRAMID_OPS_LISTEN", default_value = "127.0.0.1:0", value_name = "ADDRESS",
+        help_heading = NETWORK_HEADING)]
     ops_listen: SocketAddr,
 
     /// HTTP listen address for the pusher's health checks and metrics.
-    #[arg(
-        long,
-        env = "PYRAMID_PUSHER_OPS_LISTEN",
-        default_value = "127.0.0.1:0",
-        value_name = "ADDRESS"
-    )]
+    #[arg(long, env = "PYRAMID_PUSHER_OPS_LISTEN", default_value = "127.0.0.1:0",
+        value_name = "ADDRESS", help_heading = NETWORK_HEADING)]
     pusher_ops_listen: SocketAddr,
 
     /// Port of the web console on 127.0.0.1. Default: a free one.
-    #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
+    #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true,
+        help_heading = NETWORK_HEADING)]
     console_port: u16,
 
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Object store options")]
     store: store::Args,
 
     #[command(flatten)]
@@ -170,16 +163,13 @@ pub(crate) struct Args {
     claim: ClaimArgs,
 
     /// Log level, or a filter such as `pyramid_writer=debug,warn`. Logs go to standard error.
-    #[arg(
-        long,
-        env = "PYRAMID_LOG",
-        default_value = "warn,pyramid_pusher=info",
-        value_name = "FILTER"
-    )]
+    #[arg(long, env = "PYRAMID_LOG", default_value = "warn,pyramid_pusher=info",
+        value_name = "FILTER", help_heading = LOG_HEADING)]
     log: String,
 
     /// Format of log lines.
-    #[arg(long, env = "PYRAMID_LOG_FORMAT", default_value = "text", value_name = "FORMAT")]
+    #[arg(long, env = "PYRAMID_LOG_FORMAT", default_value = "text", value_name = "FORMAT",
+        help_heading = LOG_HEADING)]
     log_format: LogFormat,
 }
 

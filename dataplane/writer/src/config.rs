@@ -29,39 +29,35 @@ pub const SEGMENT_BYTES: u64 = 64 << 20;
 /// The default of the shortest election timeout.
 const ELECTION_TIMEOUT_MS: u64 = 500;
 
+/// The heading of the listen addresses in `--help`.
+const NETWORK_HEADING: &str = "Network options";
+
 /// The Writer accepts appends, makes them durable and ships chunks to the object store.
 #[derive(Debug, Parser)]
 #[command(name = "pyramid-writer", version)]
 pub struct Args {
-    /// The settings of the replica.
-    #[command(flatten)]
-    pub replica: ReplicaArgs,
-
     /// Listen address for producers, pushers and the CLI. Port 0 picks a free port.
-    #[arg(long, env = "PYRAMID_LISTEN", default_value = "127.0.0.1:7400", value_name = "ADDRESS")]
+    #[arg(long, env = "PYRAMID_LISTEN", default_value = "127.0.0.1:7400", value_name = "ADDRESS",
+        help_heading = NETWORK_HEADING)]
     pub listen: SocketAddr,
 
     /// Listen address of the Admin service, which the operator uses. Port 0 picks a free port.
-    #[arg(
-        long,
-        env = "PYRAMID_ADMIN_LISTEN",
-        default_value = "127.0.0.1:7402",
-        value_name = "ADDRESS"
-    )]
+    #[arg(long, env = "PYRAMID_ADMIN_LISTEN", default_value = "127.0.0.1:7402",
+        value_name = "ADDRESS", help_heading = NETWORK_HEADING)]
     pub admin_listen: SocketAddr,
 
     /// Listen address for health probes and metrics (plain HTTP, no authentication). Port 0 picks a
     /// free port.
-    #[arg(
-        long,
-        env = "PYRAMID_OPS_LISTEN",
-        default_value = "127.0.0.1:7403",
-        value_name = "ADDRESS"
-    )]
+    #[arg(long, env = "PYRAMID_OPS_LISTEN", default_value = "127.0.0.1:7403",
+        value_name = "ADDRESS", help_heading = NETWORK_HEADING)]
     pub ops_listen: SocketAddr,
 
-    /// The log level and format.
+    /// The settings of the replica.
     #[command(flatten)]
+    pub replica: ReplicaArgs,
+
+    /// The log level and format.
+    #[command(flatten, next_help_heading = "Log options")]
     pub logs: logs::Args,
 }
 
@@ -78,10 +74,6 @@ pub struct ReplicaArgs {
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     pub object_store: String,
 
-    /// Further object store settings.
-    #[command(flatten)]
-    pub objects: ObjectArgs,
-
     /// File or directory with the key-encryption keys. A file has one `id = 64 hexadecimal digits`
     /// entry per line, and the last key is active. A directory, such as a mounted Secret, has
     /// 32-byte files named `1`, `2` and so on, and the highest number is active.
@@ -96,6 +88,10 @@ pub struct ReplicaArgs {
     /// Identifier that the Admin service reports. The operator sets it to the UID of the Pod.
     #[arg(long, env = "PYRAMID_INSTANCE_ID", value_name = "ID")]
     pub instance_id: Option<String>,
+
+    /// Further object store settings.
+    #[command(flatten, next_help_heading = "Object store options")]
+    pub objects: ObjectArgs,
 
     /// Size and age limits.
     #[command(flatten)]
@@ -116,6 +112,7 @@ pub struct ReplicaArgs {
 
 /// The settings of a Writer that has several replicas.
 #[derive(Clone, Copy, Debug, ClapArgs)]
+#[command(next_help_heading = "Replication options")]
 pub struct RaftArgs {
     /// Listen address for the other replicas, conventionally on port 7401. A Writer with a single
     /// replica does not need it.
@@ -225,6 +222,7 @@ pub fn parse_segment_bytes(text: &str) -> Result<u64, String> {
 
 /// Chunk thresholds, and the disk and memory limits of a replica.
 #[derive(Clone, Debug, ClapArgs)]
+#[command(next_help_heading = "Chunk, disk and memory options")]
 pub struct LimitArgs {
     /// Seal a chunk when its records reach this size (at most 64MiB). The size is reduced
     /// automatically if the memory limit is less than 12 times this value plus 64 MiB.
@@ -271,6 +269,7 @@ pub struct LimitArgs {
 
 /// Delays before unreferenced objects are deleted.
 #[derive(Clone, Copy, Debug, ClapArgs)]
+#[command(next_help_heading = "Deletion options")]
 pub struct DeletionArgs {
     /// Lifetime of the chunk URLs that are given to readers (1 to 604800 seconds).
     #[arg(long, env = "PYRAMID_URL_LIFETIME_SECONDS", default_value_t = 300, value_name = "SECONDS",
@@ -295,6 +294,7 @@ pub struct DeletionArgs {
 
 /// Controls which objects a replica may claim.
 #[derive(Clone, Copy, Debug, Default, ClapArgs)]
+#[command(next_help_heading = "Recovery options")]
 pub struct ClaimArgs {
     /// Take ownership of objects that were copied or that belong to another Writer. The other
     /// Writer stops, and records that are missing from this volume are lost. Remove this flag after

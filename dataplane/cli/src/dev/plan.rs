@@ -11,6 +11,11 @@ use pyramid_runtime::net::is_loopback;
 
 use crate::sub::ParkingArgs;
 
+/// The heading of the listen addresses in `--help`.
+pub(super) const NETWORK_HEADING: &str = "Network options";
+/// The position in `--help` that puts a flag after the listen addresses.
+const AFTER_ADDRESSES: usize = 100;
+
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub(super) struct PlanArgs {
@@ -43,12 +48,13 @@ pub(super) struct PlanArgs {
     /// Allow addresses other than loopback for --local-listen and for targets, as containers need.
     /// Anyone who reaches the port can then append and read, without TLS. The Admin service must
     /// stay on loopback.
-    #[arg(long)]
+    #[arg(long, help_heading = NETWORK_HEADING, display_order = AFTER_ADDRESSES)]
     pub(super) expose: bool,
 
     /// Name or address under which HTTP clients reach --local-listen, besides localhost. Can be
     /// repeated.
-    #[arg(long = "allow-host", value_name = "HOST", requires = "expose")]
+    #[arg(long = "allow-host", value_name = "HOST", requires = "expose",
+        help_heading = NETWORK_HEADING, display_order = AFTER_ADDRESSES)]
     pub(super) allowed_hosts: Vec<String>,
 }
 

@@ -227,6 +227,36 @@ fn every_help_example_runs() {
 }
 
 #[test]
+fn dev_help_groups_its_flags() {
+    let expected = [
+        "Options: --data-dir --replicas --output --help --version",
+        "Subscription options: --subscribe --park-to --park-max --filename --namespace --target",
+        "Network options: --listen --admin-listen --local-listen --ops-listen --pusher-ops-listen \
+         --console-port --allow-host --expose",
+        "Object store options: --object-store --object-prefix --store-endpoint --s3-region \
+         --store-ca --store-credentials",
+        "Chunk, disk and memory options: --chunk-bytes --chunk-age-ms --archive-interval-ms \
+         --wal-bytes-max --segment-bytes --memory-bytes-max",
+        "Deletion options: --url-lifetime-seconds --delete-wait-seconds --orphan-age-seconds",
+        "Recovery options: --take-over --read-only",
+        "Log options: --log --log-format",
+    ];
+    for help_flag in ["-h", "--help"] {
+        let help = run(command().args(["dev", help_flag])).ok();
+        let mut groups: Vec<String> = Vec::new();
+        for line in help.lines().take_while(|line| *line != "Examples:") {
+            if !line.starts_with(' ') && line.ends_with(':') {
+                groups.push(line.to_owned());
+            } else if line.starts_with("  -") || line.starts_with("      --") {
+                let flag = line.split(' ').find(|word| word.starts_with("--")).unwrap();
+                groups.last_mut().unwrap().extend([" ", flag]);
+            }
+        }
+        assert_eq!(groups, expected, "{help_flag}");
+    }
+}
+
+#[test]
 fn bash_completes_subcommands() {
     let script = "eval \"$(pyramid completion bash)\"; COMP_WORDS=(pyramid stre) COMP_CWORD=1; \
                   _pyramid pyramid stre pyramid; echo \"${COMPREPLY[@]}\"";
