@@ -768,7 +768,60 @@ fn banner(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use clap::{Args as _, Command, CommandFactory};
+
     use super::*;
+
+    /// Returns each flag of a command with its environment variable, or an empty string.
+    fn flags(command: &Command) -> BTreeMap<String, String> {
+        let flags = command.get_arguments().filter_map(|flag| {
+            let variable = flag.get_env().unwrap_or_default();
+            Some((flag.get_long()?.to_owned(), variable.to_str()?.to_owned()))
+        });
+        flags.collect()
+    }
+
+    fn pusher_command() -> Command {
+        pyramid_pusher::config::Args::augment_args(Command::new("pusher"))
+    }
+
+    #[test]
+    fn flags_agree_with_those_of_the_writer_and_the_pusher() {
+        let servers = [flags(&pyramid_writer::config::Args::command()), flags(&pusher_command())];
+        let mut only_dev = Vec::new();
+        for (flag, variable) in flags(&Args::augment_args(Command::new("dev"))) {
+            if !servers.iter().any(|server| server.get(&flag) == Some(&variable)) {
+                only_dev.push(flag);
+            }
+        }
+        let expected = "allow-host as-replica console-port expose filename namespace park-max \
+                        park-to pusher-ops-listen replicas subscribe target";
+        assert_eq!(only_dev.join(" "), expected);
+    }
+
+    #[test]
+    fn variables_are_named_after_their_flags() {
+        let mut commands = vec![
+            crate::Args::command(),
+            pyramid_writer::config::Args::command(),
+            pusher_command(),
+            pyramid_pusher::pod::config::Args::augment_args(Command::new("run")),
+        ];
+        let mut exceptions = BTreeSet::new();
+        while let Some(command) = commands.pop() {
+            commands.extend(command.get_subcommands().cloned());
+            for (flag, variable) in flags(&command) {
+                let name = variable.strip_prefix("PYRAMID_");
+                if name.is_some_and(|name| name.to_lowercase().replace('_', "-") != flag) {
+                    exceptions.insert(variable);
+                }
+            }
+        }
+        // The injector sets this variable for the application, and `--pusher` defaults to it.
+        assert_eq!(Vec::from_iter(exceptions), ["PYRAMID_APPEND_ENDPOINT"]);
+    }
 
     #[test]
     fn replicas_share_the_memory_and_the_volume() {
