@@ -11,13 +11,13 @@
   path: /pod/spec/initContainers/pyramid-pusher/env/PYRAMID_SUBSCRIPTIONS/value
   value: orders-projector,audit
 - op: add
-  path: /pod/spec/initContainers/pyramid-pusher/env/PYRAMID_APPEND
+  path: /pod/spec/initContainers/pyramid-pusher/env/PYRAMID_APPEND_STREAMS
   value:
-    name: PYRAMID_APPEND
+    name: PYRAMID_APPEND_STREAMS
     value: a,b
 - op: replace
   path: /pod/spec/initContainers/pyramid-pusher/env/(order)
   value: >-
     PYRAMID_POD_NAME, PYRAMID_POD_NAMESPACE, PYRAMID_POD_UID,
-    PYRAMID_SUBSCRIPTIONS, PYRAMID_APPEND, PYRAMID_APPEND_PORT, PYRAMID_OPS_PORT, PYRAMID_GRACE_SECONDS,
+    PYRAMID_SUBSCRIPTIONS, PYRAMID_APPEND_STREAMS, PYRAMID_LOCAL_LISTEN, PYRAMID_OPS_LISTEN, PYRAMID_GRACE_SECONDS,
     PYRAMID_READINESS, PYRAMID_LOG

@@ -10,7 +10,7 @@ pod:
       pyramid.dev/injected: "true"
     annotations:
       pyramid.dev/subscriptions: orders-projector
-      pyramid.dev/injected-by: 0.1.0/8fdbd699
+      pyramid.dev/injected-by: 0.1.0/7d8945d6
       cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: pyramid-identity,pyramid-no-token
   spec:
     containers:
@@ -41,10 +41,10 @@ pod:
             fieldPath: metadata.uid
       - name: PYRAMID_SUBSCRIPTIONS
         value: orders-projector
-      - name: PYRAMID_APPEND_PORT
-        value: "7410"
-      - name: PYRAMID_OPS_PORT
-        value: "7411"
+      - name: PYRAMID_LOCAL_LISTEN
+        value: 127.0.0.1:7410
+      - name: PYRAMID_OPS_LISTEN
+        value: "[::]:7411"
       - name: PYRAMID_GRACE_SECONDS
         value: "30"
       - name: PYRAMID_READINESS
@@ -80,7 +80,7 @@ pod:
           exec:
             command:
             - /pyramid-pusher
-            - drain
+            - stop-pushes
       resources:
         limits:
           memory: 128Mi
