@@ -135,7 +135,7 @@ mod tests {
     use std::io;
 
     use axum::routing::get;
-    use pyramid_protocol::net::{PipeConnect, pipes};
+    use pyramid_runtime::net::{PipeConnect, pipes};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::task::JoinSet;
     use tokio::time::Instant;

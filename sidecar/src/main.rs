@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Parser;
-use pyramid_protocol::open_files;
 use pyramid_pusher::{Config, ListenAddresses, config, graceful_stop, pod};
+use pyramid_runtime::open_files;
 use pyramid_telemetry::logs;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;

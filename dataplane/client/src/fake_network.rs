@@ -9,7 +9,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use parking_lot::Mutex;
-use pyramid_protocol::net::{BoxIo, Connect, PipeAccept, PipeConnect, pipes};
+use pyramid_runtime::net::{BoxIo, Connect, PipeAccept, PipeConnect, pipes};
 
 /// The address that selects a free port.
 pub const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);

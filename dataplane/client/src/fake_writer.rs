@@ -19,10 +19,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer};
 use pyramid_protocol::pb::v1::writer_server::WriterServer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId, Threads};
+use pyramid_protocol::{Batch, Offset, Records, StreamId};
+use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer};
+use pyramid_runtime::{SeededEntropy, Threads};
 use pyramid_storage::chunk::{self, ChunkIdentity};
 use pyramid_storage::object_store::Condition;
 use pyramid_storage::{ClusterId, Fetcher, MemoryStore, ObjectNames, ObjectStore, StreamKey};

@@ -379,7 +379,7 @@ mod tests {
 
     use http::{Request, Response};
     use kube::client::Body;
-    use pyramid_protocol::net::{BoxIo, Connect};
+    use pyramid_runtime::net::{BoxIo, Connect};
     use serde_json::json;
     use tokio::sync::mpsc;
     use tokio::time::{advance, timeout};

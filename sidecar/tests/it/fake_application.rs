@@ -9,19 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_client::fake_network::{ANY_PORT, listen};
+use pyramid_client::fake_writer::{KillableAccept, SharedState, value};
 use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, PUSH_BYTES_MAX};
-use pyramid_protocol::net::{self, Accept};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{self as pb};
 use pyramid_protocol::{Batch, Offset};
-use pyramid_runtime::net::{self, TcpAccept};
+use pyramid_runtime::net::{self, Accept, TcpAccept};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
-
-use pyramid_client::fake_writer::{KillableAccept, SharedState, value};
 
 /// The time that a push takes to arrive. It lets a test act between any two pushes, and keeps
 /// position checks from always coinciding with the pusher's reports.

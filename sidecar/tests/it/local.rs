@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use pyramid_client::fake_network::FakeConnect;
 use pyramid_protocol::Batch;
-use pyramid_protocol::net::channel;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::read_request::Start;

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use pyramid_client::read::{Options, Start};
-use pyramid_protocol::{Clock, Offset, StreamName, SystemClock};
+use pyramid_protocol::{Offset, StreamName};
+use pyramid_runtime::{Clock, SystemClock};
 use tokio::time::timeout;
 
 use super::scan::Scanner;

@@ -15,7 +15,8 @@ use pyramid_client::connection::Options;
 use pyramid_client::fake_network::FakeConnect;
 use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
 use pyramid_client::{Client, append as client_append};
-use pyramid_protocol::{SeededEntropy, StreamName};
+use pyramid_protocol::StreamName;
+use pyramid_runtime::SeededEntropy;
 
 fn client(writer: &FakeWriter) -> Client {
     client_of(writer.addresses())

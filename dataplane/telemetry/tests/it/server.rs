@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pyramid_protocol::net::{PipeConnect, pipes};
+use pyramid_runtime::net::{PipeConnect, pipes};
 use pyramid_telemetry::health::{Health, ProbeResult};
 use pyramid_telemetry::metrics::{Counter, Registry};
 use pyramid_telemetry::ops;

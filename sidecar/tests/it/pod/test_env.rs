@@ -14,17 +14,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pyramid_client::fake_network::{ANY_PORT, FakeConnect, listen};
+use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
+use pyramid_protocol::SpiffeId;
 use pyramid_protocol::bootstrap::{
     BOOTSTRAP_KEY, Bootstrap, SubscriptionRoute, TRUST_BUNDLE_KEY, WriterAddress,
 };
-use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer, PipeAccept};
 use pyramid_protocol::pb::v1::issuer_server::{Issuer, IssuerServer};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Clock, SeededEntropy, SpiffeId, SystemClock};
 use pyramid_pusher::health::Readiness;
 use pyramid_pusher::{ListenAddresses, pod};
-use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer, TcpAccept};
-use pyramid_runtime::{Clock, SystemClock};
+use pyramid_runtime::net::{
+    self, Accept, AcceptedConnection, ConnectionAge, Peer, PipeAccept, TcpAccept,
+};
+use pyramid_runtime::{Clock, SeededEntropy, SystemClock};
 use pyramid_tls::authority::{LeafUsage, Request as CertificateRequest};
 use pyramid_tls::{Authority, Tls, write_directory};
 use tempfile::TempDir;
@@ -39,7 +41,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use crate::{POLL_INTERVAL, TIMING, TestPusher, eventually, ports};
-use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
 
 pub(crate) const TRUST_DOMAIN: &str = "test.local";
 pub(crate) const TOKEN: &str = "the token of shop/projector";
