@@ -16,6 +16,7 @@ use pyramid_writer::config::Config;
 use pyramid_writer::log::raft::RaftPort;
 use pyramid_writer::objects::keks::SharedKeks;
 use pyramid_writer::replica::{self, Environment};
+use pyramid_writer::task::Task;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -41,28 +42,32 @@ impl Clock for RuntimeClock {
 pub(crate) struct Machine {
     /// The directory that holds the key file.
     pub(crate) dir: TestDir,
+    /// The background tasks of the next replica that starts.
+    pub(crate) tasks: &'static [Task],
     pub(crate) disk: SimDisk,
     pub(crate) store: Arc<MemoryStore>,
     clock: Arc<RuntimeClock>,
 }
 
 impl Machine {
-    pub(crate) fn new() -> Self {
-        Self::with_store(&Arc::default())
+    /// Creates a machine whose replicas run only these background tasks.
+    pub(crate) fn new(tasks: &'static [Task]) -> Self {
+        Self::with_store(tasks, &Arc::default())
     }
 
     /// Creates a machine and bootstraps a cluster on it, with the empty stream `a`.
-    pub(crate) async fn with_stream_a(flags: &[&str]) -> (Self, Writer) {
-        let machine = Self::new();
+    pub(crate) async fn with_stream_a(tasks: &'static [Task], flags: &[&str]) -> (Self, Writer) {
+        let machine = Self::new(tasks);
         let mut writer = machine.bootstrap(flags).await;
         writer.put_stream("a").await;
         (machine, writer)
     }
 
     /// Creates a machine whose object store may be shared with other machines.
-    pub(crate) fn with_store(store: &Arc<MemoryStore>) -> Self {
+    pub(crate) fn with_store(tasks: &'static [Task], store: &Arc<MemoryStore>) -> Self {
         Self {
             dir: TestDir::new(),
+            tasks,
             disk: SimDisk::new(),
             store: Arc::clone(store),
             clock: Arc::new(RuntimeClock { started: Instant::now(), ahead_ms: AtomicU64::new(0) }),
@@ -79,7 +84,7 @@ impl Machine {
         let dir = TestDir::new();
         std::fs::copy(self.dir.path().join("kek"), dir.path().join("kek")).unwrap();
         let (store, clock) = (Arc::clone(&self.store), Arc::clone(&self.clock));
-        Self { dir, disk: self.disk.copy(1), store, clock }
+        Self { dir, tasks: self.tasks, disk: self.disk.copy(1), store, clock }
     }
 
     /// Kills a replica on this machine, like `kill -9`.
@@ -140,6 +145,7 @@ impl Machine {
             raft,
             tls: None,
             phase: tokio::sync::watch::Sender::default(),
+            tasks: self.tasks,
         };
         let address = "in memory".to_owned();
         let ops = OpsPort::new(Arc::new(connect), address.clone());
