@@ -51,9 +51,8 @@ demo-ha: demo-programs ## send orders through three replicas while leaders are k
 	docs/examples/orders/demo-ha.sh
 
 # The skipped tests start SeaweedFS or mount disks as root. `make test` runs more WAL workloads.
-check: ## check format and lints, and run the unit and crate tests affected by a change; TESTS=NAME selects tests
+check: ## check the format, and run the unit and crate tests affected by a change; TESTS=NAME selects tests
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
 	PYRAMID_WORKLOADS=10 $(CARGO) test --workspace --locked --lib --bins --test it --test repo \
 		--config 'target."cfg(unix)".runner=["$(CURDIR)/e2e/run-if-changed.sh"]' -- --skip seaweed:: --skip fault_proxy:: --skip volume:: $(TESTS)
 
@@ -69,7 +68,7 @@ lint: tools ## check format, lints, documentation, workflows and dependencies; c
 	.tools/shellcheck e2e/release/*.sh e2e/cluster/images.sh
 	.tools/cargo-deny --locked check --deny warnings bans licenses sources
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
+	$(CARGO) clippy --workspace --all-targets --test cluster --locked -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items --locked
 
 audit: tools ## check the dependencies for security advisories; needs the internet
@@ -151,7 +150,7 @@ torture: build examples ## run the crash tests with their full numbers, such as 
 	PYRAMID_WORKLOADS=500 PYRAMID_HISTORIES=2000 PYRAMID_KILL_ROUNDS=20 PYRAMID_KILLS=100 PYRAMID_POWER_CUTS=50 \
 		PYRAMID_REPLAY_BYTES=1073741824 PYRAMID_PUSHERS=300 PYRAMID_REPLICA_ROUNDS=5 PYRAMID_PAUSE_SECONDS=30 \
 		$(CARGO) test --workspace --locked --no-fail-fast --lib --test it --test process --test s3 -- \
-		wal:: state::model kill:: crash_points:: disk:: overload:: trims:: languages:: replay:: three_replicas_survive
+		crash:: damage:: full:: model:: kill:: crash_points:: disk:: overload:: trims:: languages:: replay:: three_replicas_survive
 
 # Only the workspace crates are instrumented. Dependencies are shared with other builds.
 fuzz: ## fuzz each decoder for SECONDS; TARGETS="records wal" selects decoders

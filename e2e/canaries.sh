@@ -17,11 +17,11 @@ run() {
 tests_for() {
     case $1 in
         AcknowledgesBeforeFlush) echo survives_power_cut ;;
-        CutsDamagedData) echo wal::damage ;;
+        CutsDamagedData) echo damage:: ;;
         PurgesBeforeCommit) echo checkpointer:: ;;
         CheckpointsBeforeFlush) echo scripted::checkpoint_is_never_ahead ;;
-        CommitsOutOfOrder) echo state::tests::shipping ;;
-        ForgetsProducers) echo state::tests::images ;;
+        CommitsOutOfOrder) echo tests::shipping:: ;;
+        ForgetsProducers) echo tests::images:: ;;
         IgnoresStreamId | SkipsAtFirstPush) echo negotiation::tests ;;
         AcknowledgesForOtherNode) echo scripted::replica_at_a_wrong_address ;;
         StaleLeaderDeletes) echo replicas::objects:: ;;

@@ -6,19 +6,22 @@ program=$1
 root=$(cd "$(dirname "$0")/.." && pwd)
 
 # The fingerprint covers the arguments, the settings, the size and time of the binaries, and the
-# content of the source files. Rust sources are already compiled into the binary, but the repository
-# tests also read them.
+# content of the files that a test may read. Only the repository tests read all Rust sources and
+# Markdown pages. Another test reads only the pages whose paths, `../docs/NAME.md`, are in its binary.
 state() {
     printf '%s\n' "$@"
     env | grep '^PYRAMID_' | sort || true
-    local file rust='*.rs'
-    [[ ${program##*/} != repo-* ]] || rust=''
+    local file unread=(! -name '*.rs' ! -name '*.md')
+    [[ ${program##*/} != repo-* ]] || unread=(-name '*')
     for file in "$program" "${program%/*/*}/${CARGO_PKG_NAME:-}"; do
         # The second form is that of macOS and the BSDs.
         [ ! -f "$file" ] || stat -c '%s %y' "$file" 2>/dev/null || stat -f '%z %Fm' "$file"
     done
+    { LC_ALL=C grep -aoE '\.\./docs/[a-z-]+\.md' "$program" || true; } | while read -r file; do
+        cksum "$root/${file#../}"
+    done
     find "$root" \( -name .git -o -name .tools -o -name .pyramid -o -name .cluster -o -name target \
-        -o -name node_modules \) -prune -o -type f ! -name "$rust" -exec cksum {} + | sort
+        -o -name node_modules \) -prune -o -type f "${unread[@]}" -exec cksum {} + | sort
 }
 
 # The fingerprint is taken before the run, so changes during the run are tested next time.

@@ -12,16 +12,19 @@ fn passed_test_reruns_after_each_kind_of_change() {
     fs::create_dir(at("e2e")).unwrap();
     fs::copy(crate::root().join("e2e/run-if-changed.sh"), at("e2e/run-if-changed.sh")).unwrap();
     // A newly written file can fail with ETXTBSY while another test forks, so link a shell instead.
-    symlink("/bin/sh", at("target/deps/it-1")).unwrap();
+    for program in ["it-1", "repo-1"] {
+        symlink("/bin/sh", at("target/deps").join(program)).unwrap();
+    }
 
-    let run = |script: &str, code: Option<&str>| {
+    let run_as = |program: &str, script: &str, code: Option<&str>| {
         let mut command = Command::new("bash");
-        command.arg(at("e2e/run-if-changed.sh")).arg(at("target/deps/it-1")).args(["-c", script]);
+        command.arg(at("e2e/run-if-changed.sh")).arg(at("target/deps").join(program)).args(["-c", script]);
         command.env("CARGO_PKG_NAME", "started").envs(code.map(|code| ("PYRAMID_CODE", code)));
         command.env("PATH", format!("{}:{}", at("bin").display(), env!("PATH")));
         let output = command.output().unwrap();
         (output.status.code(), output.stdout == b"ran\n")
     };
+    let run = |script, code| run_as("it-1", script, code);
     let script = "echo ran; exit ${PYRAMID_CODE:-0}";
     assert_eq!(run(script, Some("3")), (Some(3), true));
     let changes: [&dyn Fn(); 5] = [
@@ -36,9 +39,26 @@ fn passed_test_reruns_after_each_kind_of_change() {
         assert_eq!(run(script, None), (Some(0), true), "change {number}");
         assert_eq!(run(script, None), (Some(0), false), "change {number}");
     }
-    fs::write(at("source.rs"), "").unwrap();
-    assert_eq!(run(script, None), (Some(0), false));
+    assert_eq!(run_as("repo-1", script, None), (Some(0), true));
+    for file in ["source.rs", "page.md"] {
+        fs::write(at(file), "").unwrap();
+        let ran = ["it-1", "repo-1"].map(|program| run_as(program, script, None));
+        assert_eq!(ran, [(Some(0), false), (Some(0), true)], "{file}");
+    }
     assert_eq!(run("echo ran", None), (Some(0), true));
+
+    // A program that contains the path of a page depends on that page.
+    let mut reader = fs::read("/bin/sh").unwrap();
+    reader.extend(b"../docs/metrics.md");
+    fs::write(at("target/reader"), reader).unwrap();
+    let install = [at("target/reader"), at("target/deps/it-2")];
+    assert!(Command::new("install").args(install).status().unwrap().success());
+    fs::create_dir(at("docs")).unwrap();
+    let ran = [("metrics", "1"), ("other", "1"), ("metrics", "2")].map(|(page, text)| {
+        fs::write(at(&format!("docs/{page}.md")), text).unwrap();
+        run_as("it-2", script, None)
+    });
+    assert_eq!(ran, [true, false, true].map(|ran| (Some(0), ran)));
 
     // Without a fingerprint, the test always runs.
     fs::create_dir(at("bin")).unwrap();
