@@ -3,13 +3,15 @@
 use pyramid_protocol::OperatorTerm;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::{DataState, Effect, Reason, Refusal};
+use pyramid_writer::task::Task::{Archiver, Checkpointer, Shipper};
 use tokio::time::sleep;
 use tonic::Request;
 
 use crate::harness::{
-    CLUSTER, DEADLINE, POLL_INTERVAL, TestDir, Writer, append, kind_of, new_cluster, object_ref,
-    offsets, refusal, subscription, wait_until, with_stream_a,
+    CLUSTER, DEADLINE, POLL_INTERVAL, Writer, append, kind_of, object_ref, offsets, refusal,
+    subscription, wait_until,
 };
+use crate::machine::Machine;
 
 fn put(name: &str, uid: &str, generation: u64) -> pb::PutStream {
     let object = Some(object_ref(uid, generation));
@@ -24,10 +26,10 @@ async fn put_streams(
     results.map(|put| put.map(|(info, created)| (info.stream_id, created))).collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn empty_replica_waits_and_bootstraps_once() {
-    let dir = TestDir::new();
-    let mut writer = dir.start(&[]).await;
+    let machine = Machine::new(&[]);
+    let mut writer = machine.start(&[]).await;
     let empty = writer.get_info().await;
     assert_eq!((empty.data_state(), empty.node_id, empty.leader), (DataState::Empty, 0, false));
     let early = writer.calls.get_stream(pb::GetStreamRequest::default()).await.unwrap_err();
@@ -57,17 +59,17 @@ async fn empty_replica_waits_and_bootstraps_once() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn starting_replica_is_never_reported_as_empty() {
-    let (dir, writer) = with_stream_a().await;
+    let (machine, writer) = Machine::with_stream_a(&[], &[]).await;
     writer.stop().await;
-    let mut config = dir.config(&[]);
+    let mut config = machine.dir.config(&[]);
     // With these timeouts the replica never starts an election.
     config.timing.election_min = DEADLINE * 10;
     config.timing.election_max = DEADLINE * 20;
-    for config in [config, dir.config(&[])] {
+    for config in [config, machine.dir.config(&[])] {
         let is_to_lead = config.timing.election_min < DEADLINE;
-        let mut starting = dir.spawn_replica(config).await;
+        let (mut starting, ..) = machine.spawn(config);
         loop {
             let info = starting.get_info().await;
             assert_eq!((info.data_state(), info.node_id), (DataState::Member, 1));
@@ -86,9 +88,9 @@ async fn starting_replica_is_never_reported_as_empty() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn stream_put_refuses_older_generation() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let mut streams = vec![put("a", "u", 5), put("b", "v", 1), put("", "w", 1), put("c", "", 1)];
     streams.extend(["a ", " a", "a\u{a0}"].map(|name| put(name, "x", 1)));
     let results = put_streams(&mut writer, streams).await;
@@ -115,9 +117,9 @@ async fn stream_put_refuses_older_generation() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn deleted_stream_frees_its_name_but_not_its_id() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[Archiver, Shipper, Checkpointer]).await;
     let old = writer.put_stream("a").await.stream_id;
     writer.append("a", &["x"]).await;
     let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
@@ -158,9 +160,9 @@ async fn deleted_stream_frees_its_name_but_not_its_id() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn conditional_put_detects_concurrent_change() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let permissions = |reader: &str| pb::StreamPermissions {
         readers: vec![reader.to_owned()],
         ..pb::StreamPermissions::default()
@@ -211,9 +213,9 @@ async fn config_page(writer: &mut Writer, after: &str, limit: u32) -> pb::ListCo
     writer.admin.list_config(request).await.unwrap().into_inner()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn config_listing_is_paged_and_hashes_declarations() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     for name in ["b", "a/x", "c"] {
         writer.put_stream(name).await;
     }
@@ -221,8 +223,6 @@ async fn config_listing_is_paged_and_hashes_declarations() {
     for name in ["t", "s"] {
         writer.put_subscription(subscription(name, 3, &["a/x"])).await.unwrap();
     }
-    // The listings would differ in the recovery point if the archive caught up between them.
-    wait_until("the archive", async || writer.info("b").await.recovery_point_ms == 0).await;
     let all = config_page(&mut writer, "", 0).await;
     assert_eq!(all.next, "");
     let found: Vec<_> =
@@ -278,9 +278,9 @@ async fn config_listing_is_paged_and_hashes_declarations() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn invalid_subscription_is_refused() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let many: Vec<String> = (0..1025).map(|number| number.to_string()).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     let wrong = [
@@ -303,9 +303,9 @@ async fn invalid_subscription_is_refused() {
 }
 
 /// A stream that is retained after its object is deleted passes to the next object with its name.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn new_object_adopts_and_reopens_closed_stream() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let id = put_streams(&mut writer, vec![put("a", "old", 7)]).await.remove(0).unwrap().0;
     writer.append("a", &["x"]).await;
     writer.set_closed("a", true).await;
@@ -332,9 +332,9 @@ async fn new_object_adopts_and_reopens_closed_stream() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn operator_with_stale_term_is_fenced() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let call = async |writer: &mut Writer, term: u64, name: &str| {
         let streams = vec![put(name, name, 1)];
         let cluster_id = CLUSTER.to_vec().into();

@@ -13,10 +13,11 @@ use pyramid_protocol::limits::{
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
+use pyramid_writer::task::Task::{self, Checkpointer};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{
-    DEADLINE, Session, append, kind_of, new_cluster, offsets, records, refusal_kind, with_stream_a,
+    BINARY_SEGMENT_FLAGS, DEADLINE, Session, append, kind_of, offsets, records, refusal_kind,
 };
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
@@ -27,9 +28,9 @@ fn conditional_append(stream: &str, values: &[&str], next_offset: u64) -> pb::Ap
     pb::AppendRequest { expected_next_offset: Some(next_offset), ..append(stream, values) }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn responses_are_in_request_order() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let streams = ["a", "b", "c"];
     for stream in streams {
         writer.put_stream(stream).await;
@@ -55,9 +56,9 @@ async fn responses_are_in_request_order() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn failed_expectation_writes_nothing() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(conditional_append("a", &["x", "y"], 0)).await), (0, 2));
     assert_eq!(offsets(session.append(conditional_append("a", &["z"], 2)).await), (2, 3));
@@ -78,9 +79,9 @@ async fn failed_expectation_writes_nothing() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn appends_wait_for_an_earlier_expectation() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     writer.put_stream("b").await;
     let mut session = writer.session().await;
     session.send(append("a", &["0"])).await;
@@ -99,9 +100,9 @@ async fn appends_wait_for_an_earlier_expectation() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn mismatched_stream_id_is_refused() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let id = writer.put_stream("a").await.stream_id;
     let with_id = |id| pb::AppendRequest { stream_id: Some(id), ..append("a", &["x"]) };
     assert_eq!(offsets(writer.session().await.append(with_id(id)).await), (0, 1));
@@ -113,9 +114,9 @@ async fn mismatched_stream_id_is_refused() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn session_does_not_follow_a_recreated_stream() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(append("a", &["x"])).await), (0, 1));
     let mut idle = writer.session().await;
@@ -134,9 +135,9 @@ async fn session_does_not_follow_a_recreated_stream() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn creating_the_stream_does_not_repair_a_session() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     writer.put_stream("there").await;
     let mut session = writer.session().await;
     let response = session.append(append("missing", &["first"])).await;
@@ -149,9 +150,9 @@ async fn creating_the_stream_does_not_repair_a_session() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn reopened_stream_needs_a_new_session() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let mut before = writer.session().await;
     assert_eq!(offsets(before.append(append("a", &["x"])).await), (0, 1));
     writer.set_closed("a", true).await;
@@ -175,9 +176,9 @@ fn encode_unchecked(record: pb::Record) -> Bytes {
     Records { records: vec![record] }.encode_to_vec().into()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn invalid_appends_are_refused_on_admission() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     writer.put_stream("b").await;
     let good = append("a", &["x"]);
     let reserved = pb::Header { name: format!("{RESERVED_HEADER_PREFIX}x"), value: Bytes::new() };
@@ -227,9 +228,9 @@ async fn invalid_appends_are_refused_on_admission() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn oversized_message_closes_session_after_earlier_responses() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let mut session = writer.session().await;
     for _ in 0..50 {
         session.send(append("a", &["x"])).await;
@@ -261,7 +262,8 @@ const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_responds_to_appends_in_flight() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+    // Any task could delay the shutdown.
+    let (machine, mut writer) = Machine::with_stream_a(Task::ALL, &[]).await;
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(append("a", &["x"])).await), (0, 1));
     for _ in 0..500 {
@@ -296,7 +298,7 @@ async fn shutdown_responds_to_appends_in_flight() {
 
 #[tokio::test(start_paused = true)]
 async fn held_back_append_does_not_block_other_streams() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     writer.put_stream("b").await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
@@ -318,7 +320,7 @@ async fn held_back_append_does_not_block_other_streams() {
 
 #[tokio::test(start_paused = true)]
 async fn held_back_appends_count_against_memory() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[]);
     let mut config = machine.dir.config(&[]);
     config.memory.calls = 1300 << 10;
     let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
@@ -345,8 +347,7 @@ async fn held_back_appends_count_against_memory() {
 #[tokio::test(start_paused = true)]
 async fn held_back_appends_share_flushes_across_streams() {
     const STREAMS: u64 = 200;
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let names: Vec<_> = (0..STREAMS).map(|number| format!("s{number}")).collect();
     writer.put_streams(&names).await;
     let mut session = writer.session().await;
@@ -367,7 +368,7 @@ async fn held_back_appends_share_flushes_across_streams() {
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_refuses_held_back_appends_without_effect() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
     session.send(conditional_append("a", &["0"], 0)).await;
@@ -432,8 +433,7 @@ fn refusal_cases(
 
 #[tokio::test(start_paused = true)]
 async fn nothing_sent_after_a_refused_append_is_written() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     for number in 0.. {
         let stream = format!("s{number}");
         let stream_id = writer.put_stream(&stream).await.stream_id;
@@ -463,7 +463,7 @@ async fn nothing_sent_after_a_refused_append_is_written() {
 
 #[tokio::test(start_paused = true)]
 async fn retry_with_different_batching_leaves_no_gap() {
-    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let of = |sequence, count| producer_append("a", (producer.id, producer.epoch), sequence, count);
     let mut session = writer.session().await;
@@ -484,8 +484,7 @@ async fn retry_with_different_batching_leaves_no_gap() {
 
 #[tokio::test(start_paused = true)]
 async fn session_stays_broken_after_the_cause_is_gone() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     for stream in ["plain", "numbered", "deleted"] {
         writer.put_stream(stream).await;
     }
@@ -514,9 +513,6 @@ async fn session_stays_broken_after_the_cause_is_gone() {
 }
 
 // The client library abandons a call while the disk stalls, and the Writer drains the call later.
-
-/// Segments fit large entries, and no chunk fills up, so all records stay live.
-const FLAGS: [&str; 4] = ["--segment-bytes", "16777216", "--chunk-bytes", "67108864"];
 
 const STREAMS: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -548,8 +544,9 @@ async fn send(
 
 #[tokio::test(start_paused = true)]
 async fn append_reported_as_unsent_is_never_written() {
-    let machine = Machine::new();
-    let config = machine.dir.config(&FLAGS);
+    let machine = Machine::new(&[]);
+    // These segments fit large entries.
+    let config = machine.dir.config(&BINARY_SEGMENT_FLAGS);
     let (mut writer, tenants) = machine.bootstrap_with_tenants(config).await;
     for stream in STREAMS {
         writer.put_stream(stream).await;
@@ -627,9 +624,9 @@ fn varint(number: usize) -> Vec<u8> {
     bytes
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn append_refusals_include_advice() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     writer.append("a", &["x"]).await;
     let first = writer.init_producer("a", "p", None).await.unwrap();
     let second = writer.init_producer("a", "p", None).await.unwrap();
@@ -689,7 +686,7 @@ async fn append_refusals_include_advice() {
 
 #[tokio::test(start_paused = true)]
 async fn producer_limit_refusal_includes_advice() {
-    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     for number in 0..PRODUCERS_PER_STREAM_MAX {
         writer.init_producer("a", &number.to_string(), None).await.unwrap();
     }
@@ -714,9 +711,9 @@ fn from_producer(
     pb::AppendRequest { producer, ..append("a", values) }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn known_producer_name_resumes_in_a_new_epoch() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let first = writer.init_producer("a", "p", None).await.unwrap();
     let expected = pb::InitProducerResponse {
         id: first.id,
@@ -749,9 +746,9 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn unknown_producer_is_never_created_implicitly() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     for resume in [0, 7] {
         let refusal = writer.init_producer("a", "p", Some(resume)).await.unwrap_err();
         assert_eq!(kind_of(&refusal), (Reason::UnknownProducer, Effect::NoEffect, false));
@@ -771,9 +768,15 @@ async fn unknown_producer_is_never_created_implicitly() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn retry_gets_original_response_even_after_restart() {
-    let (dir, mut writer) = with_stream_a().await;
+    // The first restart replays the log, and the second loads the checkpoint of the shutdown.
+    check_retry_after_restart(&[]).await;
+    check_retry_after_restart(&[Checkpointer]).await;
+}
+
+async fn check_retry_after_restart(tasks: &'static [Task]) {
+    let (machine, mut writer) = Machine::with_stream_a(tasks, &[]).await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let first =
         writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
@@ -783,7 +786,7 @@ async fn retry_gets_original_response_even_after_restart() {
     assert_eq!(again, retried);
     writer.stop().await;
 
-    let mut writer = dir.start(&[]).await;
+    let mut writer = machine.start(&[]).await;
     let again =
         writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
     assert_eq!(again, retried);
@@ -797,9 +800,9 @@ async fn retry_gets_original_response_even_after_restart() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn sequence_gap_or_rewind_reports_expected_sequence() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let mut session = writer.session().await;
     assert!(session.append(from_producer(&producer, 0, &["0", "1"])).await.is_ok());
@@ -821,9 +824,9 @@ async fn sequence_gap_or_rewind_reports_expected_sequence() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn last_sixteen_appends_are_remembered() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let mut session = writer.session().await;
     for sequence in 0..17 {
@@ -839,9 +842,9 @@ async fn last_sixteen_appends_are_remembered() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn append_does_not_overtake_a_refused_producer_append() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let mut session = writer.session().await;
     session.send(append("a", &["0"])).await;
@@ -858,7 +861,7 @@ async fn append_does_not_overtake_a_refused_producer_append() {
 
 #[tokio::test(start_paused = true)]
 async fn acknowledged_record_survives_power_cut() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&[]);
     let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     for records in 1..=3 {

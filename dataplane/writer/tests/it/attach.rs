@@ -7,15 +7,13 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::attach_request::Message as ToWriter;
 use pyramid_protocol::pb::v1::attach_response::Message as FromWriter;
 use pyramid_protocol::pb::v1::{Effect, PushState, Reason};
+use pyramid_writer::task::Task::Shipper;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::harness::{
-    CLUSTER, DEADLINE, TestDir, Writer, new_cluster, object_ref, refusal, subscription, wait_until,
-    with_stream_a,
-};
+use crate::harness::{CLUSTER, DEADLINE, Writer, object_ref, refusal, subscription, wait_until};
 use crate::lag;
 use crate::machine::Machine;
 
@@ -28,9 +26,9 @@ async fn next_update(
     streams.into_iter().map(|watched| (watched.stream, next(watched.next))).collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn watch_sends_all_streams_and_then_changes() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[Shipper]).await;
     let a = writer.put_stream("a").await.stream_id;
     let unwatched = writer.put_stream("c").await;
     writer.append("a", &["x", "y"]).await;
@@ -55,9 +53,9 @@ async fn watch_sends_all_streams_and_then_changes() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn watch_of_longest_names_fits_in_one_message() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let longest = |number: usize| format!("{number:05}{}", "n".repeat(STREAM_NAME_BYTES_MAX - 5));
     let names: Vec<String> = (0..WATCH_STREAMS_MAX).map(longest).collect();
     let request = pb::WatchRequest { streams: names.clone() };
@@ -67,9 +65,9 @@ async fn watch_of_longest_names_fits_in_one_message() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn watch_stream_count_is_limited() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let a = writer.put_stream("a").await.stream_id;
     let mut streams = vec!["a".to_owned(); WATCH_STREAMS_MAX];
     let request = pb::WatchRequest { streams: streams.clone() };
@@ -86,13 +84,12 @@ async fn watch_stream_count_is_limited() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn watch_calls_share_a_memory_limit() {
-    let dir = TestDir::new();
-    let mut config = dir.config(&[]);
+    let machine = Machine::new(&[]);
+    let mut config = machine.dir.config(&[]);
     config.memory.reads = 4 << 20;
-    let mut writer = dir.try_start_with(config, |_| {}).await.unwrap();
-    writer.bootstrap(CLUSTER).await.unwrap();
+    let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
     let streams: Vec<String> = (0..WATCH_STREAMS_MAX).map(|number| number.to_string()).collect();
     let mut open = Vec::new();
     let refused = loop {
@@ -187,9 +184,9 @@ fn assignment(streams: &[(&str, Option<u64>)], paused: bool) -> FromWriter {
     })
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn assignment_follows_streams_and_subscription() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let a = writer.put_stream("a").await.stream_id;
     let put = |generation, streams: &[&str], paused| pb::PutSubscription {
         start_from: pb::StartFrom::Latest.into(),
@@ -228,8 +225,7 @@ async fn assignment_follows_streams_and_subscription() {
 
 #[tokio::test(start_paused = true)]
 async fn report_is_dropped_when_stream_leaves_subscription() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     writer.put_subscription(subscription("s", 1, &["a", "b"])).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
     pusher.receive().await;
@@ -246,9 +242,9 @@ async fn report_is_dropped_when_stream_leaves_subscription() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn hello_must_be_first_and_sent_once() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let mut pusher = Pusher::hello(&mut writer).await;
     let unknown = pusher.expect_refusal().await;
     assert_eq!(unknown, (Reason::NotFound, Effect::NoEffect, true), "it may be declared later");
@@ -263,9 +259,9 @@ async fn hello_must_be_first_and_sent_once() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn trust_bundle_hash_must_be_valid_or_empty() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
     for (hash, is_good) in [
         (String::new(), true),
@@ -291,8 +287,7 @@ async fn trust_bundle_hash_must_be_valid_or_empty() {
 
 #[tokio::test(start_paused = true)]
 async fn pusher_is_notified_of_shutdown() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
     assert!(matches!(pusher.receive().await, Some(FromWriter::Assignment(_))));
@@ -300,9 +295,9 @@ async fn pusher_is_notified_of_shutdown() {
     assert_eq!(refused, (Reason::Unavailable, Effect::NoEffect, true));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn stats_include_pusher_reports_and_stream_offsets() {
-    let (_dir, mut writer) = with_stream_a().await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     writer.append("a", &["x", "y"]).await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
@@ -392,7 +387,7 @@ async fn while_reporting<T>(reporting: &mut Pusher, other: impl Future<Output = 
 
 #[tokio::test(start_paused = true)]
 async fn lease_moves_when_its_holder_stops_or_goes_silent() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[]);
     let bootstrapped = Instant::now();
     let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
@@ -433,8 +428,7 @@ async fn lease_moves_when_its_holder_stops_or_goes_silent() {
 
 #[tokio::test(start_paused = true)]
 async fn leases_are_balanced_and_follow_the_subscription() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     for name in ["a", "b", "c"] {
         writer.put_stream(name).await;
     }

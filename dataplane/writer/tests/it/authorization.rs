@@ -2,6 +2,7 @@
 //! clients.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use prost::Message;
 use pyramid_protocol::pb::v1 as pb;
@@ -12,14 +13,15 @@ use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
 use pyramid_protocol::refusal::TRAILER;
+use pyramid_writer::task::Task::{self, Shipper};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::harness::{
-    CLUSTER, DEADLINE, OPERATOR, Session, Tenant, TenantConnector, TestDir, Writer, append,
-    declaration, object_ref, offsets, read, refusal, refusal_kind, subscription, values,
+    CLUSTER, DEADLINE, OPERATOR, Session, Tenant, TenantConnector, Writer, append, declaration,
+    object_ref, offsets, read, refusal, refusal_kind, subscription, values,
 };
 use crate::machine::Machine;
 
@@ -45,26 +47,26 @@ fn subscription_of(name: &str, streams: &[&str], accounts: &[&str]) -> pb::PutSu
     pb::PutSubscription { service_accounts, ..subscription(name, 1, streams) }
 }
 
-async fn multi_tenant() -> (TestDir, Writer, TenantConnector) {
-    let dir = TestDir::new();
-    let (writer, tenants) = dir.bootstrap_with_tenants().await;
-    (dir, writer, tenants)
+async fn multi_tenant(tasks: &'static [Task]) -> (Machine, Writer, TenantConnector) {
+    let machine = Machine::new(tasks);
+    let (writer, tenants) = machine.bootstrap_with_tenants(machine.dir.config(&[])).await;
+    (machine, writer, tenants)
 }
 
 /// Starts a replica with a stream and a subscription named `a` that A may use.
-async fn start_with_stream_a() -> (TestDir, Writer, TenantConnector) {
-    let (dir, mut writer, tenants) = multi_tenant().await;
+async fn start_with_stream_a(tasks: &'static [Task]) -> (Machine, Writer, TenantConnector) {
+    let (machine, mut writer, tenants) = multi_tenant(tasks).await;
     writer.put_permissions("a", permissions(&[TENANT_A], &[], &[])).await;
     writer.put_subscription(subscription_of("a", &["a"], &[TENANT_A])).await.unwrap();
-    (dir, writer, tenants)
+    (machine, writer, tenants)
 }
 
 /// This test covers attack A8 of `docs/security.md`: for an outsider, every response about B's
 /// stream or subscription is byte for byte the same as before it existed. The responses differ for
 /// B, and for A once it is authorized.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn unauthorized_stream_looks_nonexistent() {
-    let (_dir, mut writer, tenants) = start_with_stream_a().await;
+    let (_machine, mut writer, tenants) = start_with_stream_a(&[Shipper]).await;
     let (a, b) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
     let of_b = || permissions(&[TENANT_B], &[TENANT_B], &[TENANT_B]);
     let old_id = writer.put_permissions("b", of_b()).await.stream_id;
@@ -133,10 +135,10 @@ async fn read_reason(tenant: &mut Tenant, request: pb::ReadRequest) -> Reason {
 
 /// This test covers attack A8 of `docs/security.md`: A learns nothing when its stream's name is
 /// reused by B. If A reuses it, A gets the new id.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn reused_name_is_hidden_from_previous_owner() {
     for (new, expected) in [(TENANT_B, Reason::NotFound), (TENANT_A, Reason::StreamRecreated)] {
-        let (_dir, mut writer, tenants) = multi_tenant().await;
+        let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
         let mut a = tenants.tenant(TENANT_A);
         let id = writer
             .put_permissions("x", permissions(&[TENANT_A], &[TENANT_A], &[TENANT_A]))
@@ -210,9 +212,9 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
 
 /// This test covers attack A9 of `docs/security.md`: only the operator may call the Admin service,
 /// and it needs no stream permissions for that.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn admin_service_is_restricted_to_the_operator() {
-    let (_dir, writer, tenants) = start_with_stream_a().await;
+    let (_machine, writer, tenants) = start_with_stream_a(&[]).await;
     for stranger in [TENANT_A, TENANT_B, "spiffe://td/ns/a/writer/w", "spiffe://td/ns/a/operator"] {
         let codes = admin_codes(&tenants.tenant(stranger)).await;
         assert_eq!(codes, [Code::PermissionDenied; 16], "{stranger}");
@@ -241,9 +243,9 @@ async fn init_producer(
 
 /// This test covers attack A9 of `docs/security.md`: a refusal names the missing permission, and
 /// granting it makes the call succeed.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn reader_may_not_append_or_manage() {
-    let (_dir, mut writer, tenants) = multi_tenant().await;
+    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
     writer.put_permissions("a", permissions(&[], &[], &[])).await;
     writer.put_subscription(subscription_of("s", &["a"], &[TENANT_A])).await.unwrap();
     let mut a = tenants.tenant(TENANT_A);
@@ -275,9 +277,9 @@ async fn reader_may_not_append_or_manage() {
 
 /// This test covers attack A9 of `docs/security.md`: a producer's name and id belong to the
 /// identity that created it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn producers_are_scoped_by_identity() {
-    let (_dir, mut writer, tenants) = multi_tenant().await;
+    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
     writer.put_permissions("a", permissions(&[TENANT_A, TENANT_B], &[], &[])).await;
     let (mut a, mut b) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
     let of_a = init_producer(&mut a, "a").await.unwrap();
@@ -309,8 +311,7 @@ async fn list_names(tenant: &mut Tenant, after: &str, prefix: &str, limit: u32) 
 
 #[tokio::test(start_paused = true)]
 async fn listing_shows_only_the_callers_streams() {
-    let machine = Machine::new();
-    let (mut writer, tenants) = machine.bootstrap_with_tenants(machine.dir.config(&[])).await;
+    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
     let object = |name: &str| Some(object_ref(name, 1));
     let streams = (0..2_100).map(|number| {
         let name = format!("{number:04}");
@@ -335,9 +336,9 @@ async fn listing_shows_only_the_callers_streams() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn invalid_grantees_are_refused() {
-    let (_dir, mut writer, _tenants) = multi_tenant().await;
+    let (_machine, mut writer, _tenants) = multi_tenant(&[]).await;
     let odd = "spiffe://td/ns/*/sa/app";
     for list in 0..3 {
         let lists: Vec<Vec<&str>> =
@@ -364,9 +365,9 @@ async fn invalid_grantees_are_refused() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn session_closes_after_refusals_for_256_streams() {
-    let (_dir, mut writer, tenants) = multi_tenant().await;
+    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
     writer.put_permissions("a", permissions(&[TENANT_A], &[], &[])).await;
     let mut a = tenants.tenant(TENANT_A);
     for refused in [255, 256] {
@@ -614,9 +615,9 @@ fn permanent_refusal(reason: Reason) -> (Reason, Effect, bool) {
 
 /// This test covers attack A11 of `docs/security.md`: each of the four long-lived calls ends for
 /// the revoked stream and continues for the other.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn revocation_ends_only_the_affected_calls() {
-    let (_dir, mut writer, tenants) = multi_tenant().await;
+    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
     let mut a = tenants.tenant(TENANT_A);
     for name in ["gone", "kept"] {
         writer.put_permissions(name, permissions(&[TENANT_A], &[TENANT_A], &[])).await;
@@ -679,9 +680,9 @@ async fn revocation_ends_only_the_affected_calls() {
 
 /// This test covers attack A11 of `docs/security.md`: a read that a subscription authorizes ends
 /// when the subscription drops the stream or is deleted.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn deleted_subscription_ends_dependent_reads() {
-    let (_dir, mut writer, tenants) = multi_tenant().await;
+    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
     let mut a = tenants.tenant(TENANT_A);
     for name in ["r", "s", "t"] {
         writer.put_permissions(name, permissions(&[], &[], &[])).await;
@@ -706,9 +707,9 @@ async fn deleted_subscription_ends_dependent_reads() {
 
 /// This test covers attack A11 of `docs/security.md`: the subscription is unchanged, and the stream
 /// in another namespace revokes access.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn cross_namespace_subscription_needs_stream_grant() {
-    let (_dir, mut writer, tenants) = multi_tenant().await;
+    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
     let mut a = tenants.tenant(TENANT_A);
     let listed = permissions(&[], &["spiffe://td/ns/a/sa/*"], &[]);
     let id = writer.put_permissions("bank/orders", listed).await.stream_id;
@@ -728,9 +729,9 @@ async fn cross_namespace_subscription_needs_stream_grant() {
 
 /// This test covers attack A11 of `docs/security.md`: a caller that keeps another permission learns
 /// which one was revoked.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn partial_revocation_names_the_missing_permission() {
-    let (_dir, mut writer, tenants) = multi_tenant().await;
+    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
     let mut a = tenants.tenant(TENANT_A);
     writer.put_permissions("x", permissions(&[TENANT_A], &[TENANT_A], &[TENANT_A])).await;
     let mut session = Session::open(&mut a.calls).await;
@@ -759,10 +760,14 @@ async fn pipeline_appends(writer: &mut Writer, a: &mut Tenant, revoke: bool) -> 
     let Session { requests, mut responses } = Session::open(&mut a.calls).await;
     let refusing = AtomicBool::new(false);
     let sending = async {
-        let mut sent = 0;
+        let mut sent = 0_u64;
         while (revoke || sent < APPENDS) && !refusing.load(Ordering::Relaxed) {
             requests.send(append("x", &[&sent.to_string()])).await.unwrap();
             sent += 1;
+            // A flush takes as long as this pause, so some appends are always in flight.
+            if sent.is_multiple_of(20) {
+                sleep(Duration::from_millis(1)).await;
+            }
         }
         drop(requests);
         sent
@@ -800,10 +805,10 @@ async fn pipeline_appends(writer: &mut Writer, a: &mut Tenant, revoke: bool) -> 
 
 /// This test covers attack A11 of `docs/security.md`: every append in flight during a revocation
 /// gets an accurate response, in order.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn in_flight_appends_get_accurate_responses_on_revocation() {
     for revoke in [false, true] {
-        let (_dir, mut writer, tenants) = multi_tenant().await;
+        let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
         let mut a = tenants.tenant(TENANT_A);
         writer.put_permissions("x", permissions(&[TENANT_A], &[], &[])).await;
         let (written, refused) = pipeline_appends(&mut writer, &mut a, revoke).await;
@@ -826,9 +831,9 @@ async fn in_flight_appends_get_accurate_responses_on_revocation() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn grant_takes_effect_without_reconnecting() {
-    let (_dir, mut writer, tenants) = multi_tenant().await;
+    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
     let mut a = tenants.tenant(TENANT_A);
     writer.put_permissions("x", permissions(&[], &[], &[])).await;
     writer.append("x", &["first"]).await;
@@ -862,10 +867,10 @@ async fn grant_takes_effect_without_reconnecting() {
 
 /// This test covers attack A11 of `docs/security.md`: a namespace-wide permission is revoked as
 /// promptly as that of a single identity.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn namespace_grant_and_revocation_apply_to_open_calls() {
     const ALL_SERVICE_ACCOUNTS: &str = "spiffe://td/ns/a/sa/*";
-    let (_dir, mut writer, tenants) = multi_tenant().await;
+    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
     let (mut a, mut stranger) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
     writer.put_permissions("x", permissions(&[ALL_SERVICE_ACCOUNTS], &[], &[])).await;
     writer.put_subscription(subscription_of("s", &["x"], &[ALL_SERVICE_ACCOUNTS])).await.unwrap();

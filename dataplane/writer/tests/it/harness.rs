@@ -1,4 +1,5 @@
-//! The test harness: a complete replica in a temporary directory, with real sockets and files.
+//! The test harness: the clients of a replica, and a temporary directory in which it can run with
+//! real sockets and files. A test that needs neither uses a [`Machine`](crate::machine::Machine).
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,16 +16,15 @@ use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal, put_stream_result};
 use pyramid_protocol::{Batch, Records, SpiffeId};
-use pyramid_runtime::net::{
-    Accept, AcceptedConnection, BoxIo, Connect, PipeAccept, PipeConnect, TcpConnect, channel, pipes,
-};
+use pyramid_runtime::net::{BoxIo, Connect, PipeAccept, PipeConnect, TcpConnect, channel, pipes};
 use pyramid_runtime::{SystemClock, SystemEntropy};
-use pyramid_storage::{Keks, MemoryStore};
+use pyramid_storage::Keks;
 use pyramid_tls::authority::{LeafUsage, Request};
 use pyramid_tls::{Authority, write_directory};
 use pyramid_writer::config::{Args, Config};
 use pyramid_writer::log::raft::RaftTiming;
 use pyramid_writer::replica::{self, Environment};
+use pyramid_writer::task::Task;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -113,53 +113,31 @@ impl TestDir {
         command
     }
 
-    /// Starts a replica and waits until it serves or is waiting for bootstrap.
-    pub(crate) async fn start(&self, flags: &[&str]) -> Writer {
-        self.try_start(flags).await.expect("the replica starts")
+    /// Starts a replica that runs only these background tasks, and waits until it serves or is
+    /// waiting for bootstrap.
+    pub(crate) async fn start(&self, tasks: &'static [Task], flags: &[&str]) -> Writer {
+        self.try_start(tasks, flags).await.expect("the replica starts")
     }
 
-    pub(crate) async fn try_start(&self, flags: &[&str]) -> Result<Writer, replica::Error> {
-        self.try_start_with(self.config(flags), |_| {}).await
+    pub(crate) async fn try_start(
+        &self,
+        tasks: &'static [Task],
+        flags: &[&str],
+    ) -> Result<Writer, replica::Error> {
+        self.try_start_with(tasks, self.config(flags), |_| {}).await
     }
 
     /// Starts a replica with a custom configuration and environment.
     pub(crate) async fn try_start_with(
         &self,
+        tasks: &'static [Task],
         config: Config,
         change: impl FnOnce(&mut Environment),
     ) -> Result<Writer, replica::Error> {
-        let (writer, served) = self.spawn(config, change).await?;
-        writer.wait_until_started(served).await
-    }
-
-    /// Spawns a replica without waiting until it serves.
-    pub(crate) async fn spawn_replica(&self, config: Config) -> Writer {
-        self.spawn(config, |_| {}).await.expect("the replica starts").0
-    }
-
-    /// Bootstraps a new cluster. Socket clients are local users, and [`TenantConnector`] opens in-memory
-    /// connections with any identity.
-    pub(crate) async fn bootstrap_with_tenants(&self) -> (Writer, TenantConnector) {
-        let (tenants, writers, admins) = TenantConnector::new();
-        let started = self.try_start_with(self.config(&[]), |parts| {
-            for (port, pipe) in [(&mut parts.writer, writers), (&mut parts.admin, admins)] {
-                let socket = std::mem::replace(port, Box::new(pipes().1));
-                *port = Box::new(BothPorts(socket, pipe));
-            }
-        });
-        let mut writer = started.await.expect("the replica starts");
-        writer.bootstrap(CLUSTER).await.unwrap();
-        (writer, tenants)
-    }
-
-    async fn spawn(
-        &self,
-        config: Config,
-        change: impl FnOnce(&mut Environment),
-    ) -> Result<(Writer, oneshot::Receiver<()>), replica::Error> {
         let free = "127.0.0.1:0".parse().unwrap();
         let (mut environment, addresses) =
             Environment::open(&config, free, free, Some(free)).await?;
+        environment.tasks = tasks;
         change(&mut environment);
         let connect =
             |address: SocketAddr| channel(Arc::new(TcpConnect), &address.to_string()).unwrap();
@@ -170,28 +148,15 @@ impl TestDir {
         };
         let ops = OpsPort::tcp(addresses.ops.unwrap().to_string());
         let address = addresses.writer.to_string();
-        Ok(Writer::spawn(config, environment, address, clients, ops))
+        let (writer, served) = Writer::spawn(config, environment, address, clients, ops);
+        writer.wait_until_started(served).await
     }
 
     /// Starts a replica and bootstraps a new cluster.
-    pub(crate) async fn bootstrap(&self, flags: &[&str]) -> Writer {
-        let mut writer = self.start(flags).await;
+    pub(crate) async fn bootstrap(&self, tasks: &'static [Task], flags: &[&str]) -> Writer {
+        let mut writer = self.start(tasks, flags).await;
         writer.bootstrap(CLUSTER).await.unwrap();
         writer
-    }
-
-    /// Starts a replica whose chunks go to `store`, and bootstraps a new cluster.
-    pub(crate) async fn bootstrap_on(&self, store: &Arc<MemoryStore>, flags: &[&str]) -> Writer {
-        let mut writer = self.start_on(store, flags).await;
-        writer.bootstrap(CLUSTER).await.unwrap();
-        writer
-    }
-
-    /// Starts a replica whose chunks go to `store`.
-    pub(crate) async fn start_on(&self, store: &Arc<MemoryStore>, flags: &[&str]) -> Writer {
-        let store = Arc::clone(store);
-        let started = self.try_start_with(self.config(flags), |parts| parts.store = store).await;
-        started.expect("the replica starts")
     }
 }
 
@@ -428,20 +393,6 @@ impl Writer {
     }
 }
 
-/// Starts a replica with the default flags and bootstraps a new cluster.
-pub(crate) async fn new_cluster() -> (TestDir, Writer) {
-    let dir = TestDir::new();
-    let writer = dir.bootstrap(&[]).await;
-    (dir, writer)
-}
-
-/// Bootstraps a new cluster with the empty stream `a`.
-pub(crate) async fn with_stream_a() -> (TestDir, Writer) {
-    let (dir, mut writer) = new_cluster().await;
-    writer.put_stream("a").await;
-    (dir, writer)
-}
-
 pub(crate) fn object_ref(uid: &str, generation: u64) -> pb::ObjectRef {
     pb::ObjectRef { uid: uid.to_owned(), generation, ..Default::default() }
 }
@@ -647,19 +598,6 @@ impl TenantConnector {
             calls: WriterClient::new(to(&self.writer)),
             admin: AdminClient::new(to(&self.admin)),
             health: HealthClient::new(to(&self.writer)),
-        }
-    }
-}
-
-/// A listener that accepts both socket and in-memory connections.
-struct BothPorts(Box<dyn Accept>, PipeAccept);
-
-#[tonic::async_trait]
-impl Accept for BothPorts {
-    async fn accept(&self) -> io::Result<AcceptedConnection> {
-        tokio::select! {
-            accepted = self.0.accept() => accepted,
-            Ok(accepted) = self.1.accept() => Ok(accepted),
         }
     }
 }

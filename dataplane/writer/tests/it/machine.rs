@@ -2,7 +2,8 @@
 //! all its tasks run on the test's runtime.
 //!
 //! Use it with `#[tokio::test(start_paused = true)]`. The clock then advances only while all tasks
-//! are idle, so waits take no real time and do not depend on the speed of the host.
+//! are idle, so waits take no real time and do not depend on the speed of the host. A loop that
+//! waits for the replica must therefore sleep, or no flush ever completes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -53,6 +54,13 @@ impl Machine {
     /// Creates a machine whose replicas run only these background tasks.
     pub(crate) fn new(tasks: &'static [Task]) -> Self {
         Self::with_store(tasks, &Arc::default())
+    }
+
+    /// Creates a machine and bootstraps a cluster on it, with the default flags.
+    pub(crate) async fn bootstrapped(tasks: &'static [Task]) -> (Self, Writer) {
+        let machine = Self::new(tasks);
+        let writer = machine.bootstrap(&[]).await;
+        (machine, writer)
     }
 
     /// Creates a machine and bootstraps a cluster on it, with the empty stream `a`.

@@ -1,19 +1,22 @@
 //! Tests that read live records, chunks, both together, and records that are moving into chunks.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Batch, Offset};
+use pyramid_runtime::Threads;
 use pyramid_storage::Fetcher;
 use pyramid_storage::chunk::{ChunkReader, StartPosition as ChunkStart};
-use tokio::time::timeout;
+use pyramid_writer::task::Task::Shipper;
+use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use crate::harness::{
-    CLUSTER, DEADLINE, TestDir, Writer, append, new_cluster, offsets, read, values,
-};
+use crate::harness::{DEADLINE, Writer, append, offsets, read, values};
 use crate::machine::Machine;
 
 /// The test data: nine records in four batches.
@@ -74,9 +77,9 @@ async fn check_reads(writer: &mut Writer) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn reads_match_across_live_and_shipped_records() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[Shipper]).await;
     let appended = append_test_data(&mut writer).await;
     check_reads(&mut writer).await;
     let live = batches(&writer.read(read("a", 0)).await);
@@ -125,9 +128,9 @@ async fn check_limits(writer: &mut Writer) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn read_limits_return_whole_batches_and_at_least_one() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[Shipper]).await;
     append_test_data(&mut writer).await;
     check_limits(&mut writer).await;
     writer.seal("a").await;
@@ -160,9 +163,9 @@ async fn check_starts(writer: &mut Writer, appended: &[pb::Appended]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn read_starts_at_a_time_or_relative_to_the_end() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[Shipper]).await;
     let appended = append_test_data(&mut writer).await;
     check_starts(&mut writer, &appended).await;
     writer.seal("a").await;
@@ -170,9 +173,9 @@ async fn read_starts_at_a_time_or_relative_to_the_end() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn read_of_unavailable_records_reports_the_reason() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[Shipper]).await;
     append_test_data(&mut writer).await;
     let id = writer.info("a").await.stream_id;
     let items = writer.read(read("a", 10)).await;
@@ -212,9 +215,9 @@ async fn next(items: &mut Streaming<pb::ReadResponse>) -> Option<Item> {
     item.unwrap().map(|response| response.item.unwrap())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn following_read_continues_until_stream_is_deleted() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[Shipper]).await;
     append_test_data(&mut writer).await;
     let request = pb::ReadRequest { follow: true, ..read("a", 9) };
     let mut items = writer.calls.read(request).await.unwrap().into_inner();
@@ -238,8 +241,7 @@ async fn following_read_continues_until_stream_is_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn following_read_is_notified_of_shutdown() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&[]).await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     append_test_data(&mut writer).await;
     let request = pb::ReadRequest { follow: true, ..read("a", 9) };
     let mut items = writer.calls.read(request).await.unwrap().into_inner();
@@ -259,9 +261,9 @@ async fn following_read_is_notified_of_shutdown() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn read_waits_for_min_next_offset() {
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     append_test_data(&mut writer).await;
     let request = pb::ReadRequest { min_next_offset: Some(10), ..read("a", 9) };
     let mut reader = writer.calls.clone();
@@ -276,15 +278,9 @@ async fn read_waits_for_min_next_offset() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn read_returns_16_usable_locations_then_moved() {
-    let dir = TestDir::new();
-    let mut config = dir.config(&[]);
-    // The compactor would merge the first 16 chunks into one at its next round.
-    config.chunks.index.merge_chunks = usize::MAX;
-    let mut writer = dir.try_start_with(config, |_| {}).await.unwrap();
-    writer.bootstrap(CLUSTER).await.unwrap();
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     for offset in 0..18 {
         writer.append("a", &[&offset.to_string()]).await;
         writer.seal("a").await;
@@ -294,7 +290,8 @@ async fn read_returns_16_usable_locations_then_moved() {
     let items = writer.read(located(0)).await;
     assert_eq!(items.len(), 18);
     assert_eq!(items.last(), Some(&Item::Moved(pb::Moved { offset: 16 })));
-    let fetcher = Fetcher::new().with_directory(dir.path().join("objects"));
+    let store = Arc::clone(&machine.store);
+    let fetcher = Fetcher::new().with_memory(store).with_threads(Threads::Inline);
     for (offset, item) in (0..16).zip(&items[1..17]) {
         let Item::Chunk(location) = item else { panic!("{item:?}") };
         assert_eq!((location.base_offset, location.next_offset), (offset, offset + 1));
@@ -312,10 +309,10 @@ async fn read_returns_16_usable_locations_then_moved() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn reads_are_contiguous_while_records_move_into_chunks() {
     const COUNT: u64 = 300;
-    let (_dir, mut writer) = new_cluster().await;
+    let (_machine, mut writer) = Machine::bootstrapped(&[Shipper]).await;
     let settings = pb::StreamSettings { chunk_bytes: 300, chunk_age_ms: 1, ..Default::default() };
     writer.put_stream_with("a", settings).await;
     let mut session = writer.session().await;
@@ -343,6 +340,8 @@ async fn reads_are_contiguous_while_records_move_into_chunks() {
             assert_eq!(seen, expected(from / 2, next));
             from = from.max(next);
             reads += 1;
+            // This lets the next flush complete.
+            sleep(Duration::from_millis(1)).await;
         }
         reads
     };

@@ -1,12 +1,9 @@
 //! Helpers that inspect the object store and make it fail.
 
-use std::sync::Arc;
-
 use pyramid_storage::object_store::FaultRates;
 use pyramid_storage::{ClusterId, MemoryStore, ObjectNames};
 
-use crate::harness::{CLUSTER, TestDir, Writer};
-use crate::ops::wait_for_metric;
+use crate::harness::CLUSTER;
 
 /// Fault rates with which every request fails.
 pub(crate) const STORE_DOWN: FaultRates = FaultRates {
@@ -28,13 +25,4 @@ pub(crate) fn chunk_bases(store: &MemoryStore) -> Vec<u64> {
     let names = names();
     let chunks = store.objects().into_iter().filter_map(|(key, _)| names.parse_chunk(&key));
     chunks.map(|chunk| chunk.base_offset.get()).collect()
-}
-
-/// Starts a Writer with the stream `a` that uploads nothing more until a seal.
-pub(crate) async fn without_uploads(dir: &TestDir, store: &Arc<MemoryStore>) -> Writer {
-    let flags = ["--chunk-age-ms", "3600000", "--archive-interval-ms", "600000"];
-    let mut writer = dir.bootstrap_on(store, &flags).await;
-    wait_for_metric(&writer, "archive_objects_total", 1.0).await;
-    writer.put_stream("a").await;
-    writer
 }
