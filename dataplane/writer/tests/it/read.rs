@@ -1,4 +1,5 @@
 //! Tests that read live records, chunks, both together, and records that are moving into chunks.
+//! The last ones cover the recovery point that `GetStream` reports.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +13,13 @@ use pyramid_protocol::{Batch, Offset};
 use pyramid_runtime::Threads;
 use pyramid_storage::Fetcher;
 use pyramid_storage::chunk::{ChunkReader, StartPosition as ChunkStart};
-use pyramid_writer::task::Task::Shipper;
+use pyramid_writer::task::Task::{Archiver, Checkpointer, Shipper};
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use crate::harness::{DEADLINE, Writer, append, offsets, read, values};
+use crate::harness::{DEADLINE, Writer, append, offsets, read, values, wait_until};
 use crate::machine::Machine;
+use crate::store::STORE_DOWN;
 
 /// The test data: nine records in four batches.
 const APPENDS: [&[&str]; 4] = [&["0", "1"], &["2"], &["3", "4", "5", "6"], &["7", "8"]];
@@ -350,5 +352,45 @@ async fn reads_are_contiguous_while_records_move_into_chunks() {
     let info = writer.wait_until_shipped("a").await;
     assert!(info.chunk_count > 2, "too few chunks: {reads} reads, {info:?}");
     assert_eq!(writer.values("a", 0).await, expected(0, COUNT));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_point_does_not_wait_for_the_archiver() {
+    let flags = ["--chunk-age-ms", "1000"];
+    let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver, Checkpointer], &flags).await;
+    // A snapshot is published in this time, so the append is the first change after it.
+    sleep(Duration::from_secs(10)).await;
+    let appended = writer.append("a", &["x"]).await;
+    writer.stop().await;
+
+    // Without an archiver, the leader knows only that the snapshot's entries are archived.
+    machine.tasks = &[];
+    let mut writer = machine.start(&flags).await;
+    assert_eq!(writer.info("a").await.recovery_point_ms, appended.append_time_ms);
+    sleep(Duration::from_secs(1)).await;
+    writer.put_stream("later").await;
+    assert_eq!(writer.info("a").await.recovery_point_ms, appended.append_time_ms);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_point_covers_the_awaited_offset() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Archiver], &[]).await;
+    writer.append("a", &["archived"]).await;
+    wait_until("the archive", async || writer.info("a").await.recovery_point_ms == 0).await;
+    machine.store.fail_at_random(STORE_DOWN, 1);
+
+    let request = pb::GetStreamRequest { stream: "a".into(), min_next_offset: Some(2) };
+    let mut calls = writer.calls.clone();
+    let appending = async {
+        // The paused clock advances only after the call has started to wait.
+        sleep(Duration::from_millis(10)).await;
+        writer.append("a", &["not archived"]).await
+    };
+    let (info, appended) = tokio::join!(calls.get_stream(request), appending);
+    let info = info.unwrap().into_inner();
+    assert_eq!((info.next_offset, info.recovery_point_ms), (2, appended.append_time_ms));
+    machine.store.clear_faults();
     writer.stop().await;
 }
