@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{join_all, select_ok};
-use pyramid_protocol::pb::DISK_ID_KEY;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, DataState, Reason, Refusal};
 use tokio::time::{Instant, sleep, timeout};

@@ -1,6 +1,6 @@
 //! The fields of [`State`] and its read-only queries.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -276,7 +276,7 @@ impl State {
     }
 
     /// Returns the subscriptions in a stream's namespace. Only these can grant access to it.
-    pub(crate) fn subscriptions_beside(
+    pub fn subscriptions_beside(
         &self,
         stream: &str,
     ) -> impl Iterator<Item = &Arc<stored::Subscription>> {

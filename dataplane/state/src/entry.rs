@@ -27,7 +27,7 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use pyramid_protocol::limits::ID_MAX;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::{LogId, Offset, Records, StreamId};
+use pyramid_protocol::{Offset, Records, StreamId};
 
 /// The only format version that this program reads and writes.
 pub const VERSION: u16 = 1;
@@ -61,8 +61,8 @@ pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 pub const OPS_MAX: usize = 4096;
 
 const HEADER_LEN: usize = 8;
-pub(crate) const BATCH_HEADER_LEN: usize = 48;
-pub(crate) const OP_LEN: usize = 64;
+pub const BATCH_HEADER_LEN: usize = 48;
+pub const OP_LEN: usize = 64;
 
 const KIND_BATCH: u16 = 1;
 const KIND_CONTROL: u16 = 2;
@@ -246,7 +246,7 @@ impl Op {
         slice(data, self.data_pos, self.data_len)
     }
 
-    pub(crate) fn decode(mut row: &[u8]) -> Result<Self, Error> {
+    pub fn decode(mut row: &[u8]) -> Result<Self, Error> {
         let row = &mut row;
         let stream_id = StreamId::new(u64_le(row)?).ok_or(malformed("stream id out of range"))?;
         let stream_revision = u32_le(row)?;
@@ -289,7 +289,7 @@ impl Op {
         Ok(op)
     }
 
-    pub(crate) fn encode(&self, bytes: &mut impl BufMut) {
+    pub fn encode(&self, bytes: &mut impl BufMut) {
         bytes.put_u64_le(self.stream_id.get());
         bytes.put_u32_le(self.stream_revision);
         let Expectation { epoch, offset } =

@@ -16,7 +16,7 @@ pub(super) fn field(number: u32, message: &impl Message) -> Vec<u8> {
 }
 
 /// Returns what precedes a message of `len` bytes in the field `number`.
-pub(crate) fn field_header(number: u32, len: usize) -> Vec<u8> {
+pub fn field_header(number: u32, len: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     encoding::encode_key(number, WireType::LengthDelimited, &mut bytes);
     encoding::encode_varint(len as u64, &mut bytes);
@@ -24,7 +24,7 @@ pub(crate) fn field_header(number: u32, len: usize) -> Vec<u8> {
 }
 
 /// Returns the encoded messages in the field `number`, and the encoding of all other fields.
-pub(crate) fn split_field(
+pub fn split_field(
     mut message: &[u8],
     number: u32,
 ) -> Result<(Vec<&[u8]>, Vec<u8>), DecodeError> {
@@ -67,7 +67,7 @@ pub(super) fn read_field(message: &mut impl Read) -> io::Result<Option<Vec<u8>>>
 }
 
 /// Reads a varint, and appends its encoding to `bytes`.
-pub(crate) fn read_varint(message: &mut impl Read, bytes: &mut Vec<u8>) -> io::Result<u64> {
+pub fn read_varint(message: &mut impl Read, bytes: &mut Vec<u8>) -> io::Result<u64> {
     let (start, mut byte) = (bytes.len(), [0x80]);
     while byte[0] >= 0x80 && bytes.len() - start < 10 {
         message.read_exact(&mut byte)?;

@@ -146,7 +146,7 @@ fn append(record_count: u32) -> Op {
 /// # Panics
 ///
 /// Panics if the image is inconsistent, or becomes so after an append.
-pub fn check_image(StateImage { mut state, mut live }: StateImage) {
+pub fn check_image(StateImage { mut state, mut live, .. }: StateImage) {
     let ids: Vec<StreamId> = state.streams().map(|stream| stream.id).collect();
     for id in &ids {
         assert_contiguous(&state, &live, *id);

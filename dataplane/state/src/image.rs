@@ -79,7 +79,7 @@ impl State {
     }
 
     /// Works like [`Self::decode`], but ignores unknown fields.
-    pub(crate) fn decode_known_fields(image: &[u8]) -> Result<Self> {
+    pub fn decode_known_fields(image: &[u8]) -> Result<Self> {
         let malformed =
             |error| invalid(format!("the image is not a valid protobuf message: {error}"));
         let (streams, rest) = split_field(image, STREAMS_FIELD).map_err(malformed)?;
@@ -91,7 +91,7 @@ impl State {
 
     /// Validates an image field by field, and returns its State without streams and subscriptions.
     /// An invalid image yields [`io::ErrorKind::InvalidData`] or [`io::ErrorKind::UnexpectedEof`].
-    pub(crate) fn summarize(image: &mut impl io::Read) -> io::Result<Self> {
+    pub fn summarize(image: &mut impl io::Read) -> io::Result<Self> {
         let invalid_data = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         let mut summary = stored::State::default();
         while let Some(field) = read_field(image)? {

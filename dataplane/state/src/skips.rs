@@ -14,7 +14,7 @@ use super::stream::Stream;
 /// # Errors
 ///
 /// Returns a message for the user.
-pub(crate) fn check_skips_and_parking(subscription: &Subscription) -> Result<(), String> {
+pub fn check_skips_and_parking(subscription: &Subscription) -> Result<(), String> {
     let Subscription { streams, skips, retry_token, parking, .. } = subscription;
     if skips.len() > SKIPS_MAX {
         return Err(format!(
@@ -61,7 +61,7 @@ fn check_skip(skip: &Skip) -> Result<Position, String> {
 
 impl Stream {
     /// Returns the skips that a pusher applies to this stream, if `epoch` is the current one.
-    pub(crate) fn assigned_skips(&self, skips: &[Skip], epoch: u32) -> Vec<Skip> {
+    pub fn assigned_skips(&self, skips: &[Skip], epoch: u32) -> Vec<Skip> {
         let mut assigned = Vec::new();
         for skip in skips.iter().filter(|skip| skip.stream == self.name.as_str()) {
             let (Some(at), resume_at) = (skip.at, skip.resume_at) else { continue };

@@ -89,7 +89,7 @@ impl Subscriptions {
 }
 
 /// Returns the namespace of `namespace/name`. Outside Kubernetes a name may have none.
-pub(crate) fn namespace(name: &str) -> Option<&str> {
+pub fn namespace(name: &str) -> Option<&str> {
     name.split_once('/').map(|(namespace, _)| namespace)
 }
 

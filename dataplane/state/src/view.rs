@@ -37,15 +37,15 @@ pub struct View {
 }
 
 /// The streams whose records, seals or settings have changed since they were last taken.
-pub(crate) struct ChangedStreams(Arc<Mutex<BTreeSet<StreamId>>>);
+pub struct ChangedStreams(Arc<Mutex<BTreeSet<StreamId>>>);
 
 impl ChangedStreams {
-    pub(crate) fn take(&self) -> BTreeSet<StreamId> {
+    pub fn take(&self) -> BTreeSet<StreamId> {
         std::mem::take(&mut self.0.lock())
     }
 
     /// Marks streams as changed.
-    pub(crate) fn extend(&self, streams: impl IntoIterator<Item = StreamId>) {
+    pub fn extend(&self, streams: impl IntoIterator<Item = StreamId>) {
         self.0.lock().extend(streams);
     }
 }
@@ -191,7 +191,7 @@ impl View {
     }
 
     /// Collects the streams that entries change from now on. An earlier result gets no more of them.
-    pub(crate) fn track_changes(&self) -> ChangedStreams {
+    pub fn track_changes(&self) -> ChangedStreams {
         let changed = Arc::default();
         *self.changed.lock() = Arc::downgrade(&changed);
         ChangedStreams(changed)
@@ -325,7 +325,7 @@ fn newest(
 }
 
 /// Returns whether an entry is more than bookkeeping. An idle Writer writes only bookkeeping.
-pub(crate) fn is_change(entry: &Entry) -> bool {
+pub fn is_change(entry: &Entry) -> bool {
     match entry {
         Entry::Batch { .. } => true,
         Entry::Control { command, .. } => !matches!(
