@@ -138,9 +138,27 @@ impl Machine {
         config: Config,
         raft: Option<RaftPort>,
     ) -> (Writer, oneshot::Receiver<()>, TenantConnector) {
+        self.spawn_with(config, |environment| environment.raft = raft)
+    }
+
+    /// Starts a replica like [`Machine::start`], with a custom configuration and environment.
+    pub(crate) async fn start_with(
+        &self,
+        config: Config,
+        change: impl FnOnce(&mut Environment),
+    ) -> Writer {
+        let (writer, served, _) = self.spawn_with(config, change);
+        writer.wait_until_started(served).await.expect("the replica starts")
+    }
+
+    fn spawn_with(
+        &self,
+        config: Config,
+        change: impl FnOnce(&mut Environment),
+    ) -> (Writer, oneshot::Receiver<()>, TenantConnector) {
         let (tenants, writers, admins) = TenantConnector::new();
         let (connect, ops) = pipes();
-        let environment = Environment {
+        let mut environment = Environment {
             disk: Arc::new(self.disk.clone()),
             store: Arc::clone(&self.store) as _,
             keks: SharedKeks::load(&config.kek_file).unwrap(),
@@ -150,11 +168,12 @@ impl Machine {
             writer: Box::new(writers),
             admin: Box::new(admins),
             ops: Some(Box::new(ops)),
-            raft,
+            raft: None,
             tls: None,
             phase: tokio::sync::watch::Sender::default(),
             tasks: self.tasks,
         };
+        change(&mut environment);
         let address = "in memory".to_owned();
         let ops = OpsPort::new(Arc::new(connect), address.clone());
         let (writer, served) = Writer::spawn(config, environment, address, tenants.local(), ops);
