@@ -18,6 +18,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::process::{Child, Command};
+use tokio::sync::{Mutex as AsyncMutex, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
@@ -624,6 +625,7 @@ const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const CONTINUATION: u8 = 9;
 
+const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
@@ -647,11 +649,12 @@ struct ReceivedFrames {
     ended: bool,
 }
 
-/// A raw HTTP/2 connection.
+/// A raw HTTP/2 connection. It answers the server's pings and does not record them, so that the
+/// keepalive timeout does not close it on a slow machine.
 struct RawConnection {
-    io: OwnedWriteHalf,
+    io: Arc<AsyncMutex<OwnedWriteHalf>>,
     received: Arc<Mutex<ReceivedFrames>>,
-    _reader_task: JoinSet<()>,
+    _tasks: JoinSet<()>,
 }
 
 impl RawConnection {
@@ -661,9 +664,18 @@ impl RawConnection {
         stream.set_nodelay(true).unwrap();
         let (mut from, io) = stream.into_split();
         let received = Arc::new(Mutex::new(ReceivedFrames::default()));
-        let mut reading = JoinSet::new();
+        let (io, mut tasks) = (Arc::new(AsyncMutex::new(io)), JoinSet::new());
+        // The reader must not wait for a blocked `send`, so another task answers the pings.
+        let (pings, mut unanswered) = mpsc::channel::<Vec<u8>>(1);
+        let to = Arc::clone(&io);
+        tasks.spawn(async move {
+            while let Some(payload) = unanswered.recv().await {
+                // The reader notices a closed connection.
+                drop(to.lock().await.write_all(&frame(PING, ACK, 0, &payload)).await);
+            }
+        });
         let shared = Arc::clone(&received);
-        reading.spawn(async move {
+        tasks.spawn(async move {
             let mut head = [0; 9];
             while from.read_exact(&mut head).await.is_ok() {
                 let len =
@@ -672,13 +684,18 @@ impl RawConnection {
                 if from.read_exact(&mut payload).await.is_err() {
                     break;
                 }
+                if head[3] == PING && head[4] & ACK == 0 {
+                    // The server has at most one ping in flight.
+                    drop(pings.try_send(payload));
+                    continue;
+                }
                 let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]);
                 let frame = Http2Frame { kind: head[3], stream, payload };
                 shared.lock().unwrap().frames.push(frame);
             }
             shared.lock().unwrap().ended = true;
         });
-        Self { io, received, _reader_task: reading }
+        Self { io, received, _tasks: tasks }
     }
 
     /// Connects and sends the preface with these settings.
@@ -713,7 +730,7 @@ impl RawConnection {
         let sending = async {
             tokio::select! {
                 biased;
-                sent = io.write_all(bytes) => sent.is_ok(),
+                sent = async { io.lock().await.write_all(bytes).await } => sent.is_ok(),
                 () = closing => false,
             }
         };
