@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, attach_request, attach_response};
+use pyramid_writer::task::Task::{Checkpointer, PositionRecorder, Shipper};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
@@ -81,7 +82,8 @@ async fn report_and_leave(writer: &Writer, position: pb::Position) {
 
 #[tokio::test(start_paused = true)]
 async fn lag_grows_without_a_pusher_and_survives_a_restart() {
-    let (mut machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let tasks = &[PositionRecorder, Shipper, Checkpointer];
+    let (mut machine, mut writer) = Machine::with_stream_a(tasks, &[]).await;
     let position = three_records(&mut writer).await;
     assert_eq!(lag(&writer).await, (Some(3), PositionSource::Start));
     report_and_leave(&writer, position).await;
@@ -106,7 +108,7 @@ async fn lag_grows_without_a_pusher_and_survives_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn lag_survives_a_change_of_leader() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(&[PositionRecorder], &[]).await;
     let leader = cluster.leader().await;
     let position = three_records(&mut cluster[leader]).await;
     let end = cluster[leader].info("a").await.next_offset;
@@ -124,14 +126,11 @@ async fn lag_survives_a_change_of_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn positions_are_written_at_a_bounded_rate_and_only_if_changed() {
-    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[PositionRecorder], &[]).await;
     let position = three_records(&mut writer).await;
     let pusher = Pusher::attach(&writer).await;
-    // The other background work of a new Writer ends in this time.
-    for _ in 0..3 {
-        pusher.report(position, 0).await;
-        sleep(RECORDED_AFTER).await;
-    }
+    pusher.report(position, 0).await;
+    sleep(RECORDED_AFTER).await;
     for (is_changing, expected) in [(false, 0), (true, 4)] {
         let before = writer.get_info().await.applied_index;
         for count in 1..=200 {
@@ -146,7 +145,7 @@ async fn positions_are_written_at_a_bounded_rate_and_only_if_changed() {
 
 #[tokio::test(start_paused = true)]
 async fn next_pusher_continues_the_count_of_parked_records() {
-    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[PositionRecorder], &[]).await;
     let position = three_records(&mut writer).await;
     let mut expected = (None, 0);
     for (generation, count) in [(1, 7), (2, 8), (3, 0), (4, 0)] {
@@ -167,7 +166,7 @@ async fn next_pusher_continues_the_count_of_parked_records() {
 
 #[tokio::test(start_paused = true)]
 async fn another_object_does_not_inherit_a_final_report() {
-    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[PositionRecorder], &[]).await;
     let position = three_records(&mut writer).await;
     report_and_leave(&writer, position).await;
     let object = Some(object_ref("another", 1));

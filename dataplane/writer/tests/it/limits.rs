@@ -12,6 +12,7 @@ use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequ
 use pyramid_wal::disk::{Disk, File, Lock, Volume};
 use pyramid_writer::config::Config;
 use pyramid_writer::memory::MemoryShares;
+use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Shipper};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,6 +27,9 @@ use crate::store::STORE_DOWN;
 
 /// Flags for a WAL budget that is smaller than one segment.
 const SMALL_BUDGET: [&str; 4] = ["--wal-bytes-max", "3000000", "--segment-bytes", "16777216"];
+
+/// The tasks that together free log space.
+const PURGING: &[Task] = &[Archiver, Shipper, Checkpointer];
 
 /// Pipelines appends in successive sessions until one is refused with this text. The only other
 /// refusals allowed are those that follow it in the same session.
@@ -70,7 +74,7 @@ async fn start_with_limit(machine: &Machine, in_flight: u64) -> (Writer, TenantC
 
 #[tokio::test(start_paused = true)]
 async fn excess_bytes_in_flight_are_refused_then_accepted() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[]);
     let (mut writer, _) = start_with_limit(&machine, 3_000).await;
     let refusal = pipeline_until_refused(&mut writer, &"x".repeat(1_000), "the Writer is at").await;
     assert_throttled(&refusal);
@@ -86,7 +90,7 @@ async fn excess_bytes_in_flight_are_refused_then_accepted() {
 async fn overload_waits_without_refusals_and_a_quiet_tenant_goes_first() {
     const SESSIONS: usize = 8;
     const APPENDS: usize = 8;
-    let machine = Machine::new();
+    let machine = Machine::new(&[]);
     let (writer, tenants) = start_with_limit(&machine, 8_000_000).await;
     let large = append("a", &[&"x".repeat(250_000)]);
     machine.disk.set_stalled(true);
@@ -146,7 +150,7 @@ async fn set_drained_behind_backlog(machine: &Machine, writer: &Writer, values: 
 #[tokio::test(start_paused = true)]
 async fn commands_overtake_a_backlog_and_leave_no_gap_in_a_session() {
     for values in [[false, true], [true, false]] {
-        let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+        let (machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
         let mut session = queue_backlog(&machine, &mut writer).await;
         set_drained_behind_backlog(&machine, &writer, &values).await;
         let mut written = Vec::new();
@@ -164,7 +168,7 @@ async fn commands_overtake_a_backlog_and_leave_no_gap_in_a_session() {
 #[tokio::test(start_paused = true)]
 async fn tiny_appends_wait_without_refusals() {
     const APPENDS: usize = 1_500;
-    let machine = Machine::new();
+    let machine = Machine::new(&[]);
     let (mut writer, _) = start_with_limit(&machine, 2_000_000).await;
     let mut sessions = [writer.session().await, writer.session().await, writer.session().await];
     machine.disk.set_stalled(true);
@@ -188,7 +192,7 @@ async fn tiny_appends_wait_without_refusals() {
 async fn thousands_of_reads_do_not_starve_appends() {
     const PODS: usize = 3;
     const READS: usize = 1_000;
-    let machine = Machine::new();
+    let machine = Machine::new(&[]);
     let (mut writer, tenants) = machine.bootstrap_with_tenants(machine.dir.config(&[])).await;
     let streams: Vec<_> = (0..10).map(|number| format!("s{number}")).collect();
     for stream in &streams {
@@ -221,9 +225,7 @@ async fn wal_percent(writer: &mut Writer) -> u64 {
 #[tokio::test(start_paused = true)]
 async fn filling_log_throttles_before_it_refuses() {
     let flags = ["--wal-bytes-max", "30000000", "--segment-bytes", "16777216"];
-    let (machine, mut writer) = Machine::with_stream_a(&flags).await;
-    // Block shipping, which would free log space.
-    machine.store.fail_at_random(STORE_DOWN, 1);
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &flags).await;
     let large = append("a", &[&"x".repeat(500_000)]);
     let (mut session, mut waits) = (writer.session().await, Vec::new());
     let refusal = loop {
@@ -244,7 +246,7 @@ async fn filling_log_throttles_before_it_refuses() {
 #[tokio::test(start_paused = true)]
 async fn throttled_log_lasts_until_its_backlog_is_shipped() {
     let flags = ["--wal-bytes-max", "117440512", "--segment-bytes", "16777216"];
-    let (machine, mut writer) = Machine::with_stream_a(&flags).await;
+    let (machine, mut writer) = Machine::with_stream_a(PURGING, &flags).await;
     machine.store.slow_down_puts(".pyc", Duration::from_millis(250));
     let large = append("a", &[&"x".repeat(1_000_000)]);
     let mut session = writer.session().await;
@@ -262,7 +264,7 @@ fn assert_wal_full(refusal: &Refusal) {
 
 #[tokio::test(start_paused = true)]
 async fn budget_below_one_segment_is_freed_by_shipping() {
-    let (_machine, mut writer) = Machine::with_stream_a(&SMALL_BUDGET).await;
+    let (_machine, mut writer) = Machine::with_stream_a(PURGING, &SMALL_BUDGET).await;
     let large = "x".repeat(250_000);
     // Append three times the budget.
     for _ in 0..36 {
@@ -279,7 +281,7 @@ async fn budget_below_one_segment_is_freed_by_shipping() {
 
 #[tokio::test(start_paused = true)]
 async fn full_log_accepts_only_commands_that_free_space() {
-    let machine = Machine::new();
+    let machine = Machine::new(PURGING);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&SMALL_BUDGET).await;
     store.fail_at_random(STORE_DOWN, 1);
@@ -350,7 +352,7 @@ fn assert_state_full(refusal: &Refusal, refused: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn full_state_refuses_only_commands_that_grow_it() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Shipper]);
     // Two streams, a producer and a subscription leave 323 bytes of the 9,000 for commands.
     let (mut writer, _) = machine.bootstrap_with_tenants(with_state_share(&machine, 10_000)).await;
     writer.put_stream("a").await;
@@ -511,8 +513,9 @@ impl StoreLayer for SameVolume {
     }
 }
 
-async fn start(dir: &TestDir, control: &SpaceControl) -> Writer {
-    let started = dir.try_start_with(dir.config(&BINARY_SEGMENT_FLAGS), |parts| {
+/// Starts a replica with real threads, which `control` can block.
+async fn start(tasks: &'static [Task], dir: &TestDir, control: &SpaceControl) -> Writer {
+    let started = dir.try_start_with(tasks, dir.config(&BINARY_SEGMENT_FLAGS), |parts| {
         parts.disk = Arc::new(LimitedDisk(Arc::clone(&parts.disk), control.clone()));
     });
     started.await.expect("the replica starts")
@@ -534,7 +537,7 @@ async fn append_until_refused(writer: &mut Writer, value_bytes: usize) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn log_without_space_for_a_segment_refuses_only_appends() {
     let (dir, control) = (TestDir::new(), SpaceControl::new(DiskSpace::Unknown));
-    let mut writer = start(&dir, &control).await;
+    let mut writer = start(&[Shipper], &dir, &control).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
     writer.put_stream("b").await;
@@ -559,7 +562,7 @@ async fn log_without_space_for_a_segment_refuses_only_appends() {
     for starts in 0..3 {
         if starts > 0 {
             writer.stop().await;
-            writer = start(&dir, &control).await;
+            writer = start(&[Shipper], &dir, &control).await;
         }
         assert_eq!(writer.values("a", 0).await.len() as u64, written, "after {starts} starts");
         assert_eq!(writer.seal("a").await.next_offset, written);
@@ -573,20 +576,17 @@ async fn log_without_space_for_a_segment_refuses_only_appends() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn spare_segments_are_released_for_a_chunk() {
-    let (dir, control) = (TestDir::new(), SpaceControl::new(DiskSpace::Enough));
-    let mut disk = None;
-    let started = dir.try_start_with(dir.config(&[]), |parts| {
-        let limited_disk: Arc<dyn Disk> =
-            Arc::new(LimitedDisk(Arc::clone(&parts.disk), control.clone()));
+    let (machine, control) = (Machine::new(&[Shipper]), SpaceControl::new(DiskSpace::Enough));
+    let disk: Arc<dyn Disk> =
+        Arc::new(LimitedDisk(Arc::new(machine.disk.clone()), control.clone()));
+    let started = machine.start_with(machine.dir.config(&[]), |parts| {
         let (store, control) = (Arc::clone(&parts.store), control.clone());
-        parts.store = Arc::new(SameVolume { store, disk: Arc::clone(&limited_disk), control });
-        parts.disk = Arc::clone(&limited_disk);
-        disk = Some(limited_disk);
+        parts.store = Arc::new(SameVolume { store, disk: Arc::clone(&disk), control });
+        parts.disk = Arc::clone(&disk);
     });
-    let mut writer = started.await.expect("the replica starts");
-    let disk = disk.expect("the replica has a disk");
+    let mut writer = started.await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
@@ -600,7 +600,7 @@ async fn spare_segments_are_released_for_a_chunk() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unresponsive_volume_delays_neither_info_nor_appends() {
     let (dir, control) = (TestDir::new(), SpaceControl::new(DiskSpace::Enough));
-    let mut writer = start(&dir, &control).await;
+    let mut writer = start(&[], &dir, &control).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
     control.set(DiskSpace::Unresponsive);
@@ -614,9 +614,11 @@ async fn unresponsive_volume_delays_neither_info_nor_appends() {
     writer.stop().await;
 }
 
+// The following tests run all tasks, because none of them may block a shutdown.
+
 #[tokio::test(start_paused = true)]
 async fn shutdown_drops_entry_blocked_by_full_volume() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (machine, mut writer) = Machine::with_stream_a(Task::ALL, &[]).await;
     writer.append("a", &["x"]).await;
     // Wait until the log has finished its background writes.
     sleep(Duration::from_secs(1)).await;
@@ -636,7 +638,7 @@ async fn shutdown_drops_entry_blocked_by_full_volume() {
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_drops_vote_blocked_by_full_volume() {
-    let machine = Machine::new();
+    let machine = Machine::new(Task::ALL);
     machine.bootstrap(&[]).await.stop().await;
     let disk = &machine.disk;
     let names = disk.list("wal").unwrap();

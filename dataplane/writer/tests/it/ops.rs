@@ -9,9 +9,9 @@ use pyramid_protocol::batch::FIXED_LEN;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::SystemClock;
 use pyramid_runtime::net::{BoxIo, Connect, TcpConnect};
-use pyramid_storage::MemoryStore;
 use pyramid_storage::object_store::{Fault, StoreOperation};
 use pyramid_tls::Tls;
+use pyramid_writer::task::Task::{Archiver, Shipper, StoreMonitor};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -21,11 +21,11 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::harness::{
-    CLUSTER, DEADLINE, OpsPort, TestDir, Writer, append, certificates, eventually, new_cluster,
-    read, records, subscription, wait_until,
+    CLUSTER, DEADLINE, OpsPort, TestDir, Writer, append, certificates, eventually, read, records,
+    subscription, wait_until,
 };
 use crate::machine::Machine;
-use crate::store::{STORE_DOWN, without_uploads};
+use crate::store::STORE_DOWN;
 
 /// Sends a GET request, and returns the status and the body.
 pub(crate) async fn get(port: &OpsPort, path: &str) -> Option<(u16, String)> {
@@ -91,7 +91,7 @@ fn values<const N: usize>(all: &BTreeMap<String, f64>, names: [&str; N]) -> [f64
 
 #[tokio::test(start_paused = true)]
 async fn replica_is_ready_only_while_serving() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[]);
     let mut writer = machine.start(&[]).await;
     let waits = "no: waiting for Admin.Bootstrap; the replica has no data\n";
     assert_eq!(health(&writer).await, ([200, 200, 503], waits.to_owned()));
@@ -123,10 +123,10 @@ pub(crate) async fn wait_for_status(client: &HealthClient<Channel>, expected: Se
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn grpc_health_tracks_writer_and_does_not_delay_shutdown() {
-    let dir = TestDir::new();
-    let mut writer = dir.start(&[]).await;
+    let machine = Machine::new(&[]);
+    let mut writer = machine.start(&[]).await;
     let mut client = writer.health.clone();
     wait_for_status(&client, ServingStatus::NotServing).await;
     writer.bootstrap(CLUSTER).await.unwrap();
@@ -139,11 +139,9 @@ async fn grpc_health_tracks_writer_and_does_not_delay_shutdown() {
     assert_eq!(statuses.message().await.unwrap(), None);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn appends_and_reads_are_counted() {
-    let dir = TestDir::new();
-    let mut writer = dir.bootstrap(&["--chunk-age-ms", "3600000"]).await;
-    writer.put_stream("a").await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let before = scrape(&writer).await;
     let names = [
         "appends_total",
@@ -190,14 +188,13 @@ async fn appends_and_reads_are_counted() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn uploads_and_their_failures_are_counted() {
-    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = without_uploads(&dir, &store).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     writer.append("a", &["one", "two"]).await;
     let before = scrape(&writer).await;
     // Only the first put fails.
-    store.fail_next(StoreOperation::Put, Fault::FailBefore);
+    machine.store.fail_next(StoreOperation::Put, Fault::FailBefore);
     writer.seal("a").await;
     // This metric is updated last.
     let shipped = wait_for_metric(&writer, "upload_latency_seconds_count", 1.0).await;
@@ -217,8 +214,8 @@ async fn uploads_and_their_failures_are_counted() {
     // The 2 extra bytes are the protobuf tag and length.
     assert_eq!(shipped["chunks_shipped_plain_bytes_total"], batch + 2.0);
     assert!(shipped["chunks_shipped_stored_bytes_total"] > 256.0);
-    // The puts are cluster.json, the first archive object, the key object and the chunk.
-    assert_eq!(shipped["store_calls_total{call=\"put\",result=\"ok\"}"], 4.0);
+    // The puts are cluster.json, the key object and the chunk.
+    assert_eq!(shipped["store_calls_total{call=\"put\",result=\"ok\"}"], 3.0);
     assert!(shipped["store_sent_bytes_total"] > shipped["chunks_shipped_stored_bytes_total"]);
 
     writer.values("a", 0).await;
@@ -229,12 +226,12 @@ async fn uploads_and_their_failures_are_counted() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn age_of_unshipped_records_grows() {
-    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = without_uploads(&dir, &store).await;
+    let (machine, mut writer) =
+        Machine::with_stream_a(&[StoreMonitor, Archiver, Shipper], &[]).await;
+    machine.store.fail_at_random(STORE_DOWN, 1);
     writer.append("a", &["one"]).await;
-    store.fail_next(StoreOperation::Put, Fault::Hang);
     writer.seal_only("a").await;
     wait_for_metric(&writer, "open_seals", 1.0).await;
     wait_until("reporting the ages", async || {
@@ -257,8 +254,7 @@ async fn age_of_unshipped_records_grows() {
 
 #[tokio::test(start_paused = true)]
 async fn clock_jump_does_not_age_open_seals() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
-    machine.store.fail_at_random(STORE_DOWN, 1);
+    let (machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     writer.append("a", &["x"]).await;
     writer.seal_only("a").await;
     writer.stop().await;
@@ -270,9 +266,10 @@ async fn clock_jump_does_not_age_open_seals() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn lag_is_reported_per_subscription() {
-    let (_dir, mut writer) = new_cluster().await;
+    let machine = Machine::new(&[]);
+    let mut writer = machine.bootstrap(&[]).await;
     let info = writer.put_stream("a").await;
     writer.append("a", &["1", "2", "3"]).await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
@@ -303,10 +300,10 @@ async fn lag_is_reported_per_subscription() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn closed_streams_are_listed_with_id_and_size() {
-    let dir = TestDir::new();
-    let mut writer = dir.bootstrap(&["--chunk-age-ms", "3600000"]).await;
+    let machine = Machine::new(&[]);
+    let mut writer = machine.bootstrap(&[]).await;
     let id = writer.put_stream("a").await.stream_id;
     writer.append("a", &["one", "two"]).await;
     writer.set_closed("a", true).await;
@@ -320,7 +317,7 @@ async fn closed_streams_are_listed_with_id_and_size() {
 
 #[tokio::test(start_paused = true)]
 async fn per_stream_series_stop_above_1000_streams() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[]);
     let mut writer = machine.bootstrap(&[]).await;
     let of_streams = |all: &BTreeMap<String, f64>| {
         all.keys().filter(|name| name.starts_with("stream_next_offset")).count()
@@ -335,10 +332,10 @@ async fn per_stream_series_stop_above_1000_streams() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn metrics_reference_is_current() {
-    let dir = TestDir::new();
-    let writer = dir.bootstrap(&[]).await;
+    let machine = Machine::new(&[]);
+    let writer = machine.bootstrap(&[]).await;
     let (_, text) = get(&writer.ops, "/metrics").await.unwrap();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
     let written = std::fs::read_to_string(path).unwrap();
@@ -355,7 +352,7 @@ async fn metrics_reference_is_current() {
 async fn handshakes_and_their_failures_are_counted() {
     let dir = TestDir::new();
     let [writer_directory, user_directory] = certificates(&dir);
-    let writer = dir.start(&["--tls", writer_directory.to_str().unwrap()]).await;
+    let writer = dir.start(&[], &["--tls", writer_directory.to_str().unwrap()]).await;
     wait_for_metric(&writer, "handshakes_total", 0.0).await;
     let user = Tls::open(&user_directory, Arc::new(SystemClock)).unwrap();
     let connection = user.connect(Arc::new(TcpConnect)).connect(&writer.address).await;

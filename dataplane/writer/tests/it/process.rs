@@ -24,8 +24,7 @@ use pyramid_runtime::{SystemClock, SystemEntropy};
 use pyramid_storage::Keks;
 use pyramid_tls::authority::{IssuedCertificate, LeafUsage, Request};
 use pyramid_tls::{Authority, Tls, write_directory};
-use pyramid_wal::disk::sim::SimDisk;
-use pyramid_writer::replica::Environment;
+use pyramid_writer::task::Task::{self, Checkpointer};
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -38,6 +37,7 @@ use crate::harness::{
     BINARY_SEGMENT_FLAGS, CLUSTER, DEADLINE, OpsPort, POLL_INTERVAL, Session, TestDir, Writer,
     append, certificates, declaration, offsets, read, subscription, values, wait_until,
 };
+use crate::machine::Machine;
 use crate::ops::get;
 
 /// Returns a command that runs the Writer binary without logging, and captures its output.
@@ -74,25 +74,25 @@ async fn missing_key_file_prevents_startup() {
     assert!(!dir.path().join("data").join("identity").exists());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn keys_of_another_cluster_prevent_startup() {
-    let dir = TestDir::new();
-    let kek = dir.path().join("kek");
+    let machine = Machine::new(&[]);
+    let kek = machine.dir.path().join("kek");
     let right = fs::read(&kek).unwrap();
-    let mut writer = dir.bootstrap(&[]).await;
+    let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
     writer.stop().await;
     for id in ["kek-1", "another"] {
         fs::write(&kek, Keks::generate(id, &SystemEntropy).as_bytes()).unwrap();
-        let error = dir.try_start(&[]).await.map(|_| ()).unwrap_err();
+        let error = machine.try_start(machine.dir.config(&[])).await.map(|_| ()).unwrap_err();
         assert_eq!(error.exit_code(), 78);
         assert_eq!(error.to_string(), format!("--kek-file {}", kek.display()));
     }
     // Keys are rotated by adding a newer one next to the old one.
     let newer = Keks::generate("kek-2", &SystemEntropy);
     fs::write(&kek, [&right[..], newer.as_bytes()].concat()).unwrap();
-    let mut writer = dir.start(&[]).await;
+    let mut writer = machine.start(&[]).await;
     assert_eq!(writer.values("a", 0).await, [(0, "x".to_owned())]);
     writer.stop().await;
 }
@@ -100,8 +100,8 @@ async fn keys_of_another_cluster_prevent_startup() {
 #[tokio::test(flavor = "multi_thread")]
 async fn data_directory_is_locked_to_one_process() {
     let dir = TestDir::new();
-    let writer = dir.bootstrap(&[]).await;
-    let error = dir.try_start(&[]).await.map(|_| ()).unwrap_err();
+    let writer = dir.bootstrap(&[], &[]).await;
+    let error = dir.try_start(&[], &[]).await.map(|_| ()).unwrap_err();
     assert_eq!(error.exit_code(), 73);
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
     let expected = error_line(
@@ -110,7 +110,7 @@ async fn data_directory_is_locked_to_one_process() {
     );
     assert_eq!((code, printed), (Some(73), expected));
     writer.stop().await;
-    dir.start(&[]).await.stop().await;
+    dir.start(&[], &[]).await.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,13 +135,13 @@ async fn client_certificate_is_rejected_for_serving() {
         user.display()
     ));
     assert_eq!((code, printed), (Some(78), expected));
-    dir.start(&["--tls", writer.to_str().unwrap()]).await.stop().await;
+    dir.start(&[], &["--tls", writer.to_str().unwrap()]).await.stop().await;
 }
 
 /// Returns a stopped replica whose log ends with ten appends, each in its own 4 KiB block.
 async fn stopped_replica() -> TestDir {
     let dir = TestDir::new();
-    let mut writer = dir.bootstrap(&BINARY_SEGMENT_FLAGS).await;
+    let mut writer = dir.bootstrap(&[Checkpointer], &BINARY_SEGMENT_FLAGS).await;
     writer.put_stream("a").await;
     for _ in 0..10 {
         writer.append("a", &[&"x".repeat(3_000)]).await;
@@ -208,17 +208,11 @@ async fn directory_with_older_format_is_refused() {
     assert_eq!((code, printed), (Some(79), expected));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn disk_failure_stops_replica_and_loses_no_acked_record() {
-    let dir = TestDir::new();
-    let disk = SimDisk::new();
-    let on = |disk: &SimDisk| {
-        let disk = Arc::new(disk.clone());
-        move |parts: &mut Environment| parts.disk = disk
-    };
-    let mut writer = dir.try_start_with(dir.config(&[]), on(&disk)).await.unwrap();
-    writer.bootstrap(CLUSTER).await.unwrap();
-    writer.put_stream("a").await;
+    // No task may keep the replica from exiting.
+    let (mut machine, mut writer) = Machine::with_stream_a(Task::ALL, &[]).await;
+    let disk = machine.disk.clone();
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(append("a", &["kept"])).await), (0, 1));
     // Fail a range of operations, because an idle block may be written before the faults are set.
@@ -227,8 +221,10 @@ async fn disk_failure_stops_replica_and_loses_no_acked_record() {
         disk.fail_at(operation, io::ErrorKind::Other);
     }
     // The next block fails, whether it holds an append or is an idle block.
+    for _ in 0..10 {
+        session.send(append("a", &["x"])).await;
+    }
     let mut acknowledged = 1;
-    let requests = async { while session.requests.send(append("a", &["x"])).await.is_ok() {} };
     let responses = async {
         while let Ok(Some(response)) = session.responses.message().await {
             match response.result.unwrap() {
@@ -237,16 +233,13 @@ async fn disk_failure_stops_replica_and_loses_no_acked_record() {
             }
         }
     };
-    tokio::select! {
-        () = responses => {}
-        () = requests => {}
-    }
+    timeout(DEADLINE, responses).await.expect("the session ends");
     let error = writer.wait_for_exit().await.unwrap_err();
     assert_eq!(error.exit_code(), 74, "{error:?}");
     assert!(disk.failures_hit() >= 1);
 
-    let disk = disk.after_power_cut(|_| false);
-    let mut writer = dir.try_start_with(dir.config(&[]), on(&disk)).await.unwrap();
+    machine.disk = disk.after_power_cut(|_| false);
+    let mut writer = machine.start(&[]).await;
     let kept = writer.values("a", 0).await;
     assert!(kept.len() >= acknowledged, "{acknowledged} were acknowledged, {} kept", kept.len());
     assert_eq!(kept[0], (0, "kept".to_owned()));
@@ -285,7 +278,7 @@ async fn sigterm_shuts_down_cleanly() {
     assert!(ready.starts_with("ready writer=127.0.0.1:"), "{ready}");
     assert!(ready.contains(" admin=127.0.0.1:"), "{ready}");
     assert_eq!((code, printed.as_str()), (Some(0), ""));
-    let writer = dir.start(&BINARY_SEGMENT_FLAGS).await;
+    let writer = dir.start(&[], &BINARY_SEGMENT_FLAGS).await;
     assert_eq!(writer.info("a").await.next_offset, 10);
     let info = writer.get_info().await;
     assert_eq!(info.data_state(), DataState::Member);
@@ -588,7 +581,7 @@ async fn sigterm_completes_open_calls() {
     // Every acknowledged record must have survived.
     let keks = format!("1 = {}\n2 = {}\n", "01".repeat(32), "02".repeat(32));
     fs::write(dir.path().join("kek"), keks).unwrap();
-    let writer = dir.start(&BINARY_SEGMENT_FLAGS).await;
+    let writer = dir.start(&[], &BINARY_SEGMENT_FLAGS).await;
     assert!(writer.info("orders").await.next_offset >= responded);
     writer.stop().await;
 }

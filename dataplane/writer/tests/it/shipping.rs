@@ -2,8 +2,7 @@
 //! snapshots.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,23 +20,27 @@ use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{
     ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, cluster_file,
 };
-use pyramid_wal::disk::{Disk, RealDisk};
+use pyramid_wal::disk::Disk;
+use pyramid_wal::disk::sim::SimDisk;
 use pyramid_wal::{self as wal, LogEntry, PurgeMark, Wal};
 use pyramid_writer::config::Config;
 use pyramid_writer::log::data_dir::{DataDir, DataDirState};
 use pyramid_writer::objects::checkpoint::{self, Checkpoint};
 use pyramid_writer::replica;
+use pyramid_writer::task::Task::{
+    self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper, StoreMonitor,
+};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::harness::{CLUSTER, DEADLINE, TestDir, Writer, append, eventually, offsets, wait_until};
+use crate::harness::{CLUSTER, DEADLINE, Writer, append, eventually, offsets, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
-use crate::store::{chunk_bases, names, without_uploads};
+use crate::store::{chunk_bases, names};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn full_chunk_is_sealed_and_rest_stays_live() {
-    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = dir.bootstrap_on(&store, &[]).await;
+    let machine = Machine::new(&[Shipper]);
+    let mut writer = machine.bootstrap(&[]).await;
     let settings = pb::StreamSettings { chunk_bytes: 1_000, chunk_age_ms: 0, ..Default::default() };
     writer.put_stream_with("a", settings).await;
     let large = "x".repeat(450);
@@ -51,15 +54,13 @@ async fn full_chunk_is_sealed_and_rest_stays_live() {
     wait_until("sealing by size", async || writer.info("a").await.shipped_offset == 4).await;
     let info = writer.info("a").await;
     assert_eq!((info.next_offset, info.chunk_count), (5, 2));
-    assert_eq!(chunk_bases(&store), [0, 2]);
+    assert_eq!(chunk_bases(&machine.store), [0, 2]);
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn old_record_is_sealed_into_a_small_chunk() {
-    let dir = TestDir::new();
-    let mut writer = dir.bootstrap(&["--chunk-age-ms", "1"]).await;
-    writer.put_stream("a").await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[Shipper], &["--chunk-age-ms", "1"]).await;
     writer.append("a", &["x"]).await;
     let info = writer.wait_until_shipped("a").await;
     assert_eq!((info.shipped_offset, info.chunk_count, info.live_bytes), (1, 1, 0));
@@ -90,14 +91,13 @@ impl StoreLayer for PutRecorder {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn cluster_file_then_key_object_then_chunks_are_stored() {
-    let dir = TestDir::new();
+    let machine = Machine::new(&[Archiver, Shipper]);
     let store = Arc::new(PutRecorder::default());
     let of_replica = Arc::clone(&store);
-    let config = dir.config(&["--object-prefix", "some/where"]);
-    let started = dir.try_start_with(config, |parts| parts.store = of_replica).await;
-    let mut writer = started.unwrap();
+    let config = machine.dir.config(&["--object-prefix", "some/where"]);
+    let mut writer = machine.start_with(config, |parts| parts.store = of_replica).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     let stream_id = writer.put_stream("a").await.stream_id;
     for _ in 0..3 {
@@ -122,11 +122,12 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn store_faults_only_delay_shipping() {
     const COUNT: u64 = 60;
-    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = dir.bootstrap_on(&store, &[]).await;
+    let machine = Machine::new(&[StoreMonitor, Shipper]);
+    let store = &*machine.store;
+    let mut writer = machine.bootstrap(&[]).await;
     for stream in ["a", "b", "c"] {
         let settings =
             pb::StreamSettings { chunk_bytes: 400, chunk_age_ms: 1, ..Default::default() };
@@ -149,6 +150,8 @@ async fn store_faults_only_delay_shipping() {
         for stream in ["a", "b", "c"] {
             assert!(writer.append(stream, &[value]).await.first_offset.is_some());
         }
+        // Spread the records over several checks of the shipper.
+        sleep(Duration::from_millis(10)).await;
     }
     for stream in ["a", "b", "c"] {
         let info = writer.wait_until_shipped(stream).await;
@@ -165,7 +168,7 @@ async fn store_faults_only_delay_shipping() {
 
 #[tokio::test(start_paused = true)]
 async fn retry_delay_requested_by_store_is_honored() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     writer.append("a", &["0"]).await;
     // This is ten times the shipper's own initial backoff.
     let wait = Duration::from_secs(1);
@@ -179,7 +182,7 @@ async fn retry_delay_requested_by_store_is_honored() {
 
 #[tokio::test(start_paused = true)]
 async fn uploads_are_serialized_on_a_slow_link() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Shipper]);
     let mut writer = machine.bootstrap(&[]).await;
     // This exceeds the maximum backoff, so plain retries would always overlap.
     machine.store.slow_down_puts(".pyc", Duration::from_secs(11));
@@ -200,7 +203,7 @@ async fn uploads_are_serialized_on_a_slow_link() {
 
 #[tokio::test(start_paused = true)]
 async fn stalled_log_does_not_cause_a_second_upload() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     writer.ship("a", "0").await;
     writer.append("a", &["1"]).await;
     machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(1)));
@@ -217,8 +220,8 @@ async fn stalled_log_does_not_cause_a_second_upload() {
 
 #[tokio::test(start_paused = true)]
 async fn next_chunks_are_built_during_an_upload() {
-    let machine = Machine::new();
-    let mut writer = machine.bootstrap(&["--chunk-age-ms", "3600000"]).await;
+    let machine = Machine::new(&[Shipper]);
+    let mut writer = machine.bootstrap(&[]).await;
     machine.store.slow_down_puts(".pyc", Duration::from_secs(10));
     writer.put_stream("a").await;
     for value in ["0", "1", "2"] {
@@ -234,10 +237,10 @@ async fn next_chunks_are_built_during_an_upload() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn upload_interrupted_by_shutdown_is_resumed() {
-    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = without_uploads(&dir, &store).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper, Checkpointer], &[]).await;
+    let store = &*machine.store;
     writer.ship("a", "0").await;
     store.fail_next(StoreOperation::Put, Fault::Hang);
     writer.append("a", &["1", "2"]).await;
@@ -245,25 +248,24 @@ async fn upload_interrupted_by_shutdown_is_resumed() {
     writer.append("a", &["3"]).await;
     assert_eq!(writer.seal_only("a").await, 4);
     wait_until("the hanging put", async || store.faults_injected() == 1).await;
-    assert_eq!((writer.get_info().await.open_seals, chunk_bases(&store)), (2, vec![0]));
+    assert_eq!((writer.get_info().await.open_seals, chunk_bases(store)), (2, vec![0]));
     assert!(writer.append("a", &["4"]).await.first_offset.is_some(), "appends are still accepted");
     writer.stop().await;
 
-    let mut writer = dir.start_on(&store, &[]).await;
+    let mut writer = machine.start(&[]).await;
     wait_until("the uploads", async || writer.get_info().await.open_seals == 0).await;
-    assert_eq!(chunk_bases(&store), [0, 1, 3]);
+    assert_eq!(chunk_bases(store), [0, 1, 3]);
     let expected: Vec<_> = (0..5).map(|n: u64| (n, n.to_string())).collect();
     assert_eq!(writer.values("a", 0).await, expected);
     assert_eq!(writer.info("a").await.shipped_offset, 4);
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn deletion_does_not_wait_for_an_upload() {
-    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = without_uploads(&dir, &store).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     writer.append("a", &["0"]).await;
-    store.fail_next(StoreOperation::Put, Fault::FailBefore);
+    machine.store.fail_next(StoreOperation::Put, Fault::FailBefore);
     writer.seal_only("a").await;
     writer.delete_stream("a").await;
     assert_eq!(writer.get_info().await.open_seals, 0);
@@ -273,11 +275,10 @@ async fn deletion_does_not_wait_for_an_upload() {
     writer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn damaged_chunk_is_reported_and_returns_no_records() {
-    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = dir.bootstrap_on(&store, &[]).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
+    let store = &*machine.store;
     writer.append("a", &["0", "1"]).await;
     writer.seal("a").await;
     let objects = store.objects();
@@ -306,7 +307,7 @@ const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 #[tokio::test(start_paused = true)]
 async fn missing_kek_is_reported_and_does_not_stop_reads() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     writer.ship("a", "x").await;
     let path = machine.dir.path().join("kek");
     let key = fs::read(&path).unwrap();
@@ -322,9 +323,8 @@ async fn missing_kek_is_reported_and_does_not_stop_reads() {
 
 #[tokio::test(start_paused = true)]
 async fn active_kek_cannot_be_removed_even_if_unused() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
-    // Wait until the active KEK is recorded in the log.
-    sleep(KEY_RELOAD_INTERVAL).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
+    // Creating the stream has recorded the active KEK in the log.
     writer.delete_stream("a").await;
     let other = Keks::generate("other", &SystemEntropy);
     fs::write(machine.dir.path().join("kek"), other.as_bytes()).unwrap();
@@ -337,7 +337,7 @@ async fn active_kek_cannot_be_removed_even_if_unused() {
 
 #[tokio::test(start_paused = true)]
 async fn retired_kek_stays_retired_when_the_file_is_reordered() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[KeyRotation], &[]).await;
     let path = machine.dir.path().join("kek");
     let (old, new) = (fs::read(&path).unwrap(), Keks::generate("new", &SystemEntropy));
     fs::write(&path, [&old, new.as_bytes()].concat()).unwrap();
@@ -351,7 +351,7 @@ async fn retired_kek_stays_retired_when_the_file_is_reordered() {
 
 #[tokio::test(start_paused = true)]
 async fn added_kek_rotates_all_streams() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[KeyRotation]);
     let directory = machine.dir.path().join("kek");
     fs::remove_file(&directory).unwrap();
     fs::create_dir(&directory).unwrap();
@@ -386,7 +386,7 @@ async fn create_stream_with_chunk(writer: &mut Writer) -> StreamId {
 #[tokio::test(start_paused = true)]
 async fn nothing_is_shipped_until_its_objects_are_read_back() {
     for suffix in [".pyk", ".pyc"] {
-        let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+        let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
         let store = &*machine.store;
         store.lose_puts(suffix);
         writer.append("a", &["x"]).await;
@@ -407,7 +407,7 @@ async fn nothing_is_shipped_until_its_objects_are_read_back() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_key_object_is_restored() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Shipper, Cleaner]);
     // The store is swept 24 times per orphan age, so every 10 s.
     let mut writer = machine.bootstrap(&["--orphan-age-seconds", "240"]).await;
     create_stream_with_chunk(&mut writer).await;
@@ -420,7 +420,7 @@ async fn lost_key_object_is_restored() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_key_object_is_restored_soon_after_startup() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Shipper, Cleaner]);
     // By default there is an hour between two sweeps.
     let mut writer = machine.bootstrap(&[]).await;
     create_stream_with_chunk(&mut writer).await;
@@ -435,7 +435,7 @@ async fn lost_key_object_is_restored_soon_after_startup() {
 
 #[tokio::test(start_paused = true)]
 async fn orphaned_key_object_is_kept_while_current_one_is_lost() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Shipper, Cleaner]);
     let store = &*machine.store;
     // An orphan is old enough at the second sweep that lists it.
     let mut writer = machine.bootstrap(&["--orphan-age-seconds", "1"]).await;
@@ -460,7 +460,7 @@ async fn orphaned_key_object_is_kept_while_current_one_is_lost() {
 async fn last_readable_key_object_is_never_deleted() {
     let damaged = Bytes::from_static(b"damaged");
     for is_lost in [true, false] {
-        let machine = Machine::new();
+        let machine = Machine::new(&[Shipper, KeyRotation, Cleaner]);
         let store = &*machine.store;
         let directory = machine.dir.path().join("kek");
         fs::remove_file(&directory).unwrap();
@@ -501,37 +501,34 @@ async fn last_readable_key_object_is_never_deleted() {
 // The following tests cover checkpoints and snapshots: what a replica reads at startup, and what it
 // purges from its log.
 
+/// The tasks that together publish a snapshot.
+const SNAPSHOT_TASKS: &[Task] = &[Archiver, Shipper, Checkpointer];
+
 /// The size of a record value. Eight records fill a WAL segment.
 const VALUE_BYTES: usize = 250_000;
 
 /// Returns a configuration that seals immediately and writes checkpoints frequently.
-fn config(dir: &TestDir) -> Config {
-    let mut config = dir.config(&["--chunk-age-ms", "1"]);
+fn config(machine: &Machine) -> Config {
+    let mut config = machine.dir.config(&["--chunk-age-ms", "1"]);
     config.checkpoint_bytes = 256 << 10;
     config
 }
 
-async fn start(dir: &TestDir, store: &Arc<MemoryStore>) -> Writer {
-    let store = Arc::clone(store);
-    let started = dir.try_start_with(config(dir), |parts| parts.store = store).await;
-    started.expect("the replica starts")
+async fn start(machine: &Machine) -> Writer {
+    machine.try_start(config(machine)).await.expect("the replica starts").0
 }
 
-fn files(dir: &TestDir, name: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir.path().join("data").join(name)).unwrap();
-    let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
-    files.sort();
-    files
+/// Returns the names of the checkpoint files, oldest first.
+fn checkpoints(machine: &Machine) -> Vec<String> {
+    let mut names = machine.disk.list("checkpoint").unwrap();
+    names.sort();
+    names
 }
 
-/// Returns the oldest WAL segment.
-fn oldest_segment(dir: &TestDir) -> PathBuf {
-    let segments = files(dir, "wal").into_iter();
-    segments.filter(|path| !name(path).starts_with("spare")).min().unwrap()
-}
-
-fn name(path: &Path) -> String {
-    path.file_name().unwrap().to_str().unwrap().to_owned()
+/// Returns the name of the oldest WAL segment.
+fn oldest_segment(machine: &Machine) -> String {
+    let names = machine.disk.list("wal").unwrap().into_iter();
+    names.filter(|name| !name.starts_with("spare")).min().unwrap()
 }
 
 /// Appends records, numbered from `from`.
@@ -544,13 +541,6 @@ async fn fill(writer: &mut Writer, stream: &str, from: u64, count: u64) {
     }
 }
 
-/// Kills the replica without a shutdown, and waits until none of its tasks uses the disk.
-async fn kill(writer: Writer, disk: &Weak<dyn Disk>) {
-    writer.running.abort();
-    drop(writer);
-    wait_until("releasing the disk", async || disk.strong_count() == 0).await;
-}
-
 /// Returns the numbers of all records, after checking that each equals its offset.
 async fn numbers(writer: &mut Writer, stream: &str) -> Vec<u64> {
     let values = writer.values(stream, 0).await;
@@ -561,21 +551,16 @@ async fn numbers(writer: &mut Writer, stream: &str) -> Vec<u64> {
         .collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn log_is_purged_and_restart_loses_nothing() {
-    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut disk = None;
-    let started = dir.try_start_with(config(&dir), |parts| {
-        parts.store = Arc::clone(&store) as Arc<dyn ObjectStore>;
-        disk = Some(Arc::downgrade(&parts.disk));
-    });
-    let mut writer = started.await.expect("the replica starts");
+    let mut machine = Machine::new(SNAPSHOT_TASKS);
+    let mut writer = start(&machine).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
-    let (mut written, first) = (10, oldest_segment(&dir));
+    let (mut written, first) = (10, oldest_segment(&machine));
     fill(&mut writer, "a", 0, written).await;
     let purging = async {
-        while oldest_segment(&dir) == first {
+        while oldest_segment(&machine) == first {
             fill(&mut writer, "a", written, 1).await;
             written += 1;
             // Wait for shipping, so the amount written before the first purge is not a race.
@@ -583,52 +568,47 @@ async fn log_is_purged_and_restart_loses_nothing() {
         }
     };
     timeout(DEADLINE, purging).await.expect("the log is purged");
-    assert!(files(&dir, "checkpoint").len() <= 4, "two, the candidate, and one being written");
+    assert!(checkpoints(&machine).len() <= 4, "two, the candidate, and one being written");
     // Restart once after a crash, and then after clean shutdowns.
-    kill(writer, &disk.unwrap()).await;
+    machine.kill(writer).await;
     for damages in [false, true] {
-        let mut writer = start(&dir, &store).await;
+        let mut writer = start(&machine).await;
         assert_eq!(numbers(&mut writer, "a").await, (0..written).collect::<Vec<_>>());
         fill(&mut writer, "a", written, 1).await;
         written += 1;
         writer.stop().await;
         if damages {
-            let newest = files(&dir, "checkpoint").pop().unwrap();
-            let mut bytes = fs::read(&newest).unwrap();
-            bytes[200] ^= 1;
-            fs::write(&newest, bytes).unwrap();
+            let newest = checkpoints(&machine).pop().unwrap();
+            machine.disk.damage(&format!("checkpoint/{newest}"), |bytes| bytes[200] ^= 1).unwrap();
         }
     }
-    let mut writer = start(&dir, &store).await;
+    let mut writer = start(&machine).await;
     assert_eq!(numbers(&mut writer, "a").await, (0..written).collect::<Vec<_>>());
     writer.stop().await;
 }
 
-/// Builds the directory of a new replica from the newest snapshot and the log after it.
-async fn replicate(from: &TestDir, to: &TestDir, store: &MemoryStore) -> SnapshotDescriptor {
-    let open = |dir: &TestDir| {
-        DataDir::open(Arc::new(RealDisk::open(dir.path().join("data")).unwrap())).unwrap()
-    };
+/// Builds the disk of a new replica from the newest snapshot and the log after it.
+async fn replicate(from: &Machine, to: &Machine) -> SnapshotDescriptor {
+    let open = |machine: &Machine| DataDir::open(Arc::new(machine.disk.clone())).unwrap();
     let source = open(from);
     let config = replica::wal_config(&config(from), &**source.disk());
     let DataDirState::Member(identity) = source.contents() else { panic!("the first replica") };
     let held = checkpoint::find(&**source.disk(), &CLUSTER).unwrap().newest.unwrap();
     let snapshot = held.image.state.snapshot().expect("a snapshot was published").clone();
     let base = Some(&held.base);
-    let (log, opened) = Wal::open(source.disk().clone(), config, &identity, base).unwrap();
+    let (log, opened, _driver) =
+        Wal::open_driven(source.disk().clone(), config, &identity, base).unwrap();
 
     let names = names();
     let SnapshotDescriptor { epoch, index, term, r, size, .. } = *snapshot;
     let key = names.snapshot(epoch, index, term, r);
-    let object = store.get(&key, 0..size).await.unwrap();
-    let keks = Keks::load(&from.path().join("kek")).unwrap();
+    let object = from.store.get(&key, 0..size).await.unwrap();
+    let keks = Keks::load(&from.dir.path().join("kek")).unwrap();
     let place = SnapshotId { index, term };
     let image =
         snapshot_object::open(key.as_str(), &object.bytes, names.cluster_id(), place, &keks);
     let state = State::decode(&image.unwrap()).unwrap();
 
-    fs::copy(from.path().join("kek"), to.path().join("kek")).unwrap();
-    fs::create_dir(to.path().join("data")).unwrap();
     let mut target = open(to);
     let identity = target.bootstrap(CLUSTER, 1, &SystemEntropy, &config).unwrap();
     let covers = state.applied().unwrap();
@@ -636,7 +616,8 @@ async fn replicate(from: &TestDir, to: &TestDir, store: &MemoryStore) -> Snapsho
     let image = StateImage { state, snapshot: Some(snapshot.clone()), ..StateImage::default() };
     let base = wal::CheckpointBase { covers, flushed_lsn: 0, terms: Vec::new() };
     Checkpoint { image, base }.write(&**target.disk(), &CLUSTER).unwrap();
-    let (copy, _) = Wal::open(target.disk().clone(), config, &identity, None).unwrap();
+    let (copy, _, driver) =
+        Wal::open_driven(target.disk().clone(), config, &identity, None).unwrap();
     let done = || Box::new(|result: std::io::Result<()>| result.unwrap());
     copy.save_vote(opened.vote.unwrap(), done()).unwrap();
     copy.purge(PurgeMark { upto: covers, complete_at: snapshot.complete_at }, done()).unwrap();
@@ -644,15 +625,17 @@ async fn replicate(from: &TestDir, to: &TestDir, store: &MemoryStore) -> Snapsho
     assert!(entries.first().is_some_and(|entry| entry.id.index == index + 1));
     copy.append(entries, done()).unwrap();
     copy.save_committed(opened.committed.unwrap()).unwrap();
+    copy.stop();
+    driver.run(Duration::ZERO).await;
     copy.close().unwrap();
     log.close().unwrap();
     (*snapshot).clone()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn new_replica_starts_from_snapshot_and_later_log() {
-    let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = start(&dir, &store).await;
+    let machine = Machine::new(SNAPSHOT_TASKS);
+    let mut writer = start(&machine).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     for stream in ["a", "b"] {
         writer.put_stream(stream).await;
@@ -660,17 +643,18 @@ async fn new_replica_starts_from_snapshot_and_later_log() {
     }
     writer.init_producer("a", "p", None).await.unwrap();
     wait_until("publishing a snapshot", async || {
-        store.objects().iter().any(|(key, _)| key.as_str().contains("/s/"))
+        machine.store.objects().iter().any(|(key, _)| key.as_str().contains("/s/"))
     })
     .await;
     fill(&mut writer, "a", 3, 2).await;
     let expected = (writer.info("a").await, writer.info("b").await);
     writer.stop().await;
 
-    let other = TestDir::new();
-    let snapshot = replicate(&dir, &other, &store).await;
+    let mut other = machine.copy();
+    other.disk = SimDisk::new();
+    let snapshot = replicate(&machine, &other).await;
     assert!(snapshot.index <= snapshot.complete_at);
-    let mut writer = start(&other, &store).await;
+    let mut writer = start(&other).await;
     assert_eq!(numbers(&mut writer, "a").await, [0, 1, 2, 3, 4]);
     assert_eq!(numbers(&mut writer, "b").await, [0, 1, 2]);
     let (a, b) = (writer.info("a").await, writer.info("b").await);
@@ -689,7 +673,7 @@ fn snapshots(store: &MemoryStore) -> Vec<ObjectKey> {
 
 #[tokio::test(start_paused = true)]
 async fn late_snapshot_of_fenced_writer_does_not_block_startup() {
-    let machine = Machine::new();
+    let machine = Machine::new(SNAPSHOT_TASKS);
     let flags = ["--chunk-age-ms", "1", "--orphan-age-seconds", "1"];
     let mut writer = machine.bootstrap(&flags).await;
     writer.put_stream("a").await;
@@ -707,7 +691,8 @@ async fn late_snapshot_of_fenced_writer_does_not_block_startup() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_writer_replaces_a_lost_snapshot() {
-    let machine = Machine::new();
+    // Any task could write an entry that causes a snapshot.
+    let machine = Machine::new(Task::ALL);
     let flags = ["--chunk-age-ms", "1", "--orphan-age-seconds", "1"];
     let mut writer = machine.bootstrap(&flags).await;
     writer.put_stream("a").await;

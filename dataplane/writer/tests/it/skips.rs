@@ -51,7 +51,7 @@ async fn get(writer: &mut Writer) -> Result<pb::PutSubscription, Refusal> {
 
 #[tokio::test(start_paused = true)]
 async fn declaration_is_returned_after_a_restart() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&[]);
     let mut writer = machine.bootstrap(&[]).await;
     assert_eq!(get(&mut writer).await.unwrap_err().reason(), Reason::NotFound);
     let skips = (0..SKIPS_MAX as u64)
@@ -100,7 +100,7 @@ async fn declaration_is_returned_after_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_edit_of_a_subscription_is_refused() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[]);
     let mut writer = machine.bootstrap(&[]).await;
     let read = subscription("s", 1, &["a"]).object;
     let absent = Some(pb::ObjectRef::default());
@@ -122,7 +122,7 @@ async fn concurrent_edit_of_a_subscription_is_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn skips_and_retries_reach_an_attached_pusher() {
-    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let at = pb::Position { stream_id: writer.info("a").await.stream_id, epoch: 0, offset: 3 };
     let mut put = subscription("s", 1, &["a"]);
     writer.put_subscription(put.clone()).await.unwrap();
@@ -153,7 +153,7 @@ async fn skips_and_retries_reach_an_attached_pusher() {
 #[tokio::test(start_paused = true)]
 async fn parking_follows_permissions_and_subscriptions() {
     const AUDITOR: &str = "spiffe://td/ns/b/sa/auditor";
-    let machine = Machine::new();
+    let machine = Machine::new(&[]);
     let (mut writer, tenants) = machine.bootstrap_with_tenants(machine.dir.config(&[])).await;
     let subscribe = |name: &str, streams: &[&str], account: &str| pb::PutSubscription {
         service_accounts: vec![account.into()],
