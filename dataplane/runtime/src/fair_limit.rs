@@ -218,7 +218,7 @@ mod tests {
         assert_eq!((state.units, state.sources.len()), (0, 0));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn revoked_permit_stays_revoked() {
         let limit = FairLimit::new(1);
         let mut permit = limit.grant(address(1), 1);

@@ -721,7 +721,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn close_when_aborts_the_connection() {
         let (local, _remote) = tokio::io::duplex(1);
         let (close, closed) = tokio::sync::oneshot::channel::<()>();

@@ -140,7 +140,7 @@ mod tests {
         assert_eq!(on_the_runtime.await.unwrap(), usual);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn dropping_the_handle_cancels_background_work() {
         let (sender, receiver) = oneshot::channel();
         drop(Threads::Inline.spawn_background(Priority::Low, move || sender.send(())));

@@ -780,7 +780,7 @@ mod tests {
         assert!(memory.state.lock().clients.is_empty());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn connection_is_charged_while_it_is_open() {
         let shares = MemoryShares { calls: 100 << 10, ..MemoryShares::of(0) };
         let memory = ClientMemory::new(&shares);

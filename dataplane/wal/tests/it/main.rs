@@ -381,6 +381,12 @@ fn inline_append_completes_before_returning() {
         let done = flushed.try_recv().ok();
         let is_done = done.is_some();
         done.unwrap_or_else(|| flushed.recv().unwrap()).unwrap();
+        if !is_done {
+            // The log's thread is still in the turn that ran the callback, and this thread may have
+            // preempted it. An immediate attempt could fail in the same way every time.
+            #[expect(clippy::disallowed_methods, reason = "this test has no runtime")]
+            std::thread::sleep(Duration::from_millis(10 * index));
+        }
         is_done
     });
     assert!(is_inline);

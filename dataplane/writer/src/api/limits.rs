@@ -545,7 +545,7 @@ mod tests {
         Refusal::from_trailer(&status).unwrap()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn requests_are_reassembled_from_any_fragmentation() {
         let all = [framed_message(0), framed_message(300), framed_message(2)];
         let bytes = all.concat();
@@ -560,7 +560,7 @@ mod tests {
         assert_eq!(used_bytes(&memory), [0, 0]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn request_is_charged_until_it_is_processed() {
         let memory = memory();
         let mut requests = reader_with_input(&memory, true, &framed_message(500_000), 16_000);
@@ -599,7 +599,7 @@ mod tests {
         assert_eq!(started_at.elapsed(), Duration::ZERO, "all must be refused immediately");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn responses_are_charged_until_they_are_sent() {
         let memory = memory();
         let account = memory.account(&Peer::default());

@@ -270,7 +270,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn live_batch_missing_from_the_log_is_an_error() {
         let TestLog { state, live, .. } = TestLog::with_orders(1);
         let view = View::new(StateImage { state, live, ..StateImage::default() });
@@ -279,7 +279,7 @@ mod tests {
         assert!(matches!(read, Err(Error::Log { .. })), "{read:?}");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn range_is_read_in_the_background_if_it_is_live() {
         let TestLog { state, live, .. } = TestLog::with_orders(1);
         let view = View::new(StateImage { state, live, ..StateImage::default() });

@@ -659,7 +659,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn checkpoint_waits_for_log_flush() {
         let (wal, mut driver) = fixture::empty();
         let entry = |index| LogEntry { id: LogId { term: 1, index }, payload: Bytes::new() };

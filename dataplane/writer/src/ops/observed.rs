@@ -187,7 +187,7 @@ mod tests {
         assert_eq!((syncs.count(), reads.beats()), (1, 1));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn store_calls_are_counted_by_result() {
         let metrics = Arc::new(Metrics::default());
         let store =

@@ -171,7 +171,7 @@ mod tests {
     use crate::objects::keks::SharedKeks;
     use crate::objects::page_cache::PageCache;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn two_damaged_reads_do_not_agree() {
         let (store, entropy) = (Arc::new(MemoryStore::new()), SeededEntropy::new(1));
         let chunks = ChunkStore {

@@ -168,7 +168,7 @@ fn new_subscription_lags_from_its_start() {
     assert_eq!((stats.lag_records, stats.lag_ms, stats.stale_streams), (None, None, 2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pusher_that_is_furthest_behind_is_remembered() {
     let mut log = ten_records();
     assert_eq!(lag(&log, &[at(7), at(3), at(9)]), (Some(7), Some(7), PositionSource::Reported));
@@ -206,7 +206,7 @@ fn report_of_a_silent_pusher_is_stale() {
     assert_eq!(stats(&snapshot, "s").stale_streams, 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn position_outside_the_stream_has_an_unknown_lag() {
     let mut log = ten_records().recovered(|image| {
         image.epoch = 1;
@@ -228,7 +228,7 @@ async fn position_outside_the_stream_has_an_unknown_lag() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn age_is_exact_once_it_was_known() {
     let mut log = ten_records();
     let mut unknown = log.clone();
@@ -246,7 +246,7 @@ async fn age_is_exact_once_it_was_known() {
     assert_eq!(lag(&paged(&unknown), &[at(3)]).1, Some(10));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn time_of_a_record_after_the_last_report_is_remembered() {
     let mut log = ten_records();
     remember(&mut log, &[at(10)]).await;
@@ -288,7 +288,7 @@ fn records_expire_in_the_last_fifth_of_their_retention() {
     assert_eq!(expiring(&log), 3, "removed records count");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unreadable_stream_reveals_nothing_and_is_not_remembered() {
     const OWN: &str = "spiffe://td/ns/a/sa/x";
     const ALL: &str = "spiffe://td/ns/a/sa/*";
@@ -338,7 +338,7 @@ fn large_subscriptions(names: [&str; 3]) -> (TestLog, Vec<pb::StreamReport>) {
     (log, reports)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn large_subscriptions_do_not_hide_a_halt() {
     let (mut log, mut reports) = large_subscriptions(["a", "b", "c"]);
     log.appended(op(ID_MAX - 500, 7));
@@ -381,7 +381,7 @@ async fn large_subscriptions_do_not_hide_a_halt() {
     assert_eq!(listed, [("b", LISTED_STREAMS_MAX)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn subscriptions_take_turns_when_an_entry_is_full() {
     let names = ["a", "b", "c"].map(|name| name.repeat(NAME_BYTES_MAX));
     let (mut log, mut reports) = large_subscriptions(names.each_ref().map(String::as_str));

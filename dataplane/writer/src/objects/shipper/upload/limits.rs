@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(UploadLimit::new(0), UploadLimit::new(1));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn no_upload_starts_above_the_limit() {
         let slots = UploadSlots::new(4);
         let mut running = Vec::new();
