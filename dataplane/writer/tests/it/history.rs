@@ -20,6 +20,7 @@ use pyramid_writer::objects::index::PAGE_CHUNKS_MAX;
 use pyramid_writer::objects::settings::IndexLimits;
 use pyramid_writer::recover::{Options, Recovery, RecoverySource};
 use pyramid_writer::replica::wal_config;
+use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Compactor, Shipper};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -27,6 +28,9 @@ use crate::harness::{Writer, append, read, values, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
 use crate::store::{chunk_bases, names};
+
+/// The tasks that merge and page chunks, and delete what no snapshot needs any more.
+const CLEANUP_TASKS: &[Task] = &[Archiver, Shipper, Compactor, Cleaner, Checkpointer];
 
 /// Flags with which garbage and orphans are deleted within seconds.
 const SHORT_WAITS: [&str; 6] =
@@ -111,7 +115,7 @@ async fn recover(machine: &mut Machine, from_chunks: bool) -> Writer {
 
 #[tokio::test(start_paused = true)]
 async fn history_never_stops_appends_and_its_memory_levels_off() {
-    let machine = Machine::new();
+    let machine = Machine::new(CLEANUP_TASKS);
     // Two streams fill the share, and there is memory for six references.
     let mut config = machine.dir.config(&[&SHORT_WAITS[..], &NO_MERGES].concat());
     (config.memory.state, config.chunks.index) = (6_700, IndexLimits::new(1_800));
@@ -134,7 +138,7 @@ async fn history_never_stops_appends_and_its_memory_levels_off() {
 
 #[tokio::test(start_paused = true)]
 async fn reads_by_offset_and_by_time_go_through_pages() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Shipper, Compactor]);
     let (mut writer, _) = machine.bootstrap_with_tenants(small_pages(&machine, &NO_MERGES)).await;
     writer.put_stream("a").await;
     let mut times = Vec::new();
@@ -162,12 +166,8 @@ async fn reads_by_offset_and_by_time_go_through_pages() {
 
 #[tokio::test(start_paused = true)]
 async fn read_fetches_small_chunks_in_parallel() {
-    let machine = Machine::new();
-    let config = machine.dir.config(&NO_MERGES);
-    let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
-    writer.put_stream("a").await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     ship(&mut writer, "a", 0..100).await;
-    sleep(Duration::from_secs(10)).await;
     let calls = machine.store.calls();
     let items = writer.read(pb::ReadRequest { max_records: 2, ..read("a", 0) }).await;
     assert_eq!((items.len(), machine.store.calls() - calls), (3, 2), "nothing is fetched in vain");
@@ -188,7 +188,7 @@ async fn read_fetches_small_chunks_in_parallel() {
 
 #[tokio::test(start_paused = true)]
 async fn trims_and_retention_delete_exactly_their_chunks_in_pages() {
-    let machine = Machine::new();
+    let machine = Machine::new(CLEANUP_TASKS);
     let (mut writer, store) = (with_two_pages(&machine, &SHORT_WAITS).await, &machine.store);
     let wait_for = async |first, page_count| {
         let expected = (Vec::from_iter(first..10), page_count);
@@ -208,7 +208,7 @@ async fn trims_and_retention_delete_exactly_their_chunks_in_pages() {
 
 #[tokio::test(start_paused = true)]
 async fn trim_seals_no_other_stream() {
-    let machine = Machine::new();
+    let machine = Machine::new(CLEANUP_TASKS);
     let mut writer = with_two_pages(&machine, &SHORT_WAITS).await;
     writer
         .put_stream_with(
@@ -230,7 +230,7 @@ async fn trim_seals_no_other_stream() {
 
 #[tokio::test(start_paused = true)]
 async fn new_chunk_age_applies_to_an_idle_stream() {
-    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     writer.append("a", &["x"]).await;
     sleep(Duration::from_secs(10)).await;
     let settings = pb::StreamSettings { chunk_age_ms: 20_000, ..Default::default() };
@@ -244,7 +244,7 @@ async fn new_chunk_age_applies_to_an_idle_stream() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_snapshot_upload_does_not_delay_chunks() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Archiver, Shipper, Checkpointer]);
     let mut config = machine.dir.config(&SHORT_WAITS);
     // The snapshot needs all of this while it is encrypted, and a chunk needs 2 MiB.
     config.chunks.chunk_memory_bytes_max = (2 << 20) + (50 << 10);
@@ -265,7 +265,8 @@ async fn slow_snapshot_upload_does_not_delay_chunks() {
 #[tokio::test(start_paused = true)]
 async fn deleted_streams_force_snapshots_at_a_bounded_rate() {
     // Each forced snapshot seals the stream `a`. The limit is a burst of six, and one per minute.
-    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (_machine, mut writer) =
+        Machine::with_stream_a(&[Archiver, Shipper, Checkpointer], &[]).await;
     for _ in 0..30 {
         writer.put_stream("short").await;
         for stream in ["a", "short"] {
@@ -281,7 +282,7 @@ async fn deleted_streams_force_snapshots_at_a_bounded_rate() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_page_fails_only_its_range_and_is_rebuilt() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Shipper, Compactor, Cleaner]);
     let (mut writer, store) = (with_two_pages(&machine, &[]).await, &machine.store);
     let lost = pages(store);
     store.lose(&lost[0]);
@@ -310,7 +311,7 @@ async fn lost_page_fails_only_its_range_and_is_rebuilt() {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_deleted_under_a_page_that_cannot_be_rebuilt() {
-    let machine = Machine::new();
+    let machine = Machine::new(CLEANUP_TASKS);
     let (mut writer, store) = (with_two_pages(&machine, &SHORT_WAITS).await, &machine.store);
     let (key, bytes) = chunk(store, 3);
     store.lose(&key);
@@ -326,7 +327,7 @@ async fn nothing_is_deleted_under_a_page_that_cannot_be_rebuilt() {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_rebuilds_lost_pages_and_reports_lost_chunks() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&[Archiver, Shipper, Compactor]);
     with_two_pages(&machine, &[]).await.stop().await;
     let (key, bytes) = chunk(&machine.store, 5);
     machine.store.lose(&key);
@@ -344,7 +345,7 @@ async fn recovery_rebuilds_lost_pages_and_reports_lost_chunks() {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_from_many_chunks_stores_pages() {
-    let (mut machine, count) = (Machine::new(), PAGE_CHUNKS_MAX as u64 + 1);
+    let (mut machine, count) = (Machine::new(&[Archiver, Shipper]), PAGE_CHUNKS_MAX as u64 + 1);
     let (mut writer, _) = machine.bootstrap_with_tenants(machine.dir.config(&NO_MERGES)).await;
     writer.put_stream("a").await;
     let mut session = writer.session().await;
@@ -354,7 +355,6 @@ async fn recovery_from_many_chunks_stores_pages() {
     drop(session);
     assert_eq!(writer.seal("a").await.chunk_count, count);
     writer.stop().await;
-    pages(&machine.store).iter().for_each(|page| machine.store.lose(page));
     let mut writer = recover(&mut machine, true).await;
     assert_eq!(pages(&machine.store).len(), 2);
     wait_for_metric(&writer, "state_memory_bytes", 3_600.0).await;
@@ -364,7 +364,7 @@ async fn recovery_from_many_chunks_stores_pages() {
 
 #[tokio::test(start_paused = true)]
 async fn merge_keeps_the_records_and_then_deletes_the_sources() {
-    let (machine, mut writer) = Machine::with_stream_a(&SHORT_WAITS).await;
+    let (machine, mut writer) = Machine::with_stream_a(CLEANUP_TASKS, &SHORT_WAITS).await;
     ship(&mut writer, "a", 0..15).await;
     let batches = async |writer: &mut Writer| -> Vec<Bytes> {
         let items =
@@ -388,7 +388,7 @@ async fn merge_keeps_the_records_and_then_deletes_the_sources() {
 #[tokio::test(start_paused = true)]
 async fn trimmed_records_are_erased_from_a_merged_chunk() {
     for unpaged_bytes_max in [1 << 20, 0] {
-        let (machine, mut writer) = Machine::with_stream_a(&SHORT_WAITS).await;
+        let (machine, mut writer) = Machine::with_stream_a(CLEANUP_TASKS, &SHORT_WAITS).await;
         ship(&mut writer, "a", 0..16).await;
         wait_for_metric(&writer, "chunks_merged_total", 16.0).await;
         writer.stop().await;
@@ -408,7 +408,7 @@ async fn trimmed_records_are_erased_from_a_merged_chunk() {
 
 #[tokio::test(start_paused = true)]
 async fn sources_of_a_damaged_merged_chunk_replace_it() {
-    let (machine, mut writer) = Machine::with_stream_a(&SHORT_WAITS).await;
+    let (machine, mut writer) = Machine::with_stream_a(CLEANUP_TASKS, &SHORT_WAITS).await;
     ship(&mut writer, "a", 0..16).await;
     wait_for_metric(&writer, "chunks_merged_total", 16.0).await;
     let chunks =
@@ -428,7 +428,8 @@ async fn sources_of_a_damaged_merged_chunk_replace_it() {
 #[tokio::test(start_paused = true)]
 async fn merged_chunk_and_its_sources_stand_in_for_each_other() {
     for from_chunks in [false, true] {
-        let (mut machine, mut writer) = Machine::with_stream_a(&[]).await;
+        let (mut machine, mut writer) =
+            Machine::with_stream_a(&[Archiver, Shipper, Compactor], &[]).await;
         ship(&mut writer, "a", 0..16).await;
         let sources: BTreeSet<_> =
             machine.store.objects().into_iter().map(|(key, _)| key).collect();
@@ -445,7 +446,8 @@ async fn merged_chunk_and_its_sources_stand_in_for_each_other() {
 
 #[tokio::test(start_paused = true)]
 async fn sweep_takes_steps_and_resumes_after_a_restart() {
-    let (machine, mut writer) = Machine::with_stream_a(&SHORT_WAITS).await;
+    let (machine, mut writer) =
+        Machine::with_stream_a(&[Archiver, Shipper, Cleaner, Checkpointer], &SHORT_WAITS).await;
     let stream_id = StreamId::new(writer.info("a").await.stream_id).unwrap();
     ship(&mut writer, "a", 0..1).await;
     wait_until("a snapshot", async || {
@@ -478,7 +480,7 @@ async fn sweep_takes_steps_and_resumes_after_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn sweep_restores_a_key_object_beyond_the_first_listing() {
-    let (machine, mut writer) = Machine::with_stream_a(&SHORT_WAITS).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper, Cleaner], &SHORT_WAITS).await;
     ship(&mut writer, "a", 0..1).await;
     let key_objects = || {
         let keys = machine.store.objects().into_iter().map(|(key, _)| key);

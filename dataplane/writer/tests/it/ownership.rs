@@ -8,11 +8,18 @@ use pyramid_runtime::text::error_chain;
 use pyramid_storage::object_store::{Fault, FaultRates, StoreOperation};
 use pyramid_storage::{MemoryStore, cluster_file};
 use pyramid_writer::replica;
+use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Shipper, StoreMonitor};
 use tokio::time::{Instant, sleep};
 
 use crate::harness::{CLUSTER, Writer, wait_until};
 use crate::machine::Machine;
 use crate::store::{STORE_DOWN, names};
+
+/// The store monitor responds to challenges, and the shipper shows that a Writer owns the objects.
+const TASKS: &[Task] = &[StoreMonitor, Shipper];
+
+/// [`TASKS`] and the archiver, whose objects a claim compares with the volume.
+const ARCHIVING_TASKS: &[Task] = &[StoreMonitor, Archiver, Shipper];
 
 /// The maximum duration of a start that does not wait for a challenge to time out.
 const FAST_START_MAX: Duration = Duration::from_secs(5);
@@ -48,15 +55,15 @@ async fn bootstrap_with_record(machine: &Machine) -> Writer {
 }
 
 /// Bootstraps a cluster on a new machine, and ships one record of the stream `a`.
-async fn with_shipped_record() -> (Machine, Writer) {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+async fn with_shipped_record(tasks: &'static [Task]) -> (Machine, Writer) {
+    let (machine, mut writer) = Machine::with_stream_a(tasks, &[]).await;
     writer.ship("a", "0").await;
     (machine, writer)
 }
 
 /// Returns a machine to which the volume of a killed Writer with one record was moved.
-async fn moved_after_kill() -> Machine {
-    let mut machine = Machine::new();
+async fn moved_after_kill(tasks: &'static [Task]) -> Machine {
+    let mut machine = Machine::new(tasks);
     let writer = bootstrap_with_record(&machine).await;
     machine.kill(writer).await;
     machine.disk = machine.disk.copy(1);
@@ -96,12 +103,10 @@ fn superseded_failure() -> (u8, String) {
 #[tokio::test(start_paused = true)]
 async fn second_bootstrap_loses_to_the_running_writer() {
     let store = Arc::new(MemoryStore::new());
-    let (first, second) = (Machine::with_store(&store), Machine::with_store(&store));
+    let (first, second) = (Machine::with_store(TASKS, &store), Machine::with_store(TASKS, &store));
     let mut writer = bootstrap_with_record(&first).await;
     let file = cluster_file_of(&store);
     // Bootstrap the same cluster again, while the store holds only cluster.json.
-    let archive = store.objects().into_iter().filter(|(key, _)| *key != names().cluster_file());
-    archive.for_each(|(key, _)| store.lose(&key));
     let mut other = second.start(&[]).await;
     other.bootstrap(CLUSTER).await.unwrap_err();
     assert_eq!(failure(other.wait_for_exit().await), in_use_failure());
@@ -114,7 +119,7 @@ async fn second_bootstrap_loses_to_the_running_writer() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_of_running_writer_is_refused_and_deletes_nothing() {
-    let machine = Machine::new();
+    let machine = Machine::new(Task::ALL);
     let mut writer = machine.bootstrap(&SHORT_AGES).await;
     for stream in ["a", "b"] {
         writer.put_stream(stream).await;
@@ -136,7 +141,7 @@ async fn copy_of_running_writer_is_refused_and_deletes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn refused_copy_stays_refused_after_original_stops() {
     for (is_killed, refusal) in [(false, superseded_failure()), (true, in_use_failure())] {
-        let (mut machine, writer) = with_shipped_record().await;
+        let (mut machine, writer) = with_shipped_record(TASKS).await;
         let copy = machine.copy();
         assert_eq!(failure(try_start(&copy).await), in_use_failure());
         if is_killed {
@@ -157,7 +162,7 @@ async fn refused_copy_stays_refused_after_original_stops() {
 
 #[tokio::test(start_paused = true)]
 async fn challenge_gets_a_response_over_a_slow_network() {
-    let machine = Machine::new();
+    let machine = Machine::new(TASKS);
     let mut writer = bootstrap_with_record(&machine).await;
     let copy = machine.copy();
     for call in [StoreOperation::Get, StoreOperation::Put] {
@@ -173,9 +178,8 @@ async fn challenge_gets_a_response_over_a_slow_network() {
 
 #[tokio::test(start_paused = true)]
 async fn challenge_gets_a_response_while_the_log_is_slow() {
-    let (machine, mut writer) = with_shipped_record().await;
-    // An idle Writer only reads cluster.json, every 5 s.
-    sleep(Duration::from_secs(100)).await;
+    let (machine, mut writer) = with_shipped_record(TASKS).await;
+    // The store monitor reads cluster.json every 5 s.
     let calls = machine.store.calls();
     wait_until("a read of cluster.json", async || machine.store.calls() > calls).await;
     let copy = machine.copy();
@@ -196,7 +200,7 @@ async fn challenge_gets_a_response_while_the_log_is_slow() {
 
 #[tokio::test(start_paused = true)]
 async fn writer_that_lost_its_volume_yields_its_objects() {
-    let (machine, writer) = with_shipped_record().await;
+    let (machine, writer) = with_shipped_record(TASKS).await;
     // Wait until the log has finished its background writes.
     sleep(Duration::from_secs(1)).await;
     // The volume is attached to another machine, and this one still reaches the object store.
@@ -215,7 +219,7 @@ async fn writer_that_lost_its_volume_yields_its_objects() {
 
 #[tokio::test(start_paused = true)]
 async fn challenge_timer_restarts_after_store_outage() {
-    let machine = moved_after_kill().await;
+    let machine = moved_after_kill(&[StoreMonitor]).await;
     let before = incarnation(&machine.store).await;
     let started = Instant::now();
     let outage = async {
@@ -235,7 +239,7 @@ async fn challenge_timer_restarts_after_store_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn sporadic_read_failures_do_not_restart_challenge_timer() {
-    let machine = moved_after_kill().await;
+    let machine = moved_after_kill(TASKS).await;
     machine.store.fail_at_random(FaultRates { fail_before: 200, ..STORE_DOWN }, 1);
     let started = Instant::now();
     let mut writer = machine.start(&[]).await;
@@ -248,7 +252,7 @@ async fn sporadic_read_failures_do_not_restart_challenge_timer() {
 
 #[tokio::test(start_paused = true)]
 async fn first_to_start_of_stopped_writer_and_copy_wins() {
-    let (machine, writer) = with_shipped_record().await;
+    let (machine, writer) = with_shipped_record(TASKS).await;
     writer.stop().await;
     let copy = machine.copy();
     let started = Instant::now();
@@ -266,7 +270,7 @@ async fn first_to_start_of_stopped_writer_and_copy_wins() {
 
 #[tokio::test(start_paused = true)]
 async fn killed_writer_waits_only_when_moved_to_another_machine() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(TASKS);
     let writer = bootstrap_with_record(&machine).await;
     machine.kill(writer).await;
     let started = Instant::now();
@@ -288,7 +292,7 @@ async fn killed_writer_waits_only_when_moved_to_another_machine() {
 async fn lost_response_to_cluster_file_write_is_tolerated() {
     // The three writes are the challenge, the new incarnation, and the release on shutdown.
     for changes_before in 0..3 {
-        let machine = moved_after_kill().await;
+        let machine = moved_after_kill(TASKS).await;
         for _ in 0..changes_before {
             machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::ZERO));
         }
@@ -306,7 +310,7 @@ async fn lost_response_to_cluster_file_write_is_tolerated() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_challenge_responses_do_not_change_the_holder() {
-    let machine = Machine::new();
+    let machine = Machine::new(TASKS);
     let mut writer = bootstrap_with_record(&machine).await;
     let copy = machine.copy();
     for _ in 0..2 {
@@ -320,7 +324,7 @@ async fn lost_challenge_responses_do_not_change_the_holder() {
 
 #[tokio::test(start_paused = true)]
 async fn takeover_stops_the_running_writer() {
-    let (machine, writer) = with_shipped_record().await;
+    let (machine, writer) = with_shipped_record(TASKS).await;
     let copy = machine.copy();
     assert_eq!(failure(try_start(&copy).await), in_use_failure());
     let mut other = copy.start(&["--take-over"]).await;
@@ -333,7 +337,7 @@ async fn takeover_stops_the_running_writer() {
 
 #[tokio::test(start_paused = true)]
 async fn takeover_reclaims_objects_from_a_copy() {
-    let (machine, writer) = with_shipped_record().await;
+    let (machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
     let copy = machine.copy();
     writer.stop().await;
     let mut other = copy.start(&[]).await;
@@ -359,7 +363,7 @@ async fn takeover_reclaims_objects_from_a_copy() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_with_its_own_bucket_starts_with_takeover() {
-    let (machine, mut writer) = with_shipped_record().await;
+    let (machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
     let mut copy = machine.copy();
     // The objects are copied later than the volume.
     writer.append("a", &["original"]).await;
@@ -388,7 +392,7 @@ async fn copy_with_its_own_bucket_starts_with_takeover() {
 #[tokio::test(start_paused = true)]
 async fn new_volume_does_not_adopt_objects_of_missing_volume() {
     let store = Arc::new(MemoryStore::new());
-    let (first, second) = (Machine::with_store(&store), Machine::with_store(&store));
+    let (first, second) = (Machine::with_store(TASKS, &store), Machine::with_store(TASKS, &store));
     let mut writer = bootstrap_with_record(&first).await;
     writer.seal("a").await;
     let objects = store.objects();
@@ -417,7 +421,7 @@ async fn publish_snapshot(writer: &mut Writer, store: &MemoryStore) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn newer_snapshot_stops_only_a_rolled_back_volume() {
-    let (mut machine, writer) = with_shipped_record().await;
+    let (mut machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
     writer.stop().await;
 
     // Every snapshot that a Writer publishes is newer than its log was at startup.
@@ -450,7 +454,7 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
 
 #[tokio::test(start_paused = true)]
 async fn rollback_check_is_deferred_while_store_is_down() {
-    let (mut machine, mut writer) = with_shipped_record().await;
+    let (mut machine, mut writer) = with_shipped_record(Task::ALL).await;
     let backup = machine.disk.after_kill();
     writer.append("a", &["1"]).await;
     publish_snapshot(&mut writer, &machine.store).await;
@@ -484,7 +488,7 @@ async fn wait_for_error(writer: &Writer, of: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn pending_challenge_is_not_reported_as_store_error() {
-    let machine = moved_after_kill().await;
+    let machine = moved_after_kill(ARCHIVING_TASKS).await;
     let before = incarnation(&machine.store).await;
     machine.store.fail_at_random(STORE_DOWN, 1);
     let writer = machine.start(&[]).await;
@@ -502,7 +506,7 @@ async fn pending_challenge_is_not_reported_as_store_error() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_cluster_file_is_reported_until_restored() {
-    let (machine, mut writer) = with_shipped_record().await;
+    let (machine, mut writer) = with_shipped_record(TASKS).await;
     let (key, file) = (names().cluster_file(), cluster_file_of(&machine.store));
     machine.store.lose(&key);
     let missing = "the object store has no cluster.json";
@@ -520,7 +524,11 @@ async fn missing_cluster_file_is_reported_until_restored() {
 #[tokio::test(start_paused = true)]
 async fn long_deletion_stops_when_cluster_file_is_gone() {
     const CHUNKS: usize = 50;
-    let (machine, mut writer) = Machine::with_stream_a(&SHORT_AGES).await;
+    let (machine, mut writer) = Machine::with_stream_a(
+        &[StoreMonitor, Archiver, Shipper, Cleaner, Checkpointer],
+        &SHORT_AGES,
+    )
+    .await;
     for _ in 0..CHUNKS {
         writer.ship("a", "x").await;
     }
@@ -547,7 +555,7 @@ async fn long_deletion_stops_when_cluster_file_is_gone() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
-    let (machine, writer) = with_shipped_record().await;
+    let (machine, writer) = with_shipped_record(Task::ALL).await;
     writer.stop().await;
     let (key, cluster_id) = (names().cluster_file(), names().cluster_id().to_string());
     let other_id = "0a".repeat(16);
@@ -573,7 +581,7 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
 
 #[tokio::test(start_paused = true)]
 async fn wrong_empty_bucket_stays_empty() {
-    let (mut machine, writer) = with_shipped_record().await;
+    let (mut machine, writer) = with_shipped_record(Task::ALL).await;
     writer.stop().await;
     let right = std::mem::replace(&mut machine.store, Arc::new(MemoryStore::new()));
     let mut writer = machine.start(&[]).await;
@@ -592,7 +600,7 @@ async fn wrong_empty_bucket_stays_empty() {
 
 #[tokio::test(start_paused = true)]
 async fn bit_flip_in_transit_is_not_mistaken_for_another_writer() {
-    let machine = Machine::new();
+    let machine = Machine::new(TASKS);
     bootstrap_with_record(&machine).await.stop().await;
     let file = cluster_file_of(&machine.store);
     let own = incarnation(&machine.store).await;

@@ -12,12 +12,16 @@ use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{Condition, Fault, StoreOperation};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
+use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{CLUSTER, DEADLINE, Writer, append, offsets, read, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
 use crate::store::{STORE_DOWN, chunk_bases, names};
+
+/// The tasks that delete objects, and those that publish the snapshots that a deletion waits for.
+const TASKS: &[Task] = &[Archiver, Shipper, Cleaner, Checkpointer];
 
 /// Flags for short deletion delays, which the paused clock skips.
 const FLAGS: [&str; 6] =
@@ -40,7 +44,7 @@ async fn ship_three_chunks(writer: &mut Writer) {
 
 #[tokio::test(start_paused = true)]
 async fn trimmed_chunks_are_deleted_despite_store_faults() {
-    let (machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
     let store = &machine.store;
     ship_three_chunks(&mut writer).await;
     assert_eq!(writer.trim("a", 2).await, Ok(2));
@@ -59,7 +63,7 @@ async fn trimmed_chunks_are_deleted_despite_store_faults() {
 
 #[tokio::test(start_paused = true)]
 async fn retention_settings_trim_the_stream() {
-    let machine = Machine::new();
+    let machine = Machine::new(TASKS);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&FLAGS).await;
     let settings = pb::StreamSettings { retention_bytes: 1, ..Default::default() };
@@ -79,7 +83,7 @@ async fn wall_clock_skew_does_not_affect_retention() {
     const AGE: Duration = Duration::from_secs(8);
     const HOUR: Duration = Duration::from_secs(3_600);
     for ahead in [8 * HOUR, 72 * HOUR] {
-        let machine = Machine::new();
+        let machine = Machine::new(&[Shipper, Cleaner, Checkpointer]);
         let mut writer = machine.bootstrap(&FLAGS[..2]).await;
         let retention_ms = u64::try_from(AGE.as_millis()).unwrap();
         let settings = pb::StreamSettings { retention_ms, ..Default::default() };
@@ -104,7 +108,7 @@ async fn wall_clock_skew_does_not_affect_retention() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_running_time_survives_a_restart() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Shipper, Cleaner, Checkpointer]);
     let mut writer = machine.bootstrap(&FLAGS).await;
     let settings = pb::StreamSettings { retention_ms: 100_000, ..Default::default() };
     writer.put_stream_with("a", settings).await;
@@ -120,7 +124,7 @@ async fn idle_running_time_survives_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn closed_stream_is_exempt_from_retention() {
-    let machine = Machine::new();
+    let machine = Machine::new(TASKS);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&FLAGS).await;
     let keeps_one = pb::StreamSettings { retention_bytes: 1, ..Default::default() };
@@ -150,7 +154,7 @@ fn incompressible_record() -> Bytes {
 async fn stalled_reader_of_deleted_chunk_gets_trimmed() {
     /// This is more data than a connection can buffer.
     const RECORDS: u64 = 32;
-    let machine = Machine::new();
+    let machine = Machine::new(TASKS);
     let store = &machine.store;
     let flags = [&FLAGS[..], &["--chunk-bytes", "67108864"]].concat();
     let mut writer = machine.bootstrap(&flags).await;
@@ -179,7 +183,7 @@ async fn stalled_reader_of_deleted_chunk_gets_trimmed() {
 
 #[tokio::test(start_paused = true)]
 async fn orphaned_objects_are_deleted() {
-    let machine = Machine::new();
+    let machine = Machine::new(TASKS);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&FLAGS).await;
     let a = StreamId::new(writer.put_stream("a").await.stream_id).unwrap();
@@ -208,7 +212,7 @@ async fn orphaned_objects_are_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn undeletable_object_does_not_block_others() {
-    let machine = Machine::new();
+    let machine = Machine::new(TASKS);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&FLAGS).await;
     let a = StreamId::new(writer.put_stream("a").await.stream_id).unwrap();
@@ -241,7 +245,7 @@ async fn undeletable_object_does_not_block_others() {
 
 #[tokio::test(start_paused = true)]
 async fn locked_chunk_does_not_keep_others_marked() {
-    let machine = Machine::new();
+    let machine = Machine::new(TASKS);
     let store = &machine.store;
     // Keep the default orphan age, so that no sweep deletes anything.
     let mut writer = machine.bootstrap(&FLAGS[..4]).await;
@@ -264,7 +268,7 @@ async fn locked_chunk_does_not_keep_others_marked() {
 #[tokio::test(start_paused = true)]
 async fn unavailable_store_gets_few_delete_requests() {
     const ORPHANS: u64 = 1_000;
-    let machine = Machine::new();
+    let machine = Machine::new(&[Shipper, Cleaner]);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&FLAGS).await;
     let a = StreamId::new(writer.put_stream("a").await.stream_id).unwrap();
@@ -288,7 +292,7 @@ async fn unavailable_store_gets_few_delete_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_chunk_is_reported_until_restored() {
-    let (machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper, Cleaner], &FLAGS).await;
     let store = &machine.store;
     ship_three_chunks(&mut writer).await;
     let is_second = |key: &ObjectKey| {
@@ -354,7 +358,7 @@ async fn wait_until_deleted(writer: &mut Writer, name: &str, stream_id: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn deleted_stream_objects_are_removed_after_urls_expire() {
-    let machine = Machine::new();
+    let machine = Machine::new(TASKS);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
     let (a, b) = (
@@ -391,7 +395,7 @@ async fn deleted_stream_objects_are_removed_after_urls_expire() {
 
 #[tokio::test(start_paused = true)]
 async fn deletion_survives_restart_and_store_faults() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Archiver, Shipper, Checkpointer]);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
     let a = create_shipped_stream(&mut writer, "a").await;
@@ -422,7 +426,7 @@ async fn deletion_survives_restart_and_store_faults() {
 
 #[tokio::test(start_paused = true)]
 async fn stream_without_records_is_deleted_immediately() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Shipper]);
     let mut writer = machine.bootstrap(&[]).await;
     let a = writer.put_stream("a").await.stream_id;
     assert_eq!(objects_left(&mut writer, "a", a).await, 0);
@@ -438,7 +442,7 @@ async fn stream_without_records_is_deleted_immediately() {
 /// The attacker has a copy of the chunks, the KEK, and everything that remains in the store.
 #[tokio::test(start_paused = true)]
 async fn no_remaining_object_decrypts_a_deleted_stream() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Archiver, Shipper, Checkpointer]);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
     let (a, b) = (
@@ -465,7 +469,7 @@ async fn no_remaining_object_decrypts_a_deleted_stream() {
 /// Administrators discard a KEK once it is reported as unused, so the report must be accurate.
 #[tokio::test(start_paused = true)]
 async fn kek_is_unused_only_when_no_object_needs_it() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Archiver, Shipper, KeyRotation, Cleaner, Checkpointer]);
     let store = &machine.store;
     // The deletion delay is longer than the key file reload interval.
     let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
