@@ -31,6 +31,7 @@ use pyramid_writer::recover::{
     Error, Options, RecoveredStream, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
 };
 use pyramid_writer::replica;
+use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Shipper, StoreMonitor};
 use tokio::sync::{Notify, watch};
 
 use crate::harness::{CLUSTER, Writer, append, eventually, read, subscription, wait_until};
@@ -38,6 +39,9 @@ use crate::machine::Machine;
 use crate::read::expect_refusal;
 use crate::skips::{assigned_skips, skip};
 use crate::store::names;
+
+/// The tasks that store what a recovery reads: the archive, chunks and snapshots.
+const TASKS: &[Task] = &[Archiver, Shipper, Checkpointer];
 
 /// The chunk age also sets how soon a change triggers a snapshot.
 const FLAGS: [&str; 2] = ["--chunk-age-ms", "10000"];
@@ -186,7 +190,7 @@ async fn ship_past_snapshot(machine: &Machine) -> Writer {
 /// Returns a machine whose Writer was killed after [`ship_past_snapshot`] and one more append, which
 /// is lost.
 async fn killed_after_snapshot() -> Machine {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(TASKS);
     let mut writer = ship_past_snapshot(&machine).await;
     writer.append("a", &["lost"]).await;
     machine.kill(writer).await;
@@ -224,7 +228,7 @@ async fn safe_offset(writer: &mut Writer, epoch: u32, offset: u64) -> Option<u64
 
 #[tokio::test(start_paused = true)]
 async fn archived_data_is_recovered_and_readers_detect_the_loss() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(TASKS);
     let mut writer = machine.bootstrap(&FLAGS).await;
     let permissions = pb::StreamPermissions {
         readers: vec!["spiffe://td/ns/n/sa/s".to_owned()],
@@ -267,7 +271,7 @@ async fn archived_data_is_recovered_and_readers_detect_the_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn only_skips_of_surviving_records_apply_after_a_recovery() {
-    let (mut machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
+    let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver], &FLAGS).await;
     let stream_id = writer.info("a").await.stream_id;
     let at = |epoch, offset| pb::Position { stream_id, epoch, offset };
     let skips = vec![skip("a", at(0, 0)), skip("a", at(0, 1))];
@@ -315,7 +319,7 @@ async fn recovered_writer_can_be_recovered_again() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_recovery_changes_no_object() {
-    let (machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
     writer.ship("a", "0").await;
     archived(&writer, &machine.store).await;
     let refusal = async |machine: &Machine, options: Options| {
@@ -338,7 +342,7 @@ async fn failed_recovery_changes_no_object() {
         let text = refusal(&stranger, TAKE_OVER).await;
         assert!(text.contains("key \"kek-1\" in the key file cannot decrypt"), "{text}");
     }
-    let empty = Machine::new();
+    let empty = Machine::new(&[]);
     let text = refusal(&empty, TAKE_OVER).await;
     assert!(text.starts_with("there is nothing to recover below 0707"), "{text}");
     writer.stop().await;
@@ -355,7 +359,7 @@ async fn failed_recovery_changes_no_object() {
 
 #[tokio::test(start_paused = true)]
 async fn running_writer_is_fenced_only_with_takeover() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[StoreMonitor, Archiver, Shipper, Checkpointer]);
     let mut writer = ship_past_snapshot(&machine).await;
     let next = replacement_machine(&machine);
     let refused = recover(&next, DEFAULT).await;
@@ -378,7 +382,7 @@ async fn running_writer_is_fenced_only_with_takeover() {
 /// The recovery may have listed the objects before the chunk was stored.
 #[tokio::test(start_paused = true)]
 async fn fenced_writer_commits_no_more_chunks() {
-    let machine = Machine::new();
+    let machine = Machine::new(TASKS);
     let mut writer = ship_past_snapshot(&machine).await;
     let shipped = writer.seal("a").await.shipped_offset;
     writer.append("a", &["late"]).await;
@@ -481,7 +485,7 @@ async fn empty_replica_recovers_on_operator_request() {
 
 #[tokio::test(start_paused = true)]
 async fn plan_matches_recovery_and_changes_nothing() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(TASKS);
     let writer = ship_past_snapshot(&machine).await;
     let changes = machine.store.changes();
     let recovery = open(&machine, Arc::clone(&machine.store) as _, DEFAULT).await.unwrap();
@@ -505,7 +509,7 @@ fn all_chunks(store: &MemoryStore) -> Vec<ObjectKey> {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_repeats_what_the_log_committed_after_the_snapshot() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(TASKS);
     let mut writer = machine.bootstrap(&FLAGS).await;
     for stream in ["again", "closed", "deleted", "trimmed"] {
         writer.put_stream(stream).await;
@@ -551,7 +555,7 @@ async fn recovery_repeats_what_the_log_committed_after_the_snapshot() {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_ends_producer_sessions_and_keeps_their_progress() {
-    let (mut machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
+    let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver], &FLAGS).await;
     let send = async |writer: &mut Writer, session: &pb::InitProducerResponse, sequence, value| {
         let producer = Some(pb::Producer { id: session.id, epoch: session.epoch, sequence });
         let request = pb::AppendRequest { producer, ..append("a", &[value]) };
@@ -586,7 +590,7 @@ async fn recovery_ends_producer_sessions_and_keeps_their_progress() {
 
 #[tokio::test(start_paused = true)]
 async fn archived_records_are_shipped_through_a_small_buffer() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&[Archiver]);
     let mut writer = machine.bootstrap(&[]).await;
     let streams: Vec<_> = (0..10).map(|number| format!("s{number}")).collect();
     writer.put_streams(&streams).await;
@@ -776,7 +780,7 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn thousand_streams_are_rebuilt_from_their_chunks() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[]);
     let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
     (1..=STREAMS).for_each(|number| store_stream(&machine.store, &keks, number));
     let before = machine.store.calls();

@@ -5,11 +5,12 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1::{self as pb, DrainState, Reason};
 use pyramid_runtime::{Entropy as _, SystemEntropy};
 use pyramid_storage::{Keks, MemoryStore, archive_object};
+use pyramid_writer::task::Task::{self, Archiver, Shipper};
 use tokio::time::sleep;
 
 use super::{
-    DEFAULT, FLAGS, archive, archived, assert_serves, recover, replacement_machine, snapshot,
-    snapshots,
+    DEFAULT, FLAGS, TASKS, archive, archived, assert_serves, recover, replacement_machine,
+    snapshot, snapshots,
 };
 use crate::harness::{CLUSTER, Writer, append, wait_until};
 use crate::machine::Machine;
@@ -35,7 +36,7 @@ async fn set_drained(writer: &mut Writer, drained: bool) {
 
 #[tokio::test(start_paused = true)]
 async fn requests_depend_on_time_and_not_on_streams() {
-    let machine = Machine::new();
+    let machine = Machine::new(Task::ALL);
     let mut writer = machine.bootstrap(&[]).await;
     let streams: Vec<_> = (0..50).map(|number| format!("s{number}")).collect();
     writer.put_streams(&streams).await;
@@ -55,7 +56,7 @@ async fn requests_depend_on_time_and_not_on_streams() {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_point_lasts_until_the_records_are_archived() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Archiver], &[]).await;
     writer.put_stream("idle").await;
     archived(&writer, &machine.store).await;
     machine.store.fail_at_random(STORE_DOWN, 1);
@@ -73,7 +74,7 @@ async fn recovery_point_lasts_until_the_records_are_archived() {
 
 #[tokio::test(start_paused = true)]
 async fn stop_archives_only_the_records_that_no_chunk_has() {
-    let (machine, mut writer) = Machine::with_stream_a(&LONG_INTERVAL).await;
+    let (machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &LONG_INTERVAL).await;
     wait_until("the first round", async || !archive(&machine.store).is_empty()).await;
     writer.ship("a", "in a chunk").await;
     writer.append("a", &["only in the log"]).await;
@@ -87,7 +88,7 @@ async fn stop_archives_only_the_records_that_no_chunk_has() {
 
 #[tokio::test(start_paused = true)]
 async fn drain_stops_appends_and_archives_the_rest() {
-    let (mut machine, mut writer) = Machine::with_stream_a(&LONG_INTERVAL).await;
+    let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver], &LONG_INTERVAL).await;
     set_drained(&mut writer, true).await;
     set_drained(&mut writer, false).await;
     sleep(Duration::from_secs(1)).await;
@@ -113,7 +114,7 @@ async fn drain_stops_appends_and_archives_the_rest() {
 #[tokio::test(start_paused = true)]
 async fn snapshot_waits_for_the_archive() {
     let flags = [&FLAGS[..], &["--archive-interval-ms", "60000"]].concat();
-    let (machine, mut writer) = Machine::with_stream_a(&flags).await;
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
     writer.append("a", &["0"]).await;
     wait_until("a snapshot", async || !snapshots(&machine.store).is_empty()).await;
     let newest = names().parse_archive(&archive(&machine.store).pop().unwrap()).unwrap();
@@ -130,7 +131,7 @@ fn archive_bytes(store: &MemoryStore) -> (usize, usize) {
 
 #[tokio::test(start_paused = true)]
 async fn backlog_is_archived_in_objects_of_bounded_size() {
-    let machine = Machine::new();
+    let machine = Machine::new(&[Archiver]);
     let mut config = machine.dir.config(&[]);
     config.chunks.archive_bytes_max = 10_000;
     let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
@@ -149,7 +150,7 @@ async fn backlog_is_archived_in_objects_of_bounded_size() {
 
 #[tokio::test(start_paused = true)]
 async fn archive_is_deleted_with_the_snapshots_that_need_it() {
-    let (machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
     for _ in 0..5 {
         writer.append("a", &["kept"]).await;
         snapshot(&writer, &machine.store).await;
@@ -165,7 +166,7 @@ async fn archive_is_deleted_with_the_snapshots_that_need_it() {
 
 #[tokio::test(start_paused = true)]
 async fn deleted_stream_is_erased_from_the_archive() {
-    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &[]).await;
     writer.append("a", &["a secret"]).await;
     archived(&writer, &machine.store).await;
     assert!(is_in_archive(&machine, "a secret"));
@@ -185,7 +186,8 @@ async fn deleted_stream_is_erased_from_the_archive() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_archive_object_is_uploaded_again() {
-    let (mut machine, mut writer) = Machine::with_stream_a(&["--orphan-age-seconds", "240"]).await;
+    let (mut machine, mut writer) =
+        Machine::with_stream_a(&[Archiver], &["--orphan-age-seconds", "240"]).await;
     writer.append("a", &["only once"]).await;
     archived(&writer, &machine.store).await;
     machine.store.lose(&archive(&machine.store).pop().unwrap());

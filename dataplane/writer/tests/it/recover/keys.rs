@@ -14,15 +14,19 @@ use pyramid_storage::key_object::{KeyObject, Origin, sealing_kek_id};
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::{Chunk, Keks, ObjectKey, StreamKey};
 use pyramid_writer::recover::RecoveryReport;
+use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper};
 
 use super::losses::refused;
 use super::{
-    FLAGS, FROM_CHUNKS, TAKE_OVER, archived, assert_serves, recover, replacement_machine,
+    FLAGS, FROM_CHUNKS, TAKE_OVER, TASKS, archived, assert_serves, recover, replacement_machine,
     ship_past_snapshot, snapshot, stream_summaries, values, with_copy_of_store,
 };
 use crate::harness::{Writer, records, wait_until};
 use crate::machine::Machine;
 use crate::store::{STORE_DOWN, names};
+
+/// The tasks that rotate the keys, and replace all objects that need the old KEK.
+const ROTATION_TASKS: &[Task] = &[Archiver, Shipper, KeyRotation, Cleaner, Checkpointer];
 
 /// Returns the key objects that the machine's key file opens.
 fn key_objects(machine: &Machine) -> Vec<(ObjectKey, KeyObject)> {
@@ -78,7 +82,7 @@ fn ignored(report: &RecoveryReport) -> BTreeSet<&ObjectKey> {
 #[tokio::test(start_paused = true)]
 async fn leaked_keys_open_no_chunk_after_a_rotation() {
     let flags = ["--url-lifetime-seconds", "1", "--delete-wait-seconds", "2"];
-    let (machine, mut writer) = Machine::with_stream_a(&flags).await;
+    let (machine, mut writer) = Machine::with_stream_a(ROTATION_TASKS, &flags).await;
     writer.ship("a", "0").await;
     let (_, leaked) = key_objects(&machine).remove(0);
 
@@ -106,7 +110,7 @@ async fn leaked_keys_open_no_chunk_after_a_rotation() {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_needs_the_keys_of_its_snapshot_and_archive() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(ROTATION_TASKS);
     let mut writer = ship_past_snapshot(&machine).await;
     let path = machine.dir.path().join("kek");
     let (old_file, before) = (fs::read_to_string(&path).unwrap(), machine.store.objects());
@@ -142,7 +146,7 @@ async fn recovery_needs_the_keys_of_its_snapshot_and_archive() {
 /// This test covers invariant I11 of `docs/security.md`.
 #[tokio::test(start_paused = true)]
 async fn recovery_ignores_forged_chunks() {
-    let (mut machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
+    let (mut machine, mut writer) = Machine::with_stream_a(ROTATION_TASKS, &FLAGS).await;
     writer.ship("a", "0").await;
     let (_, leaked) = key_objects(&machine).remove(0);
     rotate(&machine, &writer).await;
@@ -183,7 +187,7 @@ async fn recovery_ignores_forged_chunks() {
 
 #[tokio::test(start_paused = true)]
 async fn leftover_of_a_fenced_writer_never_replaces_a_stream() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(TASKS);
     let writer = ship_past_snapshot(&machine).await;
     machine.kill(writer).await;
     let mut second = replacement_machine(&machine);
@@ -228,7 +232,7 @@ async fn leftover_of_a_fenced_writer_never_replaces_a_stream() {
 
 #[tokio::test(start_paused = true)]
 async fn all_streams_are_rotated_while_the_store_is_down() {
-    let machine = Machine::new();
+    let machine = Machine::new(ROTATION_TASKS);
     let mut writer = machine.bootstrap(&FLAGS).await;
     writer.put_streams(&(0..300).map(|number| format!("s{number}")).collect::<Vec<_>>()).await;
     writer.ship("s0", "0").await;
@@ -249,7 +253,7 @@ async fn all_streams_are_rotated_while_the_store_is_down() {
 
 #[tokio::test(start_paused = true)]
 async fn same_key_under_a_new_id_is_not_activated() {
-    let (machine, writer) = Machine::with_stream_a(&[]).await;
+    let (machine, writer) = Machine::with_stream_a(&[KeyRotation], &[]).await;
     let path = machine.dir.path().join("kek");
     let old = fs::read_to_string(&path).unwrap();
     fs::write(&path, format!("{old}\n{}", old.replace("kek-1", "again"))).unwrap();

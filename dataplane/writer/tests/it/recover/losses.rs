@@ -8,10 +8,11 @@ use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::{Reason, StreamSettings};
 use pyramid_storage::ObjectKey;
 use pyramid_writer::recover::{Error, Loss, Options};
+use pyramid_writer::task::Task::{self, Archiver, Shipper};
 use tokio::time::sleep;
 
 use super::{
-    ALLOW_LOSS, ARCHIVED, FLAGS, FROM_CHUNKS, TAKE_OVER, all_chunks, archive, archived,
+    ALLOW_LOSS, ARCHIVED, FLAGS, FROM_CHUNKS, TAKE_OVER, TASKS, all_chunks, archive, archived,
     assert_serves, copy_objects, killed_after_snapshot, lose_snapshots_if, open, recover,
     replacement_machine, ship_past_snapshot, snapshot, snapshots, stream_summaries, values,
     with_copy_of_store,
@@ -55,7 +56,7 @@ fn damage(machine: &Machine, key: &ObjectKey, at: isize) {
 
 #[tokio::test(start_paused = true)]
 async fn older_snapshot_replaces_one_that_is_damaged_or_lost() {
-    let mut lost = Machine::new();
+    let mut lost = Machine::new(TASKS);
     let writer = ship_past_snapshot(&lost).await;
     snapshot(&writer, &lost.store).await;
     lost.kill(writer).await;
@@ -77,7 +78,7 @@ async fn missing_chunk_needs_a_flag_and_can_be_restored_later() {
     let lost = killed_after_snapshot().await;
     // Chunk 0 is in the snapshot, and the others are newer.
     for (at, options) in [(0, TAKE_OVER), (2, TAKE_OVER), (0, FROM_CHUNKS), (1, FROM_CHUNKS)] {
-        let machine = with_copy_of_store(&lost);
+        let mut machine = with_copy_of_store(&lost);
         let key = all_chunks(&machine.store).remove(at);
         let object = machine.store.objects().into_iter().find(|it| it.0 == key).unwrap();
         machine.store.lose(&key);
@@ -87,6 +88,7 @@ async fn missing_chunk_needs_a_flag_and_can_be_restored_later() {
         assert_eq!(refused(&machine, options).await, expected);
 
         recover(&machine, Options { allow_loss: true, ..options }).await.unwrap();
+        machine.tasks = Task::ALL;
         let mut writer = machine.start(&SHORT_HOLD).await;
         let items = writer.read(read("a", at)).await;
         let [.., Item::Refused(refusal)] = &items[..] else { panic!("{items:?}") };
@@ -148,7 +150,7 @@ async fn gap_in_the_archive_needs_a_flag() {
 #[tokio::test(start_paused = true)]
 async fn chunks_may_continue_only_briefly_after_the_archive() {
     for (seconds, is_normal) in [(31, true), (33, false)] {
-        let (mut machine, mut writer) = Machine::with_stream_a(&[]).await;
+        let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
         archived(&writer, &machine.store).await;
         let kept = archive(&machine.store);
         sleep(Duration::from_secs(100)).await;
@@ -176,7 +178,7 @@ async fn chunks_may_continue_only_briefly_after_the_archive() {
 #[tokio::test(start_paused = true)]
 async fn trial_recovery_in_a_backup_hides_no_later_records() {
     for (syncs_cluster_file, trial_is_later) in [(true, false), (false, false), (true, true)] {
-        let machine = Machine::new();
+        let machine = Machine::new(TASKS);
         let mut writer = ship_past_snapshot(&machine).await;
         let backup = with_copy_of_store(&machine);
         recover(&backup, TAKE_OVER).await.unwrap();
@@ -240,9 +242,9 @@ async fn two_recoveries_of_one_epoch_are_two_histories() {
 
 #[tokio::test(start_paused = true)]
 async fn backlog_of_the_old_writer_is_reported_and_kept() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(TASKS);
     let mut writer = ship_past_snapshot(&machine).await;
-    let next = with_copy_of_store(&machine);
+    let mut next = with_copy_of_store(&machine);
     for stream in ["a", "b"] {
         writer.put_stream(stream).await;
         writer.ship(stream, "late").await;
@@ -250,6 +252,7 @@ async fn backlog_of_the_old_writer_is_reported_and_kept() {
     }
     machine.kill(writer).await;
     recover(&next, TAKE_OVER).await.unwrap();
+    next.tasks = Task::ALL;
     let mut writer = next.start(&SHORT_HOLD).await;
     writer.put_stream("b").await;
     writer.append("b", &["new"]).await;
@@ -282,7 +285,7 @@ async fn epoch_without_objects_is_a_loss() {
 async fn recovered_writer_trims_and_deletes_nothing_for_the_orphan_age() {
     let waits = ["--url-lifetime-seconds", "1", "--orphan-age-seconds", "100"];
     let flags = [&FLAGS[..], &waits].concat();
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(TASKS);
     let mut writer = ship_past_snapshot(&machine).await;
     writer.put_stream("b").await;
     writer.ship("b", "0").await;
@@ -291,13 +294,14 @@ async fn recovered_writer_trims_and_deletes_nothing_for_the_orphan_age() {
         .await;
     archived(&writer, &machine.store).await;
     machine.kill(writer).await;
-    let machine = replacement_machine(&machine);
+    let mut machine = replacement_machine(&machine);
     recover(&machine, TAKE_OVER).await.unwrap();
     let mut kept: Vec<ObjectKey> =
         machine.store.objects().into_iter().map(|(key, _)| key).collect();
     kept.retain(|key| names().parse_snapshot(key).is_none_or(|name| name.epoch == 0));
     let remaining = || machine.store.objects().iter().filter(|(key, _)| kept.contains(key)).count();
 
+    machine.tasks = Task::ALL;
     let mut writer = machine.start(&flags).await;
     writer.delete_stream("b").await;
     for _ in 0..9 {
