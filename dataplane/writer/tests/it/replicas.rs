@@ -27,6 +27,9 @@ use pyramid_runtime::text::error_chain;
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::config::Config;
 use pyramid_writer::log::raft::{RaftPort, RaftTiming};
+use pyramid_writer::task::Task::{
+    self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper, StoreMonitor,
+};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, duplex, split};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -35,6 +38,20 @@ use tokio_util::sync::CancellationToken;
 
 use crate::harness::{CLUSTER, Writer, eventually, read, wait_until};
 use crate::machine::Machine;
+
+/// The tasks that every [`Cluster`] needs. A learner becomes a voter only after the leader has
+/// claimed the objects and recorded the active KEK.
+const BASE_TASKS: &[Task] = &[StoreMonitor, KeyRotation];
+
+/// [`BASE_TASKS`] and the shipper.
+const SHIPPING_TASKS: &[Task] = &[StoreMonitor, KeyRotation, Shipper];
+
+/// [`SHIPPING_TASKS`] and the tasks that publish snapshots and purge the log.
+const SNAPSHOT_TASKS: &[Task] = &[StoreMonitor, KeyRotation, Shipper, Archiver, Checkpointer];
+
+/// [`SNAPSHOT_TASKS`] and the cleaner, which deletes orphans and completes key rotations.
+const CLEANUP_TASKS: &[Task] =
+    &[StoreMonitor, KeyRotation, Shipper, Archiver, Checkpointer, Cleaner];
 
 /// The numbers of the replicas.
 pub(crate) const ALL_REPLICAS: [usize; 3] = [0, 1, 2];
@@ -78,10 +95,12 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Creates the machines without starting a replica. The timers are those of production.
-    pub(crate) fn new(flags: &[&str]) -> Self {
-        let first = Machine::new();
+    /// `tasks` must include [`BASE_TASKS`].
+    pub(crate) fn new(tasks: &'static [Task], flags: &[&str]) -> Self {
+        assert!(BASE_TASKS.iter().all(|it| tasks.contains(it)), "a cluster needs {BASE_TASKS:?}");
+        let first = Machine::new(tasks);
         let [second, third] = [(); 2].map(|()| {
-            let other = Machine::with_store(&first.store);
+            let other = Machine::with_store(tasks, &first.store);
             std::fs::copy(first.dir.path().join("kek"), other.dir.path().join("kek")).unwrap();
             other
         });
@@ -92,8 +111,8 @@ impl Cluster {
     }
 
     /// Starts and bootstraps three replicas, and creates the empty stream `a`.
-    pub(crate) async fn with_stream_a(flags: &[&str]) -> Self {
-        let mut cluster = Self::new(flags);
+    pub(crate) async fn with_stream_a(tasks: &'static [Task], flags: &[&str]) -> Self {
+        let mut cluster = Self::new(tasks, flags);
         cluster.start_with_stream_a().await;
         cluster
     }

@@ -23,7 +23,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::{ALL_REPLICAS, CLIENT, Cluster, node_id, other_replicas, writer_address};
+use super::{
+    ALL_REPLICAS, BASE_TASKS, CLIENT, Cluster, SHIPPING_TASKS, node_id, other_replicas,
+    writer_address,
+};
 use crate::harness::{
     CLUSTER, DEADLINE, Writer, append, kind_of, offsets, read, records, refusal, subscription,
     values,
@@ -165,7 +168,7 @@ impl Pusher {
 
 #[tokio::test(start_paused = true)]
 async fn open_calls_end_with_the_address_of_the_new_leader() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let old = cluster.leader().await;
     let leader = &mut cluster[old];
     Pusher::put_exclusive_subscription(leader).await;
@@ -195,7 +198,7 @@ async fn open_calls_end_with_the_address_of_the_new_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn follower_redirects_and_does_not_respond_from_its_state() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
     cluster[leader].append("a", &["x"]).await;
     let [number, _] = other_replicas(leader);
@@ -227,7 +230,7 @@ async fn follower_redirects_and_does_not_respond_from_its_state() {
 
 #[tokio::test(start_paused = true)]
 async fn call_during_an_election_waits_for_its_outcome() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let old = cluster.leader().await;
     cluster.kill(old).await;
     // The followers have detected the loss of the leader by now, but may not vote yet.
@@ -245,7 +248,7 @@ async fn call_during_an_election_waits_for_its_outcome() {
 
 #[tokio::test(start_paused = true)]
 async fn cut_off_leader_does_not_deny_that_a_stream_exists() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let old = cluster.leader().await;
     let mut session = cluster[old].session().await;
     let refused = session.append(append("unknown", &["x"])).await.unwrap_err();
@@ -263,7 +266,7 @@ async fn cut_off_leader_does_not_deny_that_a_stream_exists() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_majority_refuses_appends_within_two_seconds() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
     let ready = cluster[leader].init_producer("a", "p", None).await.unwrap();
     let producer = Some(pb::Producer { id: ready.id, epoch: ready.epoch, sequence: 0 });
@@ -289,7 +292,7 @@ async fn lost_majority_refuses_appends_within_two_seconds() {
 
 /// Returns a cluster whose stream has one shipped and one live record, and its only running replica.
 async fn cluster_without_majority() -> (Cluster, usize) {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(SHIPPING_TASKS, &[]).await;
     let leader = cluster.leader().await;
     cluster[leader].ship("a", "shipped").await;
     cluster[leader].append("a", &["live"]).await;
@@ -359,7 +362,7 @@ async fn client_errors_name_the_missing_replicas() {
 
 #[tokio::test(start_paused = true)]
 async fn producer_continues_as_soon_as_a_leader_is_elected() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let client = client_of(&cluster, &ALL_REPLICAS);
     let (mut producer, mut reader) = (producer(&client).await, follow(&client));
     for round in 0..3 {
@@ -391,7 +394,7 @@ async fn producer_continues_as_soon_as_a_leader_is_elected() {
 
 #[tokio::test(start_paused = true)]
 async fn transfers_fail_no_append_even_without_a_producer() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let first = cluster.leader().await;
     // The client has to learn the other replicas from redirects.
     let client = client_of(&cluster, &other_replicas(first)[..1]);
@@ -423,7 +426,7 @@ fn pause(cluster: &Cluster, replica: usize) {
 
 #[tokio::test(start_paused = true)]
 async fn paused_leader_is_left_before_the_keep_alive_expires() {
-    let cluster = Cluster::with_stream_a(&[]).await;
+    let cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let old = cluster.leader().await;
     // Each call has its own client, so that no call benefits from the leader that another one has
     // found.
@@ -446,7 +449,7 @@ async fn paused_leader_is_left_before_the_keep_alive_expires() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_without_followers_is_left_by_its_clients() {
-    let cluster = Cluster::with_stream_a(&[]).await;
+    let cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let old = cluster.leader().await;
     let client = client_of(&cluster, &ALL_REPLICAS);
     let (mut producer, mut reader) = (producer(&client).await, follow(&client));
@@ -460,7 +463,7 @@ async fn leader_without_followers_is_left_by_its_clients() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_leader_is_not_abandoned() {
-    let cluster = Cluster::with_stream_a(&[]).await;
+    let cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
     let session =
         AppendSession::new(client_of(&cluster, &ALL_REPLICAS), session::Options::default());
@@ -475,7 +478,7 @@ async fn slow_leader_is_not_abandoned() {
 
 #[tokio::test(start_paused = true)]
 async fn hanging_first_address_does_not_starve_the_others() {
-    let cluster = Cluster::with_stream_a(&[]).await;
+    let cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
     let [hanging, follower] = other_replicas(leader);
     pause(&cluster, hanging);
@@ -486,7 +489,7 @@ async fn hanging_first_address_does_not_starve_the_others() {
 
 #[tokio::test(start_paused = true)]
 async fn history_is_found_when_the_majority_hangs() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
     cluster[leader].append("a", &["x"]).await;
     let [hanging, survivor] = other_replicas(leader);
@@ -503,7 +506,7 @@ async fn history_is_found_when_the_majority_hangs() {
 async fn reader_prefers_the_leader_to_a_cut_off_replica() {
     // The cut-off replica would serve the deleted record, or report its offset as trimmed.
     for first_offset in [0, 1] {
-        let mut cluster = Cluster::with_stream_a(&[]).await;
+        let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
         let leader = cluster.leader().await;
         let [cut_off, follower] = other_replicas(leader);
         cluster[leader].append("a", &["deleted"]).await;
@@ -525,7 +528,7 @@ async fn reader_prefers_the_leader_to_a_cut_off_replica() {
 
 #[tokio::test(start_paused = true)]
 async fn leases_of_a_cut_off_leader_expire_before_new_ones() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let old = cluster.leader().await;
     Pusher::put_exclusive_subscription(&mut cluster[old]).await;
     let mut first = Pusher::attach(&mut cluster[old], "first").await.unwrap();
@@ -545,7 +548,7 @@ async fn leases_of_a_cut_off_leader_expire_before_new_ones() {
 
 #[tokio::test(start_paused = true)]
 async fn returning_leader_waits_for_the_leases_of_its_successor() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let one = cluster.leader().await;
     let [other, _] = other_replicas(one);
     Pusher::put_exclusive_subscription(&mut cluster[one]).await;

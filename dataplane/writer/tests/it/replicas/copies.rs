@@ -9,8 +9,8 @@ use pyramid_storage::MemoryStore;
 use pyramid_wal::disk::sim::SimDisk;
 use tokio::time::sleep;
 
-use super::Cluster;
 use super::objects::SHORT_AGES;
+use super::{BASE_TASKS, Cluster, SNAPSHOT_TASKS};
 use crate::harness::{CLUSTER, append, wait_until};
 use crate::ops::wait_for_metric;
 use crate::store::STORE_DOWN;
@@ -49,7 +49,7 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn copy_of_a_volume_does_not_lead_the_peers_of_the_original() {
     for is_original_running in [false, true] {
-        let mut cluster = Cluster::with_stream_a(&[]).await;
+        let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
         cluster.stop(1).await;
         cluster[0].append("a", &["0"]).await;
         let mut copy = cluster.machines[2].copy();
@@ -81,7 +81,7 @@ async fn copy_of_a_volume_does_not_lead_the_peers_of_the_original() {
 
 #[tokio::test(start_paused = true)]
 async fn moved_replica_leads_once_its_address_is_set() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster.stop(2).await;
     cluster.start_at(2, "moved:7401".to_owned()).await;
     wait_for_metric(&cluster[2], "fault{kind=\"address\"}", 1.0).await;
@@ -95,7 +95,7 @@ async fn moved_replica_leads_once_its_address_is_set() {
 
 #[tokio::test(start_paused = true)]
 async fn replica_on_an_outdated_store_is_named_and_cannot_continue() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     cluster.ship_and_publish(0, "0").await;
     cluster.restart_with_store(2, cluster.copy_store()).await;
     cluster[0].ship("a", "1").await;
@@ -111,7 +111,7 @@ async fn replica_on_an_outdated_store_is_named_and_cannot_continue() {
 
 #[tokio::test(start_paused = true)]
 async fn follower_on_a_recovered_copy_of_the_store_fences_only_itself() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     cluster.ship_and_publish(0, "0").await;
     let mut session = cluster[0].session().await;
     cluster.restart_with_store(2, cluster.rehearse_recovery().await).await;
@@ -130,7 +130,7 @@ async fn follower_on_a_recovered_copy_of_the_store_fences_only_itself() {
 #[tokio::test(start_paused = true)]
 async fn replica_without_the_store_adopts_the_fence_of_voters_only() {
     for is_voter in [false, true] {
-        let mut cluster = Cluster::with_learners().await;
+        let mut cluster = Cluster::with_learners(SNAPSHOT_TASKS).await;
         cluster[0].ship("a", "1").await;
         if is_voter {
             cluster.step(Step::ChangeVoters(vec![1, 2, 3])).await.unwrap();

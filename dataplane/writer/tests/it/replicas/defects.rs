@@ -9,11 +9,12 @@ use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
 use pyramid_wal::disk::sim::SimDisk;
+use pyramid_writer::task::Task;
 use tokio::time::sleep;
 use tonic_health::pb::health_check_response::ServingStatus::{NotServing, Serving};
 
 use super::objects::SHORT_AGES;
-use super::{ALL_REPLICAS, Cluster};
+use super::{ALL_REPLICAS, BASE_TASKS, CLEANUP_TASKS, Cluster, SNAPSHOT_TASKS};
 use crate::harness::{CLUSTER, wait_until};
 use crate::ops::{get, wait_for_metric, wait_for_status};
 use crate::store::STORE_DOWN;
@@ -30,7 +31,7 @@ impl Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn bootstrap_names_a_replica_with_other_keys_or_another_store() {
-    let mut cluster = Cluster::new(&[]);
+    let mut cluster = Cluster::new(BASE_TASKS, &[]);
     let (key_file, store) =
         (cluster.configs[1].kek_file.clone(), Arc::clone(&cluster.machines[2].store));
     let keys = std::fs::read(&key_file).unwrap();
@@ -59,7 +60,7 @@ async fn bootstrap_names_a_replica_with_other_keys_or_another_store() {
 
 #[tokio::test(start_paused = true)]
 async fn key_with_the_same_id_and_other_material_blocks_the_rotation() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     for replica in ALL_REPLICAS {
         cluster.add_kek(&[replica]);
     }
@@ -74,7 +75,7 @@ async fn key_with_the_same_id_and_other_material_blocks_the_rotation() {
 
 #[tokio::test(start_paused = true)]
 async fn replica_that_missed_a_rotation_votes_but_does_not_lead() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(CLEANUP_TASKS, &SHORT_AGES).await;
     cluster.ship_and_publish(0, "0").await;
     cluster.stop(2).await;
     cluster.add_kek(&[0, 1]);
@@ -90,7 +91,7 @@ async fn replica_that_missed_a_rotation_votes_but_does_not_lead() {
 
 #[tokio::test(start_paused = true)]
 async fn grpc_health_is_serving_only_on_a_leader_with_a_majority() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster.make_leader(1).await;
     for (replica, status) in [(1, Serving), (0, NotServing), (2, NotServing)] {
         wait_for_status(&cluster[replica].health, status).await;
@@ -102,7 +103,7 @@ async fn grpc_health_is_serving_only_on_a_leader_with_a_majority() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_of_the_store_receives_no_chunk() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(Task::ALL, &SHORT_AGES).await;
     cluster.ship_and_publish(0, "0").await;
     cluster.stop(2).await;
     cluster.machines[2].store = Arc::default();
@@ -122,7 +123,7 @@ async fn copy_of_the_store_receives_no_chunk() {
 
 #[tokio::test(start_paused = true)]
 async fn outage_of_the_store_changes_neither_leader_nor_readiness() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(Task::ALL, &SHORT_AGES).await;
     cluster.ship_and_publish(0, "0").await;
     let term = cluster[0].get_info().await.term;
     cluster.store().fail_at_random(STORE_DOWN, 1);
@@ -147,7 +148,7 @@ async fn outage_of_the_store_changes_neither_leader_nor_readiness() {
 
 #[tokio::test(start_paused = true)]
 async fn different_settings_are_named() {
-    let mut cluster = Cluster::new(&[]);
+    let mut cluster = Cluster::new(BASE_TASKS, &[]);
     cluster.configs[2].chunks.chunk_bytes = 1_000;
     cluster.start_with_stream_a().await;
     let peers = cluster[0].get_info().await.peers;
@@ -157,7 +158,7 @@ async fn different_settings_are_named() {
 
 #[tokio::test(start_paused = true)]
 async fn fence_outlasts_restarts_and_only_a_read_only_start_shows_the_records() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(Task::ALL, &[]).await;
     cluster[0].ship("a", "shipped").await;
     cluster[0].append("a", &["unshipped"]).await;
     let mut other = cluster.machines[0].copy();

@@ -10,15 +10,15 @@ use pyramid_wal::disk::Disk;
 use pyramid_writer::objects::checkpoint::STAGED_PATH;
 use tokio::time::sleep;
 
-use super::Cluster;
 use super::objects::{MIB, SMALL_LOG};
+use super::{Cluster, SNAPSHOT_TASKS};
 use crate::harness::{append, wait_until};
 use crate::store::{STORE_DOWN, names};
 
 /// Returns a cluster whose replica 2 is down and too far behind. It was the leader, and its log ends
 /// with more uncommitted entries than the others have written since.
 async fn with_replica_behind() -> Cluster {
-    let mut cluster = Cluster::with_stream_a(&SMALL_LOG).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SMALL_LOG).await;
     cluster.make_leader(2).await;
     cluster.ship_and_publish(2, "0").await;
     let mut session = cluster[2].session().await;
@@ -140,7 +140,7 @@ async fn replica_says_what_it_lacks_for_a_snapshot() {
 
 #[tokio::test(start_paused = true)]
 async fn short_absence_needs_no_snapshot_although_the_log_is_half_full() {
-    let mut cluster = Cluster::with_stream_a(&SMALL_LOG).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SMALL_LOG).await;
     cluster.ship_and_publish(0, "0").await;
     cluster.store().fail_at_random(STORE_DOWN, 1);
     cluster.fill(0, 8 * MIB).await;

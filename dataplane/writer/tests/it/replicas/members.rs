@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use pyramid_membership::NewReplica;
-use pyramid_membership::plan::Step;
+use pyramid_membership::plan::{self, Step};
 use pyramid_protocol::pb::v1::{self as pb, DataState, Reason};
+use pyramid_writer::task::Task;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::objects::SHORT_AGES;
-use super::{ALL_REPLICAS, Cluster, raft_address, writer_address};
+use super::{ALL_REPLICAS, BASE_TASKS, Cluster, SNAPSHOT_TASKS, raft_address, writer_address};
 use crate::harness::{CLUSTER, append, refusal, wait_until};
 
 impl Cluster {
     /// Starts three replicas, of which the first is a single one with the stream `a` and a record.
-    pub(super) async fn single(flags: &[&str]) -> Self {
-        let mut cluster = Self::new(flags);
+    pub(super) async fn single(tasks: &'static [Task], flags: &[&str]) -> Self {
+        let mut cluster = Self::new(tasks, flags);
         for replica in ALL_REPLICAS {
             cluster.start(replica).await;
         }
@@ -42,8 +43,8 @@ impl Cluster {
     }
 
     /// Returns a single voter with the learners 2 and 3, which could vote.
-    pub(super) async fn with_learners() -> Self {
-        let mut cluster = Self::single(&[]).await;
+    pub(super) async fn with_learners(tasks: &'static [Task]) -> Self {
+        let mut cluster = Self::single(tasks, &[]).await;
         cluster.change(&[0], &[]).await.unwrap();
         for (replica, node_id) in [(1, 2), (2, 3)] {
             let learner = cluster.adopt(replica, node_id).await;
@@ -56,7 +57,7 @@ impl Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn single_replica_grows_and_shrinks_within_one_session() {
-    let mut cluster = Cluster::single(&SHORT_AGES).await;
+    let mut cluster = Cluster::single(SNAPSHOT_TASKS, &SHORT_AGES).await;
     cluster.ship_and_publish(0, "1").await;
     let mut session = cluster[0].session().await;
     assert_eq!(cluster.change(&ALL_REPLICAS, &[]).await.unwrap(), [1, 2, 3]);
@@ -68,7 +69,7 @@ async fn single_replica_grows_and_shrinks_within_one_session() {
 
 #[tokio::test(start_paused = true)]
 async fn grown_replica_serves_nothing_without_its_majority() {
-    let mut cluster = Cluster::single(&[]).await;
+    let mut cluster = Cluster::single(BASE_TASKS, &[]).await;
     cluster.change(&ALL_REPLICAS, &[]).await.unwrap();
     cluster.network.isolate(0);
     let new = cluster.leader_among(&[1, 2]).await;
@@ -80,7 +81,7 @@ async fn grown_replica_serves_nothing_without_its_majority() {
 
 #[tokio::test(start_paused = true)]
 async fn former_follower_that_is_left_alone_restarts_without_a_raft_port() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     cluster.ship_and_publish(0, "0").await;
     assert_eq!(cluster.change(&[], &[1, 2]).await.unwrap(), [3]);
     cluster.kill(2).await;
@@ -92,7 +93,7 @@ async fn former_follower_that_is_left_alone_restarts_without_a_raft_port() {
 /// The new leader cannot know that the old one has stopped, so it waits out a challenge.
 #[tokio::test(start_paused = true)]
 async fn shrinking_to_one_waits_for_the_claim_after_a_power_cut() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     cluster.ship_and_publish(0, "0").await;
     for replica in ALL_REPLICAS {
         cluster.power_off(replica).await;
@@ -106,7 +107,7 @@ async fn shrinking_to_one_waits_for_the_claim_after_a_power_cut() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_disk_is_replaced_under_an_id_that_was_never_used() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster[0].append("a", &["0"]).await;
     cluster.wipe(0).await;
     assert_eq!(cluster.change(&[0], &[]).await.unwrap(), [2, 3, 4]);
@@ -124,7 +125,7 @@ async fn lost_disk_is_replaced_under_an_id_that_was_never_used() {
 
 #[tokio::test(start_paused = true)]
 async fn removed_replica_learns_of_it_and_serves_nothing() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster[0].append("a", &["0"]).await;
     cluster.wait_until_caught_up(2).await;
     cluster.stop(2).await;
@@ -150,7 +151,7 @@ async fn removed_replica_learns_of_it_and_serves_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn learners_that_have_just_died_are_not_promoted() {
-    let mut cluster = Cluster::with_learners().await;
+    let mut cluster = Cluster::with_learners(BASE_TASKS).await;
     cluster.kill(1).await;
     cluster.kill(2).await;
     let (reason, message) = cluster.step(Step::ChangeVoters(vec![1, 2, 3])).await.unwrap_err();
@@ -163,7 +164,7 @@ async fn learners_that_have_just_died_are_not_promoted() {
 
 #[tokio::test(start_paused = true)]
 async fn change_that_would_lose_the_majority_is_refused() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster.kill(2).await;
     let cases = [
         (vec![1, 3], "the change would lose the majority, because replica 3 does not respond"),
@@ -181,7 +182,7 @@ async fn change_that_would_lose_the_majority_is_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn next_leader_completes_a_joint_change() {
-    let mut cluster = Cluster::with_learners().await;
+    let mut cluster = Cluster::with_learners(BASE_TASKS).await;
     let stall = |cluster: &Cluster, on| [1, 2].map(|it| cluster.machines[it].disk.set_stalled(on));
     stall(&cluster, true);
     timeout(Duration::from_millis(200), cluster.step(Step::ChangeVoters(vec![1, 2, 3])))
@@ -200,7 +201,7 @@ async fn next_leader_completes_a_joint_change() {
 
 #[tokio::test(start_paused = true)]
 async fn replica_follows_a_leader_that_joined_while_it_was_away() {
-    let mut cluster = Cluster::single(&[]).await;
+    let mut cluster = Cluster::single(BASE_TASKS, &[]).await;
     cluster.change(&[0], &[]).await.unwrap();
     let learner = cluster.adopt(1, 2).await;
     cluster.step(Step::AddLearner(learner)).await.unwrap();
@@ -213,7 +214,7 @@ async fn replica_follows_a_leader_that_joined_while_it_was_away() {
 
 #[tokio::test(start_paused = true)]
 async fn address_is_checked_before_it_is_stored() {
-    let mut cluster = Cluster::single(&[]).await;
+    let mut cluster = Cluster::single(BASE_TASKS, &[]).await;
     let valid = cluster.adopt(1, 2).await;
     let unset = cluster.step(Step::AddLearner(valid.clone())).await.unwrap_err().1;
     assert_eq!(unset, "replica 1 has no addresses yet; set them first");
@@ -241,7 +242,7 @@ async fn address_is_checked_before_it_is_stored() {
 
 #[tokio::test(start_paused = true)]
 async fn moved_replica_is_reached_at_its_new_address() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster.stop(2).await;
     cluster.start(2).await;
     cluster.network.misroute("moved:7401", &raft_address(2));
@@ -251,7 +252,7 @@ async fn moved_replica_is_reached_at_its_new_address() {
     let repeated = pyramid_membership::bootstrap(CLUSTER, &listed, |_| {}).await.unwrap_err();
     assert!(repeated.message().contains("replica 3 already has the addresses"), "{repeated}");
 
-    let old = replicas::plan::members(&cluster[0].get_info().await).remove(2);
+    let old = plan::members(&cluster[0].get_info().await).remove(2);
     cluster
         .step(Step::SetAddress(pb::Replica { raft_address: "moved:7401".to_owned(), ..old }))
         .await
@@ -262,7 +263,7 @@ async fn moved_replica_is_reached_at_its_new_address() {
 
 #[tokio::test(start_paused = true)]
 async fn recovered_replica_grows() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     cluster.ship_and_publish(0, "0").await;
     for replica in ALL_REPLICAS {
         cluster.wipe(replica).await;

@@ -8,12 +8,14 @@ use pyramid_protocol::pb::v1::Reason;
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::cluster_file::{self, ClusterFile};
 use pyramid_storage::object_names::ChunkName;
-use pyramid_storage::object_store::{Fault, StoreOperation};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey};
 use pyramid_writer::log::raft::RaftTiming;
+use pyramid_writer::task::Task::{self, Checkpointer, KeyRotation, Shipper, StoreMonitor};
 use tokio::time::{Instant, sleep};
 
-use super::{ALL_REPLICAS, Cluster, node_id, other_replicas};
+use super::{
+    ALL_REPLICAS, CLEANUP_TASKS, Cluster, SHIPPING_TASKS, SNAPSHOT_TASKS, node_id, other_replicas,
+};
 use crate::harness::{append, eventually, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
@@ -114,7 +116,7 @@ impl Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn each_new_leader_ships_and_publishes_at_once() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     let mut incarnations = BTreeSet::new();
     for round in 0..6 {
         let (leader, started) = (cluster.leader().await, Instant::now());
@@ -138,7 +140,7 @@ async fn each_new_leader_ships_and_publishes_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn snapshots_of_the_last_leader_are_no_rollback() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     let old = cluster.leader().await;
     for _ in 0..10 {
         cluster[old].ship("a", "old").await;
@@ -153,11 +155,11 @@ async fn snapshots_of_the_last_leader_are_no_rollback() {
 
 #[tokio::test(start_paused = true)]
 async fn next_leader_uploads_open_seals_and_sweeps_duplicates() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(CLEANUP_TASKS, &SHORT_AGES).await;
     let old = cluster.leader().await;
     cluster[old].ship("a", "0").await;
     // The chunk reaches the store only after the leader has lost its majority.
-    cluster.store().fail_next(StoreOperation::Put, Fault::Delay(Duration::from_millis(500)));
+    cluster.store().slow_down_puts(".pyc", Duration::from_millis(500));
     cluster[old].append("a", &["1"]).await;
     cluster[old].seal_only("a").await;
     cluster.network.isolate(old);
@@ -175,7 +177,7 @@ async fn next_leader_uploads_open_seals_and_sweeps_duplicates() {
 #[tokio::test(start_paused = true)]
 async fn paused_leader_neither_exits_nor_changes_objects() {
     // Like a process that was paused, replica 0 believes that it leads long after it was deposed.
-    let mut cluster = Cluster::new(&SHORT_AGES);
+    let mut cluster = Cluster::new(Task::ALL, &SHORT_AGES);
     let election_max = Duration::from_secs(600);
     cluster.configs[0].timing = RaftTiming { election_max, ..cluster.configs[0].timing };
     cluster.start_with_stream_a().await;
@@ -228,7 +230,7 @@ async fn leader_without_a_majority_deletes_nothing() {
     // A leader notices the loss of its majority only after almost a second, so these steps put each
     // deletion into such a window.
     for step in 0..60 {
-        let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+        let mut cluster = Cluster::with_stream_a(Task::ALL, &SHORT_AGES).await;
         let garbage = make_garbage(&mut cluster).await;
         sleep(Duration::from_millis(700) * step).await;
         ALL_REPLICAS.into_iter().for_each(|replica| cluster.network.isolate(replica));
@@ -249,11 +251,11 @@ async fn leader_without_a_majority_deletes_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_of_all_volumes_is_refused() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     let leader = cluster.leader().await;
     cluster.ship_and_publish(leader, "0").await;
     let owner = cluster.cluster_file().await;
-    let mut copy = Cluster::new(&[]);
+    let mut copy = Cluster::new(SNAPSHOT_TASKS, &[]);
     copy.machines = cluster.machines.each_ref().map(Machine::copy);
     copy.configs = cluster.configs.clone();
     for replica in ALL_REPLICAS {
@@ -273,7 +275,7 @@ async fn copy_of_all_volumes_is_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn restart_of_all_replicas_delays_only_shipping() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(SHIPPING_TASKS, &[]).await;
     let old = cluster.leader().await;
     cluster[old].ship("a", "0").await;
     for replica in ALL_REPLICAS {
@@ -292,7 +294,7 @@ async fn restart_of_all_replicas_delays_only_shipping() {
 
 #[tokio::test(start_paused = true)]
 async fn failover_does_not_hide_a_rollback_of_all_volumes() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     let leader = cluster.leader().await;
     cluster[leader].ship("a", "0").await;
     let backups = cluster.machines.each_ref().map(|machine| machine.disk.after_kill());
@@ -320,7 +322,7 @@ async fn failover_does_not_hide_a_rollback_of_all_volumes() {
 
 #[tokio::test(start_paused = true)]
 async fn absent_replica_catches_up_from_a_followers_log() {
-    let mut cluster = Cluster::with_stream_a(&SMALL_LOG).await;
+    let mut cluster = Cluster::with_stream_a(Task::ALL, &SMALL_LOG).await;
     let old = cluster.leader().await;
     let [follower, absent] = other_replicas(old);
     cluster.kill(absent).await;
@@ -350,7 +352,7 @@ async fn absent_replica_catches_up_from_a_followers_log() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_follower_is_left_behind_before_the_log_fills() {
-    let mut cluster = Cluster::with_stream_a(&SMALL_LOG).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SMALL_LOG).await;
     let leader = cluster.leader().await;
     let slow = other_replicas(leader)[0];
     cluster.network.slow_down(leader, slow);
@@ -366,7 +368,8 @@ async fn slow_follower_is_left_behind_before_the_log_fills() {
 
 #[tokio::test(start_paused = true)]
 async fn follower_with_a_full_disk_catches_up_later() {
-    let mut cluster = Cluster::with_stream_a(&["--wal-bytes-max", "33554432"]).await;
+    let mut cluster =
+        Cluster::with_stream_a(SNAPSHOT_TASKS, &["--wal-bytes-max", "33554432"]).await;
     let leader = cluster.leader().await;
     let full = other_replicas(leader)[0];
     cluster.machines[full].disk.set_capacity(Some(0));
@@ -384,7 +387,7 @@ async fn follower_with_a_full_disk_catches_up_later() {
 
 #[tokio::test(start_paused = true)]
 async fn full_disk_of_a_follower_is_reported_until_it_has_space() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     cluster.make_leader(0).await;
     let has_fault = async |cluster: &Cluster| !cluster[2].get_info().await.faults.is_empty();
     cluster.machines[2].disk.set_capacity(Some(0));
@@ -407,7 +410,7 @@ async fn full_disk_of_a_follower_is_reported_until_it_has_space() {
 #[tokio::test(start_paused = true)]
 async fn absent_replica_catches_up_after_a_followers_disk_was_full() {
     let flags = ["--wal-bytes-max", "67108864", "--chunk-age-ms", "1000"];
-    let mut cluster = Cluster::with_stream_a(&flags).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &flags).await;
     let old = cluster.leader().await;
     let [full, absent] = other_replicas(old);
     cluster.kill(absent).await;
@@ -431,7 +434,10 @@ async fn absent_replica_catches_up_after_a_followers_disk_was_full() {
 
 /// Returns a cluster that reads its log from the disks, and ships only on request.
 async fn without_cache() -> Cluster {
-    let mut cluster = Cluster::new(&["--wal-bytes-max", "268435456", "--chunk-bytes", "33554432"]);
+    let mut cluster = Cluster::new(
+        &[StoreMonitor, KeyRotation, Shipper, Checkpointer],
+        &["--wal-bytes-max", "268435456", "--chunk-bytes", "33554432"],
+    );
     cluster.configs.iter_mut().for_each(|config| config.cache_bytes_max = 0);
     cluster.start_with_stream_a().await;
     cluster
@@ -493,7 +499,7 @@ async fn next_leader_ships_records_that_are_damaged_on_the_last() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_with_a_full_disk_hands_over() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(SHIPPING_TASKS, &[]).await;
     let full = cluster.leader().await;
     cluster.machines[full].disk.set_capacity(Some(0));
     // The disk turns out to be full when the log has filled a segment and needs another spare.
@@ -513,7 +519,10 @@ async fn leader_with_a_full_disk_hands_over() {
 #[tokio::test(start_paused = true)]
 async fn leader_makes_room_on_followers_that_are_fuller() {
     // On its own, the leader would neither seal nor publish during this test.
-    let mut cluster = Cluster::new(&["--wal-bytes-max", "268435456", "--chunk-bytes", "33554432"]);
+    let mut cluster = Cluster::new(
+        SNAPSHOT_TASKS,
+        &["--wal-bytes-max", "268435456", "--chunk-bytes", "33554432"],
+    );
     for follower in other_replicas(0) {
         cluster.configs[follower].wal_bytes_max = Some(8 * MIB);
     }
@@ -537,7 +546,7 @@ async fn leader_makes_room_on_followers_that_are_fuller() {
 
 #[tokio::test(start_paused = true)]
 async fn new_kek_is_used_once_the_reachable_replicas_have_it() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(CLEANUP_TASKS, &SHORT_AGES).await;
     let old = cluster.leader().await;
     let [late, absent] = other_replicas(old);
     cluster.ship_and_publish(old, "0").await;
@@ -568,7 +577,7 @@ async fn new_kek_is_used_once_the_reachable_replicas_have_it() {
 
 #[tokio::test(start_paused = true)]
 async fn replica_that_missed_a_rotation_starts_with_the_new_kek() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(CLEANUP_TASKS, &SHORT_AGES).await;
     let old = cluster.leader().await;
     let [present, absent] = other_replicas(old);
     cluster.ship_and_publish(old, "0").await;

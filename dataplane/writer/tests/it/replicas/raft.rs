@@ -9,7 +9,7 @@ use pyramid_wal::disk::sim::SimDisk;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use super::{ALL_REPLICAS, Cluster, node_id, other_replicas, raft_address};
+use super::{ALL_REPLICAS, BASE_TASKS, Cluster, node_id, other_replicas, raft_address};
 use crate::harness::{CLUSTER, append, refusal, wait_until};
 
 /// A duration that is long enough for several elections.
@@ -21,7 +21,7 @@ fn texts(values: Vec<(u64, String)>) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn acknowledged_records_survive_each_leader() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let mut expected = Vec::new();
     for round in 0..4 {
         let leader = cluster.leader().await;
@@ -37,7 +37,7 @@ async fn acknowledged_records_survive_each_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn isolated_leader_acknowledges_nothing_and_rejoins() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let old = cluster.leader().await;
     let mut session = cluster[old].session().await;
     session.append(append("a", &["before"])).await.unwrap();
@@ -58,7 +58,7 @@ async fn isolated_leader_acknowledges_nothing_and_rejoins() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_resumes_its_term_when_the_majority_returns() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
     let term = cluster[leader].get_info().await.term;
     let mut session = cluster[leader].session().await;
@@ -75,7 +75,7 @@ async fn leader_resumes_its_term_when_the_majority_returns() {
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_hands_over_without_an_election_timeout() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let old = cluster.leader().await;
     cluster[old].append("a", &["one"]).await;
     let started = Instant::now();
@@ -89,7 +89,7 @@ async fn shutdown_hands_over_without_an_election_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn transfer_needs_a_reachable_voter() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
     let [away, present] = other_replicas(leader);
     cluster.kill(away).await;
@@ -107,7 +107,7 @@ async fn transfer_needs_a_reachable_voter() {
 
 #[tokio::test(start_paused = true)]
 async fn adopted_replica_never_founds_a_cluster() {
-    let mut cluster = Cluster::new(&[]);
+    let mut cluster = Cluster::new(BASE_TASKS, &[]);
     cluster.start(1).await;
     let request = pb::AdoptRequest { cluster_id: CLUSTER.to_vec().into(), node_id: 2 };
     let adopted = cluster[1].admin.adopt(request.clone()).await.unwrap().into_inner();
@@ -125,7 +125,7 @@ async fn adopted_replica_never_founds_a_cluster() {
 #[tokio::test(start_paused = true)]
 async fn bootstrap_continues_after_a_crash_at_any_point() {
     for crash_at in (0..).step_by(5) {
-        let mut cluster = Cluster::new(&[]);
+        let mut cluster = Cluster::new(BASE_TASKS, &[]);
         for replica in ALL_REPLICAS {
             cluster.start(replica).await;
         }
@@ -149,7 +149,7 @@ async fn bootstrap_continues_after_a_crash_at_any_point() {
 #[tokio::test(start_paused = true)]
 async fn empty_disk_does_not_return_under_its_old_id() {
     for lost in [0, 2] {
-        let mut cluster = Cluster::with_stream_a(&[]).await;
+        let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
         cluster.kill(lost).await;
         cluster.machines[lost].disk = SimDisk::new();
         cluster.start(lost).await;
@@ -169,7 +169,7 @@ async fn leader_reports_why_a_replica_is_missing() {
         })
         .await;
     }
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster.transfer(cluster.leader().await, 1).await.unwrap();
     cluster.network.isolate(2);
     let silent = "the replica does not respond; it may be paused, overloaded or cut off";
@@ -194,7 +194,7 @@ async fn leader_reports_why_a_replica_is_missing() {
 
 #[tokio::test(start_paused = true)]
 async fn replaced_disk_is_not_counted_as_a_voter() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster.transfer(cluster.leader().await, 1).await.unwrap();
     cluster.kill(2).await;
     cluster.machines[2].disk = SimDisk::new();
@@ -212,7 +212,7 @@ async fn replaced_disk_is_not_counted_as_a_voter() {
 
 #[tokio::test(start_paused = true)]
 async fn one_replica_behind_two_addresses_counts_once() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster.transfer(cluster.leader().await, 1).await.unwrap();
     cluster.kill(2).await;
     cluster.network.misroute(&raft_address(2), &raft_address(1));
@@ -225,7 +225,7 @@ async fn one_replica_behind_two_addresses_counts_once() {
 
 #[tokio::test(start_paused = true)]
 async fn votes_from_another_cluster_or_volume_are_refused() {
-    let cluster = Cluster::with_stream_a(&[]).await;
+    let cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let term = cluster[1].get_info().await.term;
     let adopt = pb::AdoptRequest { cluster_id: CLUSTER.to_vec().into(), node_id: 2 };
     let disk_id = cluster[1].admin.clone().adopt(adopt).await.unwrap().into_inner().disk_id;
@@ -248,7 +248,7 @@ async fn votes_from_another_cluster_or_volume_are_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn replica_with_peers_needs_its_raft_port() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster.stop(1).await;
     let error = cluster.machines[1].try_start(cluster.configs[1].clone()).await.err().unwrap();
     assert_eq!((error.exit_code(), error.to_string()), (78, "--raft-listen".to_owned()));
@@ -256,7 +256,7 @@ async fn replica_with_peers_needs_its_raft_port() {
 
 #[tokio::test(start_paused = true)]
 async fn log_time_ignores_a_leader_whose_clock_is_fast() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
     let [fast, _] = other_replicas(leader);
     let right_ms = cluster[leader].append("a", &["one"]).await.append_time_ms;
@@ -268,7 +268,7 @@ async fn log_time_ignores_a_leader_whose_clock_is_fast() {
 
 #[tokio::test(start_paused = true)]
 async fn follower_restored_from_a_backup_catches_up() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
     let [follower, _] = other_replicas(leader);
     cluster.wait_until_caught_up(follower).await;

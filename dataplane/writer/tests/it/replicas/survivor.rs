@@ -5,12 +5,16 @@ use std::time::Duration;
 use pyramid_protocol::ExitCode;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_writer::log::raft::RaftTiming;
+use pyramid_writer::task::Task::{self, Archiver, KeyRotation, Shipper, StoreMonitor};
 use tokio::time::sleep;
 
-use super::Cluster;
 use super::objects::SHORT_AGES;
+use super::{Cluster, SNAPSHOT_TASKS};
 use crate::harness::{CLUSTER, append, eventually, refusal, wait_until};
 use crate::store::STORE_DOWN;
+
+/// A survivor compares its log with the chunks and the archive.
+const TASKS: &[Task] = &[StoreMonitor, KeyRotation, Shipper, Archiver];
 
 impl Cluster {
     async fn request_survival(&mut self, replica: usize) -> Result<(), Refusal> {
@@ -36,7 +40,7 @@ impl Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn survivor_keeps_its_whole_log_and_marks_what_is_uncertain() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(TASKS, &[]).await;
     cluster[0].ship("a", "shipped").await;
     let mut session = cluster[0].session().await;
     session.append(append("a", &["committed"])).await.unwrap();
@@ -68,7 +72,7 @@ async fn survivor_keeps_its_whole_log_and_marks_what_is_uncertain() {
 #[tokio::test(start_paused = true)]
 async fn old_majority_that_returns_serves_nothing() {
     for is_store_down in [false, true] {
-        let mut cluster = Cluster::with_stream_a(&[]).await;
+        let mut cluster = Cluster::with_stream_a(TASKS, &[]).await;
         cluster[0].append("a", &["0"]).await;
         cluster.wait_until_caught_up(2).await;
         cluster.kill(0).await;
@@ -92,7 +96,7 @@ async fn old_majority_that_returns_serves_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn survivor_is_refused_while_the_others_run_or_have_shipped_more() {
-    let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     cluster.ship_and_publish(0, "0").await;
     sleep(Duration::from_secs(10)).await;
     cluster.network.isolate(2);
@@ -111,7 +115,7 @@ async fn survivor_is_refused_while_the_others_run_or_have_shipped_more() {
 
 #[tokio::test(start_paused = true)]
 async fn survivor_is_refused_if_the_majority_returns_during_its_wait() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(TASKS, &[]).await;
     cluster[0].ship("a", "0").await;
     cluster.wait_until_caught_up(2).await;
     cluster.kill(0).await;
@@ -135,7 +139,7 @@ async fn survivor_is_refused_if_the_majority_returns_during_its_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn old_replica_is_advised_to_read_its_volume() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(TASKS, &[]).await;
     cluster.wait_until_caught_up(2).await;
     cluster.kill(2).await;
     cluster[0].append("a", &["only here"]).await;
@@ -156,7 +160,7 @@ async fn old_replica_is_advised_to_read_its_volume() {
 
 #[tokio::test(start_paused = true)]
 async fn attempt_that_crashes_after_its_fence_can_be_repeated() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(TASKS, &[]).await;
     cluster[0].append("a", &["0"]).await;
     cluster.wait_until_caught_up(2).await;
     cluster.kill(0).await;

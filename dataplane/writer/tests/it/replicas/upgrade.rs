@@ -5,9 +5,10 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_state::State;
 use pyramid_state::entry::{FEATURE_LEVEL_MAX, TEST_FEATURE_LEVEL};
 use pyramid_writer::objects::checkpoint;
+use pyramid_writer::task::Task::{Checkpointer, KeyRotation, StoreMonitor};
 
 use super::objects::SHORT_AGES;
-use super::{ALL_REPLICAS, Cluster};
+use super::{ALL_REPLICAS, BASE_TASKS, Cluster, SNAPSHOT_TASKS};
 use crate::harness::{CLUSTER, wait_until};
 use crate::ops::wait_for_metric;
 
@@ -37,7 +38,7 @@ impl Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn level_rises_only_when_every_member_has_just_announced_it() {
-    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     for replica in ALL_REPLICAS {
         cluster.run_version(replica, TEST_FEATURE_LEVEL).await;
     }
@@ -69,7 +70,7 @@ async fn level_rises_only_when_every_member_has_just_announced_it() {
 
 #[tokio::test(start_paused = true)]
 async fn older_version_refuses_a_newer_log_and_a_newer_checkpoint() {
-    let mut cluster = Cluster::new(&[]);
+    let mut cluster = Cluster::new(&[StoreMonitor, KeyRotation, Checkpointer], &[]);
     cluster.configs.iter_mut().for_each(|config| config.feature_level_max = TEST_FEATURE_LEVEL);
     cluster.start_with_stream_a().await;
     cluster.raise_level().await.unwrap();
@@ -95,7 +96,7 @@ async fn older_version_refuses_a_newer_log_and_a_newer_checkpoint() {
 
 #[tokio::test(start_paused = true)]
 async fn replica_with_another_state_is_reported_and_blocks_the_level() {
-    let mut cluster = Cluster::new(&SHORT_AGES);
+    let mut cluster = Cluster::new(SNAPSHOT_TASKS, &SHORT_AGES);
     cluster.configs.iter_mut().for_each(|config| config.feature_level_max = TEST_FEATURE_LEVEL);
     cluster.start_with_stream_a().await;
     cluster.ship_and_publish(0, "0").await;
