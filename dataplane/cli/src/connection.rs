@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use pyramid_client::{Client, connection};
-use pyramid_membership::DISK_ID_KEY;
+use pyramid_protocol::pb::DISK_ID_KEY;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{SpiffeId, StreamName};

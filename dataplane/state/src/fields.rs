@@ -24,10 +24,7 @@ pub fn field_header(number: u32, len: usize) -> Vec<u8> {
 }
 
 /// Returns the encoded messages in the field `number`, and the encoding of all other fields.
-pub fn split_field(
-    mut message: &[u8],
-    number: u32,
-) -> Result<(Vec<&[u8]>, Vec<u8>), DecodeError> {
+pub fn split_field(mut message: &[u8], number: u32) -> Result<(Vec<&[u8]>, Vec<u8>), DecodeError> {
     let (mut values, mut others) = (Vec::new(), Vec::new());
     while !message.is_empty() {
         let start = message;

@@ -104,11 +104,7 @@ impl State {
     }
 
     /// The proposer ensures that the new references lead to the same records.
-    pub(crate) fn chunks_replaced(
-        &mut self,
-        at: LogId,
-        command: &stored::ChunksReplaced,
-    ) -> Result {
+    pub fn chunks_replaced(&mut self, at: LogId, command: &stored::ChunksReplaced) -> Result {
         let (stream, running_ms) = (self.existing_stream(command.stream_id)?, self.running_ms);
         let pages = command.page.as_slice();
         let offsets = match (contiguous_offsets(pages), contiguous_offsets(&command.chunks)) {

@@ -18,7 +18,10 @@ fn passed_test_reruns_after_each_kind_of_change() {
 
     let run_as = |program: &str, script: &str, code: Option<&str>| {
         let mut command = Command::new("bash");
-        command.arg(at("e2e/run-if-changed.sh")).arg(at("target/deps").join(program)).args(["-c", script]);
+        command
+            .arg(at("e2e/run-if-changed.sh"))
+            .arg(at("target/deps").join(program))
+            .args(["-c", script]);
         command.env("CARGO_PKG_NAME", "started").envs(code.map(|code| ("PYRAMID_CODE", code)));
         command.env("PATH", format!("{}:{}", at("bin").display(), env!("PATH")));
         let output = command.output().unwrap();

@@ -15,7 +15,7 @@ use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{self as pb};
 use pyramid_protocol::{Batch, Offset};
-use pyramid_runtime::net::{self, Accept, TcpAccept};
+use pyramid_runtime::net::{self, Accept};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;

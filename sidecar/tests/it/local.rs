@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_client::fake_network::FakeConnect;
+use pyramid_client::fake_writer::{DEADLINE, FakeWriter, request, value};
 use pyramid_protocol::Batch;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::local_client::LocalClient;

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_client::fake_network::{ANY_PORT, FakeConnect, listen};
+use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
 use pyramid_protocol::pb::v1::{PushState, StreamReport};
 use pyramid_pusher::application::Target;
 use pyramid_pusher::config::{Subscription, Timing};
@@ -28,7 +29,7 @@ use pyramid_pusher::health::Readiness;
 use pyramid_pusher::pusher::BoundListener;
 use pyramid_pusher::{Config, Environment, Error, ListenAddresses, Ports, run_with};
 use pyramid_runtime::SeededEntropy;
-use pyramid_runtime::net::{Accept, BoxIo, Connect, TcpConnect};
+use pyramid_runtime::net::{Accept, BoxIo, Connect};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

@@ -7,6 +7,7 @@ use futures::StreamExt;
 use pyramid_client::Reader;
 use pyramid_client::append::{self, AppendSession, PendingAppend};
 use pyramid_client::fake_network::ANY_PORT;
+use pyramid_client::fake_writer::{DEADLINE, FakeWriter, value};
 use pyramid_client::read::{Options, ReadEvent, Start};
 use pyramid_protocol::Offset;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason};

@@ -38,6 +38,7 @@ use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
 use crate::metrics::{Call, ReadSource};
+use crate::objects::page_cache::CachedPage;
 use crate::objects::{chunks, index};
 
 /// The maximum size of the batches in one item; a larger batch is sent alone. A stalled reader
@@ -162,7 +163,7 @@ struct ReadLimit {
 /// The source of the next item.
 enum NextSource {
     /// A chunk, and its page if it is in one.
-    Chunk(Arc<StreamState>, ChunkRef, Option<index::CachedPage>),
+    Chunk(Arc<StreamState>, ChunkRef, Option<CachedPage>),
     Page(Arc<StreamState>, PageRef),
     Live {
         end: Offset,
@@ -323,7 +324,7 @@ async fn read_page(
     member: &Member,
     stream: &StreamState,
     page: &PageRef,
-) -> Result<index::CachedPage, Refusal> {
+) -> Result<CachedPage, Refusal> {
     member.chunks.cached_page(stream, page).await.map_err(|error| {
         tracing::warn!(stream = %stream.id, error = error_chain(&error), "failed to read an index page");
         match error {

@@ -17,7 +17,6 @@ use std::time::Duration;
 use pyramid_protocol::pb::stored::v1::ArchiveIndex;
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Entropy, millis};
-use pyramid_state::entry;
 use pyramid_state::view::{ChunkCommit, View};
 use pyramid_storage::DamagedError;
 use pyramid_storage::object_names::ArchiveName;

@@ -38,7 +38,7 @@ const SECTION_CHUNKS_MAX: usize = 2_000;
 type ListedLengths = BTreeMap<ObjectKey, u64>;
 
 /// What the object store has of one section of an index.
-pub(super) struct CheckedSection {
+pub(crate) struct CheckedSection {
     /// The chunks, with replacements for the lost ones and placeholders for what remains of gaps.
     pub(crate) chunks: Vec<ChunkRef>,
     /// The lost objects that have replacements. If there are any, `chunks` should replace the section.

@@ -126,7 +126,7 @@ impl ShipErrors {
     }
 
     /// Prefers the upload error, which is more specific than a failed check.
-    fn message(&self) -> String {
+    pub(super) fn message(&self) -> String {
         let archive = self.archive.as_ref().map(|(error, _)| error);
         self.upload.as_ref().or(self.store.as_ref()).or(archive).cloned().unwrap_or_default()
     }

@@ -245,7 +245,7 @@ pub(crate) async fn store(
 
 /// The reason why a published snapshot cannot be installed. The leader retries.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FetchError {
+pub(crate) enum FetchError {
     #[error(transparent)]
     Store(Error),
     #[error("{key} differs from the snapshot that the log describes")]

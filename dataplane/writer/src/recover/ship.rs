@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::{Batch, StreamId};
 use pyramid_runtime::{Entropy, Priority};
 use pyramid_state::Stream;

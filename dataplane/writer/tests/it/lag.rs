@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, attach_request, attach_response};
-use pyramid_writer::task::Task::{Checkpointer, PositionRecorder, Shipper};
+use pyramid_writer::task::Task::{
+    Checkpointer, KeyRotation, PositionRecorder, Shipper, StoreMonitor,
+};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
@@ -108,7 +110,8 @@ async fn lag_grows_without_a_pusher_and_survives_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn lag_survives_a_change_of_leader() {
-    let mut cluster = Cluster::with_stream_a(&[PositionRecorder], &[]).await;
+    let mut cluster =
+        Cluster::with_stream_a(&[StoreMonitor, KeyRotation, PositionRecorder], &[]).await;
     let leader = cluster.leader().await;
     let position = three_records(&mut cluster[leader]).await;
     let end = cluster[leader].info("a").await.next_offset;

@@ -23,9 +23,7 @@ use pyramid_protocol::pb::v1::issuer_server::{Issuer, IssuerServer};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_pusher::health::Readiness;
 use pyramid_pusher::{ListenAddresses, pod};
-use pyramid_runtime::net::{
-    self, Accept, AcceptedConnection, ConnectionAge, Peer, PipeAccept, TcpAccept,
-};
+use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer, PipeAccept};
 use pyramid_runtime::{Clock, SeededEntropy, SystemClock};
 use pyramid_tls::authority::{LeafUsage, Request as CertificateRequest};
 use pyramid_tls::{Authority, Tls, write_directory};

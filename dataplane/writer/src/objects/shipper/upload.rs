@@ -56,11 +56,11 @@ const UPLOADS_MAX: usize = 4;
 
 /// Stores chunks during one period of leadership, for the shipper and the compactor.
 pub(in crate::objects) struct ChunkUploader {
-    wal: Wal,
+    pub(in crate::objects) wal: Wal,
     pub(in crate::objects) chunks: ChunkStore,
     pub(in crate::objects) entropy: Arc<dyn Entropy>,
     pub(in crate::objects) metrics: Arc<Metrics>,
-    memory: ChunkMemory,
+    pub(in crate::objects) memory: ChunkMemory,
     build_slots: BuildSlots,
     upload_slots: UploadSlots,
     log_limiter: Mutex<LogLimiter<UploadFailure>>,
