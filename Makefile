@@ -23,7 +23,7 @@ include e2e/release/release.mk
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
 	examples examples-all generate test sim torture fuzz canaries monitoring-test stores-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
-	bench bench-failover bench-members bench-recovery bench-history bench-soak bench-operator bench-cluster
+	bench bench-failover bench-members bench-recovery bench-history bench-soak bench-operator
 
 help:
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' \
@@ -223,7 +223,3 @@ bench-operator: programs api-tools ## measure the operator with STREAMS Streams 
 	PYRAMID_PROGRAMS=$(abspath $(DIST)) PYRAMID_STREAMS=$(or $(STREAMS),2000) \
 		GOGC=300 GOMEMLIMIT=14GiB $(CARGO) test --workspace --locked --test api -- --ignored scale::many
 	PYRAMID_PROGRAMS=$(abspath $(DIST)) $(CARGO) test --workspace --locked --test api -- --ignored scale::large
-
-# This starts a new cluster unless PYRAMID_CLUSTER names the state directory of a running one.
-bench-cluster: cluster-tools build images ## measure memory and latency on a cluster
-	@PYRAMID_IMAGES=$(CURDIR)/target/images $(TARGET)/debug/pyramid-figures

@@ -3,8 +3,6 @@
 //! Each command prints one line of JSON, either `{"done": …}` or `{"refused": {"reason": …,
 //! "message": …}}`, and succeeds if it received any response.
 
-pub mod latency;
-
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io::{self, Read, Write};

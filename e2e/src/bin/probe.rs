@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use pyramid_e2e::probe::latency::{ConsumeArgs, ProduceArgs};
 use pyramid_e2e::probe::{CallArgs, FloodArgs, IssueArgs, MeshProxyArgs, PostArgs};
 use pyramid_e2e::process::log_line;
 
@@ -26,10 +25,6 @@ enum ProbeCommand {
     Flood(FloodArgs),
     /// Act as a service mesh proxy.
     Mesh(MeshProxyArgs),
-    /// Append at a steady rate and print the acknowledgement latency.
-    LatencyProduce(Box<ProduceArgs>),
-    /// Accept pushes and print the end-to-end latency.
-    LatencyConsume(ConsumeArgs),
 }
 
 #[tokio::main]
@@ -46,8 +41,6 @@ async fn main() -> ExitCode {
         ProbeCommand::Post(post) => post.run().await.and_then(|outcome| outcome.print()),
         ProbeCommand::Flood(flood) => flood.run().await.and_then(|outcome| outcome.print()),
         ProbeCommand::Mesh(mesh) => mesh.run().await,
-        ProbeCommand::LatencyProduce(produce) => produce.run().await,
-        ProbeCommand::LatencyConsume(consume) => consume.run().await,
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -54,30 +54,6 @@ pub struct ApiCall {
     pub is_forbidden: bool,
 }
 
-impl ApiCall {
-    /// Returns whether the call modifies a stored object. Reviews are never stored, and leases are
-    /// excluded because the leader renews its lease continuously.
-    #[must_use]
-    pub fn is_write(&self) -> bool {
-        let changes =
-            ["create", "update", "patch", "delete", "deletecollection"].contains(&&*self.verb);
-        let is_stored = !self.group.ends_with("authentication.k8s.io")
-            && !self.group.ends_with("authorization.k8s.io");
-        changes && is_stored && self.resource != "leases"
-    }
-
-    /// Returns the resource as kubectl names it, such as `streams.pyramid.dev/status`.
-    #[must_use]
-    pub fn kind(&self) -> String {
-        let Self { resource, group, subresource, .. } = self;
-        let before = |mark: &str, text: &str| match text {
-            "" => String::new(),
-            text => format!("{mark}{text}"),
-        };
-        format!("{resource}{}{}", before(".", group), before("/", subresource))
-    }
-}
-
 /// Reads all calls from the audit log, oldest first.
 pub(super) fn read_calls(layout: &ClusterLayout) -> anyhow::Result<Vec<ApiCall>> {
     let mut files = Vec::new();
@@ -347,16 +323,6 @@ mod tests {
     }
 
     #[test]
-    fn kind_is_formatted_like_kubectl() {
-        let status = ApiCall {
-            subresource: "status".into(),
-            ..call("patch", "pyramid.dev", "streams", 200)
-        };
-        assert_eq!(status.kind(), "streams.pyramid.dev/status");
-        assert_eq!(call("get", "", "pods", 200).kind(), "pods");
-    }
-
-    #[test]
     fn allowed_and_denied_watches_count_once() {
         let pods = r#"{"resource":"pods"}"#;
         let text = [
@@ -376,15 +342,6 @@ mod tests {
         assert_eq!(read(&text).unwrap(), vec![]);
         assert_eq!(read(&format!("{text}\n")).unwrap(), vec![call("get", "", "pods", 200)]);
         assert!(read("{}\n").is_err());
-    }
-
-    #[test]
-    fn reads_reviews_and_leases_are_not_writes() {
-        assert!(call("patch", "apps", "statefulsets", 200).is_write());
-        assert!(!call("get", "apps", "statefulsets", 200).is_write());
-        assert!(!call("create", "authentication.k8s.io", "tokenreviews", 201).is_write());
-        assert!(!call("update", "coordination.k8s.io", "leases", 200).is_write());
-        assert!(call("update", "coordination.k8s.io", "others", 200).is_write());
     }
 
     fn request(verb: &str, resource: &str, namespace: &str, name: &str, code: u16) -> ApiCall {
