@@ -23,7 +23,7 @@ include e2e/release/release.mk
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
 	examples examples-all generate test sim torture fuzz canaries monitoring-test stores-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
-	bench bench-failover bench-members bench-recovery bench-history bench-soak bench-operator
+	bench bench-failover bench-history bench-soak bench-operator
 
 help:
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' \
@@ -204,13 +204,6 @@ endif
 
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower
 	e2e/bench/failover.py --programs $(DIST)
-
-bench-members: programs ## measure adding, replacing and removing replicas with 10 GB of history
-	e2e/bench/members.py --programs $(DIST)
-	e2e/bench/members.py --programs $(DIST) --oldest-snapshot
-
-bench-recovery: programs tools ## measure what a disaster costs, and the duration of a recovery from S3
-	e2e/bench/recovery.py $(DIST) $(WEED)
 
 bench-history: programs $(PYTHON) ## measure memory, objects and replay with a long history, and redraw the plots
 	$(PYTHON)/bin/python e2e/bench/history.py $(DIST) --plots docs

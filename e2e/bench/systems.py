@@ -344,10 +344,8 @@ class PyramidOnS3(Pyramid):
         keys.mkdir()
         for name in ("accessKeyId", "secretAccessKey"):
             (keys / name).write_text("unused")
-        self.bucket = store.new_bucket()
-        self.store_options = ["--object-store", f"s3://{self.bucket}", "--store-endpoint", store.url,
-                              "--s3-region", "us-east-1", "--store-credentials", keys]
-        self.options = [*self.options, *self.store_options]
+        self.options = ["--object-store", f"s3://{store.new_bucket()}", "--store-endpoint", store.url,
+                        "--s3-region", "us-east-1", "--store-credentials", keys]
         return super().program()
 
 
