@@ -11,7 +11,8 @@ CPU_amd64 := x86_64
 CPU_arm64 := aarch64
 CPU := $(or $(CPU_$(ARCH)),$(error ARCH must be amd64 or arm64))
 PLATFORM := $(CPU)-unknown-linux-musl
-PROGRAMS := pyramid-operator pyramid-writer pyramid-pusher pyramid orders pyramid-probe
+PROGRAMS := pyramid-operator pyramid-writer pyramid-pusher pyramid orders
+IMAGES := pyramid-operator pyramid-writer pyramid-pusher pyramid pyramid-orders
 PROFILE_DIR := $(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 DIST := $(TARGET)/$(PLATFORM)/$(PROFILE_DIR)
 add_target = @rustup target list --installed 2>/dev/null | grep -qx $(1) || rustup target add $(1)
@@ -98,7 +99,7 @@ else
 endif
 
 images: programs ## build the images for ARCH, as archives in target/images
-	PROFILE=$(PROFILE) e2e/cluster/images.sh $(DIST) target/images
+	PROFILE=$(PROFILE) e2e/cluster/images.sh $(DIST) target/images $(IMAGES)
 
 test-images: build ## build images of the programs that tests use
 	e2e/cluster/images.sh $(TARGET)/debug target/test-images

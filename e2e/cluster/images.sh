@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds images and writes them as archives. An image has the architecture of its program.
 # Usage: images.sh PROGRAMS ARCHIVES [IMAGE...], with the input and output directories. Without names,
-# it builds the images of all programs and the pause image.
+# it builds the images of all programs, and the two that only tests use: pause and pyramid-probe.
 # Static release binaries get minimal images with a size limit, unless PROFILE names a Cargo profile
 # other than dist. Debug binaries are stripped, and their images include the shared libraries of this
 # machine.

@@ -2,7 +2,6 @@
 # describes the variables.
 
 ARCHS := amd64 arm64
-IMAGES := pyramid-operator pyramid-writer pyramid-pusher pyramid pyramid-orders
 OUT := target/publish
 RELEASE = OUT="$(OUT)" REGISTRY="$(REGISTRY)" PLAIN_HTTP="$(PLAIN_HTTP)" e2e/release/release.sh
 
