@@ -193,14 +193,14 @@ GO_LOAD = $(abspath $(TARGET))/bench/pyramid-bench-go
 MEASURE = e2e/bench/measure.py --programs $(DIST) --weed $(WEED) --go-load $(GO_LOAD) --json $(TARGET)/performance.json
 
 # BASELINE names directories with other builds of `pyramid`, which then take the place of the other systems.
-bench: programs tools $(if $(BASELINE),,$(KAFKA) $(NATS_SERVER) $(S2_LITE)) ## compare with Kafka, NATS JetStream and s2-lite, or with BASELINE=DIR; ROWS="1 4" selects rows
+bench: programs tools $(if $(BASELINE),,$(KAFKA) $(NATS_SERVER)) ## compare with Kafka and NATS JetStream, or with BASELINE=DIR; ROWS="1 4" selects rows
 	$(require_go)
 	CGO_ENABLED=0 go build -C e2e/bench/kafka $(GO_FLAGS) -o $(GO_LOAD) .
 ifdef BASELINE
 	$(MEASURE) $(BASELINE:%=--baseline %) $(ROWS)
 else
 	$(CARGO) build --release --locked --manifest-path e2e/bench/load/Cargo.toml --target-dir $(TARGET)/bench
-	$(MEASURE) --load $(TARGET)/bench/release/pyramid-bench --kafka $(KAFKA) --nats $(NATS_SERVER) --s2 $(S2_LITE) $(ROWS)
+	$(MEASURE) --load $(TARGET)/bench/release/pyramid-bench --kafka $(KAFKA) --nats $(NATS_SERVER) $(ROWS)
 endif
 
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Benchmarks Pyramid against Kafka, NATS JetStream and s2-lite, or against other builds of Pyramid.
+"""Benchmarks Pyramid against Kafka and NATS JetStream, or against other builds of Pyramid.
 
 Each workload runs three times on each system, in rotation, and the medians are printed as a Markdown
 table. The results are also written to FILE as JSON, from which table.py updates docs/performance.md.
@@ -20,7 +20,7 @@ from pathlib import Path
 from brokers import Kafka
 from rows import DURABLE_COLUMNS, OTHER_COLUMNS, ROWS, by_column
 from summary import describe_machine, goals, shares
-from systems import S2, Nats, Store
+from systems import Nats, Store
 
 RUNS = 3
 # Above this share of steal time, other virtual machines distort the figures, especially percentiles.
@@ -32,9 +32,9 @@ SPEEDUP_COLUMNS = ("Kafka, synced", "Kafka, not synced")
 class Tools:
     """The paths of the programs, and the servers that start on first use and serve many runs."""
 
-    def __init__(self, programs, weed, scratch, nats=None, s2=None, load=None, kafka=None, go_load=None):
+    def __init__(self, programs, weed, scratch, nats=None, load=None, kafka=None, go_load=None):
         self.pyramid, self.weed, self.scratch = programs / "pyramid", weed, scratch
-        self.nats, self.s2, self.load = nats, s2, load
+        self.nats, self.load = nats, load
         self.kafka, self.go_load = kafka, go_load
         # The servers by name. The copies from `with_programs` share them.
         self.servers = {}
@@ -48,9 +48,7 @@ class Tools:
     def can_run(self, system):
         if issubclass(system, Kafka):
             return self.kafka is not None
-        if issubclass(system, Nats):
-            return self.nats is not None
-        return self.s2 is not None or not issubclass(system, S2)
+        return self.nats is not None or not issubclass(system, Nats)
 
     def store(self):
         if "store" not in self.servers:
@@ -150,8 +148,7 @@ def parse_arguments():
     parser.add_argument("--programs", type=path, required=True, help="the directory with `pyramid`")
     parser.add_argument("--weed", type=path, help="the program `weed` of SeaweedFS; required by rows 12 and 17")
     parser.add_argument("--nats", type=path, help="the program `nats-server`")
-    parser.add_argument("--s2", type=path, help="the program `server` of s2-lite")
-    parser.add_argument("--load", type=path, help="the program `pyramid-bench`; required by --nats and --s2")
+    parser.add_argument("--load", type=path, help="the program `pyramid-bench`; required by --nats")
     parser.add_argument("--kafka", type=path, help="the directory with the JAR files of Kafka")
     parser.add_argument("--go-load", type=path, help="the program `pyramid-bench-go`; required by --kafka and row 24")
     parser.add_argument("--baseline", type=path, action="append", default=[], metavar="DIR",
@@ -160,8 +157,8 @@ def parse_arguments():
     parser.add_argument("--json", type=Path, metavar="FILE", default="performance.json")
     parser.add_argument("rows", type=int, nargs="*", metavar="ROW", help="run only these rows")
     arguments = parser.parse_args()
-    if (arguments.nats or arguments.s2) and (arguments.baseline or not arguments.load):
-        parser.error("--nats and --s2 require --load and cannot be combined with --baseline")
+    if arguments.nats and (arguments.baseline or not arguments.load):
+        parser.error("--nats requires --load and cannot be combined with --baseline")
     if arguments.kafka and (arguments.baseline or not arguments.go_load):
         parser.error("--kafka requires --go-load and cannot be combined with --baseline")
     if not arguments.go_load and (not arguments.rows or 24 in arguments.rows):
@@ -175,7 +172,7 @@ def main():
     arguments = parse_arguments()
     baselines = arguments.baseline
     with tempfile.TemporaryDirectory() as scratch:
-        tools = Tools(arguments.programs, arguments.weed, scratch, arguments.nats, arguments.s2, arguments.load,
+        tools = Tools(arguments.programs, arguments.weed, scratch, arguments.nats, arguments.load,
                       arguments.kafka, arguments.go_load)
         results = {"commit": checkout_commit(), "machine": describe_machine(tools), "rows": []}
         print(results["machine"]["limits"])

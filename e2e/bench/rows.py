@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 from brokers import Kafka, KafkaDefault, KafkaReplicated, KafkaReplicatedDefault
-from systems import (S2, Nats, NatsAtomic, NatsDefault, NatsReplicated, NatsReplicatedAtomic, Pyramid,
+from systems import (Nats, NatsAtomic, NatsDefault, NatsReplicated, NatsReplicatedAtomic, Pyramid,
                      PyramidOnS3, PyramidOverHttp, PyramidReplicated, PyramidWithLargeLog,
-                     PyramidWithMemoryLimit, PyramidWithSmallLog, S2OnS3)
+                     PyramidWithMemoryLimit, PyramidWithSmallLog)
 
 # The duration of a load that measures latency, and of one that measures a rate.
 SECONDS, RATE_SECONDS = 2, 8
@@ -37,8 +37,7 @@ OVERLOAD_UNITS = {"quiet p99 alone": "ms", "quiet p99 under overload": "ms", QUI
                   "loud appends refused": ""}
 # The columns of the other systems. A row runs at most one system of each column.
 DURABLE_COLUMNS = {"Kafka, synced": (Kafka, KafkaReplicated),
-                   "NATS, synced": (Nats, NatsAtomic, NatsReplicated, NatsReplicatedAtomic),
-                   "s2-lite": (S2, S2OnS3)}
+                   "NATS, synced": (Nats, NatsAtomic, NatsReplicated, NatsReplicatedAtomic)}
 OTHER_COLUMNS = DURABLE_COLUMNS | {"Kafka, not synced": (KafkaDefault, KafkaReplicatedDefault),
                                    "NATS, not synced": (NatsDefault,)}
 
@@ -108,7 +107,7 @@ def append(number, producers, records, record_bytes, processor=False):
         appended = rate(report)[""] * report.get("seconds", RATE_SECONDS)
         return rate(unshipped or report) | {PROCESSOR: used / appended * 1e6}
     return Row(number, f"{producers} x {records} records of {record_bytes} B", {"": "/s", PROCESSOR: "µs"},
-               (Pyramid, synced, S2, NatsDefault), measure, ("", PROCESSOR) if processor else ("",))
+               (Pyramid, synced, NatsDefault), measure, ("", PROCESSOR) if processor else ("",))
 
 
 def one_append(system):
@@ -149,7 +148,7 @@ def push(per_second):
         return {name: report[name] for name in PERCENTILES}
     # NATS syncs each record and cannot keep up with a higher rate.
     synced = (Nats,) if per_second <= 1000 else ()
-    return Row(13, f"append to application at {per_second}/s", "ms", (Pyramid, *synced, S2, NatsDefault),
+    return Row(13, f"append to application at {per_second}/s", "ms", (Pyramid, *synced, NatsDefault),
                measure, PERCENTILES)
 
 
@@ -241,7 +240,7 @@ def replicated(number, row, nats=NatsReplicated):
                    systems=(PyramidReplicated, nats, KafkaReplicated, KafkaReplicatedDefault))
 
 
-ONE_APPEND = Row(1, "one append at a time", "ms", (Pyramid, Nats, S2, NatsDefault), one_append, PERCENTILES)
+ONE_APPEND = Row(1, "one append at a time", "ms", (Pyramid, Nats, NatsDefault), one_append, PERCENTILES)
 ROWS = [
     with_kafka(ONE_APPEND),
     replicated(2, ONE_APPEND),
@@ -252,15 +251,15 @@ ROWS = [
     append(9, 16, 1000, 100),
     append(10, 16, 100, 16384),
     replicated(11, append(8, 16, 1000, 1024), NatsReplicatedAtomic),
-    Row(12, "4 x 500 records, sustained to S3", "MB/s", (PyramidOnS3, S2OnS3), ingest),
+    Row(12, "4 x 500 records, sustained to S3", "MB/s", (PyramidOnS3,), ingest),
     with_kafka(push(1000)),
     push(20000),
     replicated(15, push(1000)),
-    read(16, "catch-up from the server", (Pyramid, NatsAtomic, S2), "from_writer"),
-    read(17, "catch-up from S3", (PyramidOnS3, S2OnS3), "from_chunks"),
-    Row(18, f"{STREAMS:,} streams", STREAMS_UNITS, (Pyramid, Nats, S2), many_streams, tuple(STREAMS_UNITS)),
-    Row(19, "kill -9 to the first append", "ms", (Pyramid, Nats, S2), first_append),
-    Row(20, "8 readers of 100 B records", "/s", (Pyramid, NatsAtomic, S2), fan_out),
+    read(16, "catch-up from the server", (Pyramid, NatsAtomic), "from_writer"),
+    read(17, "catch-up from S3", (PyramidOnS3,), "from_chunks"),
+    Row(18, f"{STREAMS:,} streams", STREAMS_UNITS, (Pyramid, Nats), many_streams, tuple(STREAMS_UNITS)),
+    Row(19, "kill -9 to the first append", "ms", (Pyramid, Nats), first_append),
+    Row(20, "8 readers of 100 B records", "/s", (Pyramid, NatsAtomic), fan_out),
     # No other system builds chunks.
     Row(21, "one append at a time", BESIDE_CHUNKS_UNITS, (PyramidWithLargeLog,), append_beside_chunks,
         tuple(BESIDE_CHUNKS_UNITS)),

@@ -265,26 +265,6 @@ class NatsDefault(Nats):
     sync = ""
 
 
-class S2(System):
-    """s2-lite on a local directory."""
-
-    name = "s2-lite"
-    environment = {}
-
-    def store(self):
-        (self.directory / "data").mkdir()
-        return ["--local-root", "data"]
-
-    def program(self):
-        port = free_port()
-        self.address = f"127.0.0.1:{port}"
-        arguments = [self.tools.s2, *self.store(), "--port", port, "--no-dashboard"]
-        return Program(arguments, "starting plain http server", self.directory, self.environment)
-
-    def client(self):
-        return [self.tools.load, "s2", self.address]
-
-
 class Store(Program):
     """SeaweedFS as an S3 server without authentication."""
 
@@ -334,7 +314,7 @@ class Store(Program):
 
 
 class PyramidOnS3(Pyramid):
-    """Pyramid with its chunks in a bucket. Unlike s2-lite, it acknowledges before the upload."""
+    """Pyramid with its chunks in a bucket. It acknowledges before the upload."""
 
     name = "Pyramid on S3"
 
@@ -347,18 +327,6 @@ class PyramidOnS3(Pyramid):
         self.options = ["--object-store", f"s3://{store.new_bucket()}", "--store-endpoint", store.url,
                         "--s3-region", "us-east-1", "--store-credentials", keys]
         return super().program()
-
-
-class S2OnS3(S2):
-    """s2-lite with all its data in a bucket."""
-
-    name = "s2-lite on S3"
-
-    def store(self):
-        store = self.tools.store()
-        self.environment = {"AWS_ENDPOINT_URL_S3": store.url, "AWS_REGION": "us-east-1",
-                            "AWS_ACCESS_KEY_ID": "unused", "AWS_SECRET_ACCESS_KEY": "unused"}
-        return ["--bucket", store.new_bucket()]
 
 
 def free_port():

@@ -4,7 +4,7 @@
 # makers, in the versions below and in the two Go modules beside this file:
 #
 #   etcd, CoreDNS, Prometheus  Go modules, because conda-forge has only old versions
-#   NATS, s2-lite, ts-proto    a Go module, a crate and an npm package, which conda-forge lacks
+#   NATS, ts-proto             a Go module and an npm package, which conda-forge lacks
 #   fake-gcs-server, Azurite   a Go module and an npm package, which conda-forge lacks
 #   Kafka                      Maven artifacts, which only `make bench` needs
 #   cargo-zigbuild, Zig        PyPI packages, which only cross builds need
@@ -20,7 +20,6 @@ FAKE_GCS_VERSION := 1.56.1
 KAFKA_VERSION := 4.4.0
 NATS_VERSION := 2.15.1
 PROMETHEUS_MODULE_VERSION := 0.316.0
-S2_VERSION := 0.43.4
 TS_PROTO_VERSION := 2.23.11
 SYFT_VERSION := 1.44.0
 ZIG_VERSION := 0.17.1
@@ -37,7 +36,6 @@ PYTHON := $(PYRAMID_TOOLS)/python-$(call checksum,$(REQUIREMENTS))
 KAFKA := $(PYRAMID_TOOLS)/kafka-$(KAFKA_VERSION)
 NATS_SERVER := $(PYRAMID_TOOLS)/nats-$(NATS_VERSION)/nats-server
 PROMETHEUS := $(PYRAMID_TOOLS)/prometheus-$(PROMETHEUS_MODULE_VERSION)
-S2_LITE := $(PYRAMID_TOOLS)/s2-lite-$(S2_VERSION)/bin/server
 TS_PROTO := $(PYRAMID_TOOLS)/ts-proto-$(TS_PROTO_VERSION)
 STORES := $(PYRAMID_TOOLS)/stores-$(call checksum,e2e/tools/stores.yml)
 AZURITE := $(PYRAMID_TOOLS)/azurite-$(AZURITE_VERSION)
@@ -139,9 +137,6 @@ $(PROMETHEUS):
 	CGO_ENABLED=0 GOBIN=$@.part go install $(GO_FLAGS) -tags remove_all_sd \
 		$(patsubst %,github.com/prometheus/prometheus/cmd/%@v$(PROMETHEUS_MODULE_VERSION),prometheus promtool)
 	mv $@.part $@
-
-$(S2_LITE):
-	$(CARGO) install s2-lite --version $(S2_VERSION) --locked --root $(@D:/bin=) --target-dir $(TARGET)/s2-lite
 
 $(TS_PROTO):
 	$(call require,npm,install Node.js from https://nodejs.org)
