@@ -189,19 +189,14 @@ cluster-test-ipv6: ## run some scenarios on an IPv6-only cluster
 
 ##@ Benchmarks (see e2e/bench/README.md)
 
-GO_LOAD = $(abspath $(TARGET))/bench/pyramid-bench-go
-MEASURE = e2e/bench/measure.py --programs $(DIST) --weed $(WEED) --go-load $(GO_LOAD) --json $(TARGET)/performance.json
+LOAD = $(abspath $(TARGET))/bench/pyramid-load
 
 # BASELINE names directories with other builds of `pyramid`, which then take the place of the other systems.
 bench: programs tools $(if $(BASELINE),,$(KAFKA) $(NATS_SERVER)) ## compare with Kafka and NATS JetStream, or with BASELINE=DIR; ROWS="1 4" selects rows
 	$(require_go)
-	CGO_ENABLED=0 go build -C e2e/bench/kafka $(GO_FLAGS) -o $(GO_LOAD) .
-ifdef BASELINE
-	$(MEASURE) $(BASELINE:%=--baseline %) $(ROWS)
-else
-	$(CARGO) build --release --locked --manifest-path e2e/bench/load/Cargo.toml --target-dir $(TARGET)/bench
-	$(MEASURE) --load $(TARGET)/bench/release/pyramid-bench --kafka $(KAFKA) --nats $(NATS_SERVER) $(ROWS)
-endif
+	CGO_ENABLED=0 go build -C e2e/bench/load $(GO_FLAGS) -o $(LOAD) .
+	e2e/bench/measure.py --programs $(DIST) --weed $(WEED) --load $(LOAD) --json $(TARGET)/performance.json \
+		$(or $(BASELINE:%=--baseline %),--kafka $(KAFKA) --nats $(NATS_SERVER)) $(ROWS)
 
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower
 	e2e/bench/failover.py --programs $(DIST)

@@ -92,7 +92,7 @@ class Kafka(System):
         if key not in self.tools.servers:
             cluster = self.tools.servers[key] = Brokers(self.tools.kafka, self.directory, self.brokers)
             cluster.start()
-            cluster.warm_up(self.tools.go_load)
+            cluster.warm_up(self.tools.load)
         self.server = self.tools.servers[key]
         self.server.send_signal(signal.SIGCONT)
         return self
@@ -104,7 +104,7 @@ class Kafka(System):
             self.server.send_signal(signal.SIGSTOP)
 
     def client(self):
-        return [self.tools.go_load, self.kind, ",".join(self.server.addresses)]
+        return [self.tools.load, self.kind, ",".join(self.server.addresses)]
 
 
 class KafkaDefault(Kafka):

@@ -32,10 +32,9 @@ SPEEDUP_COLUMNS = ("Kafka, synced", "Kafka, not synced")
 class Tools:
     """The paths of the programs, and the servers that start on first use and serve many runs."""
 
-    def __init__(self, programs, weed, scratch, nats=None, load=None, kafka=None, go_load=None):
+    def __init__(self, programs, weed, scratch, load=None, kafka=None, nats=None):
         self.pyramid, self.weed, self.scratch = programs / "pyramid", weed, scratch
-        self.nats, self.load = nats, load
-        self.kafka, self.go_load = kafka, go_load
+        self.load, self.kafka, self.nats = load, kafka, nats
         # The servers by name. The copies from `with_programs` share them.
         self.servers = {}
 
@@ -148,21 +147,18 @@ def parse_arguments():
     parser.add_argument("--programs", type=path, required=True, help="the directory with `pyramid`")
     parser.add_argument("--weed", type=path, help="the program `weed` of SeaweedFS; required by rows 12 and 17")
     parser.add_argument("--nats", type=path, help="the program `nats-server`")
-    parser.add_argument("--load", type=path, help="the program `pyramid-bench`; required by --nats")
     parser.add_argument("--kafka", type=path, help="the directory with the JAR files of Kafka")
-    parser.add_argument("--go-load", type=path, help="the program `pyramid-bench-go`; required by --kafka and row 24")
+    parser.add_argument("--load", type=path, help="the program `pyramid-load`; required by --kafka, --nats and row 24")
     parser.add_argument("--baseline", type=path, action="append", default=[], metavar="DIR",
                         help="compare with the `pyramid` in this directory instead of with other systems")
     parser.add_argument("--runs", type=int, default=RUNS, help="the number of runs per workload and system")
     parser.add_argument("--json", type=Path, metavar="FILE", default="performance.json")
     parser.add_argument("rows", type=int, nargs="*", metavar="ROW", help="run only these rows")
     arguments = parser.parse_args()
-    if arguments.nats and (arguments.baseline or not arguments.load):
-        parser.error("--nats requires --load and cannot be combined with --baseline")
-    if arguments.kafka and (arguments.baseline or not arguments.go_load):
-        parser.error("--kafka requires --go-load and cannot be combined with --baseline")
-    if not arguments.go_load and (not arguments.rows or 24 in arguments.rows):
-        parser.error("row 24 requires --go-load")
+    if (arguments.kafka or arguments.nats) and (arguments.baseline or not arguments.load):
+        parser.error("--kafka and --nats require --load and cannot be combined with --baseline")
+    if not arguments.load and (not arguments.rows or 24 in arguments.rows):
+        parser.error("row 24 requires --load")
     if not arguments.weed and (not arguments.rows or {12, 17} & set(arguments.rows)):
         parser.error("rows 12 and 17 require --weed")
     return arguments
@@ -172,8 +168,7 @@ def main():
     arguments = parse_arguments()
     baselines = arguments.baseline
     with tempfile.TemporaryDirectory() as scratch:
-        tools = Tools(arguments.programs, arguments.weed, scratch, arguments.nats, arguments.load,
-                      arguments.kafka, arguments.go_load)
+        tools = Tools(arguments.programs, arguments.weed, scratch, arguments.load, arguments.kafka, arguments.nats)
         results = {"commit": checkout_commit(), "machine": describe_machine(tools), "rows": []}
         print(results["machine"]["limits"])
         columns = [title for baseline in baselines for title in (baseline.name, "speedup")] or [

@@ -104,7 +104,7 @@ def append(number, producers, records, record_bytes, processor=False):
         start = system.processor_seconds()
         report = system.append(*system.until_shipped, **shape)
         used = system.processor_seconds() - start
-        appended = rate(report)[""] * report.get("seconds", RATE_SECONDS)
+        appended = rate(report)[""] * report["seconds"]
         return rate(unshipped or report) | {PROCESSOR: used / appended * 1e6}
     return Row(number, f"{producers} x {records} records of {record_bytes} B", {"": "/s", PROCESSOR: "µs"},
                (Pyramid, synced, NatsDefault), measure, ("", PROCESSOR) if processor else ("",))

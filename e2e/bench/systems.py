@@ -194,7 +194,7 @@ class PyramidOverHttp(Pyramid):
         return super().append(*flags, **shape)
 
     def client(self):
-        return [self.tools.go_load, "http", self.url]
+        return [self.tools.load, "http", self.url]
 
 
 class PyramidReplicated(Pyramid):

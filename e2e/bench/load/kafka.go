@@ -4,28 +4,32 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
-	"runtime"
 	"strconv"
-	"syscall"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-const (
-	// A new cluster refuses to create a topic until all its brokers have registered.
-	clusterTimeout = 60 * time.Second
-	retryInterval  = 50 * time.Millisecond
-	// The client must not split an append. 1,000 records of 1 KiB fit the default limit of a broker.
-	batchBytesMax = 2 << 20
-)
-
-var background = context.Background()
+// The client must not split an append. 1,000 records of 1 KiB fit the default limit of a broker.
+const batchBytesMax = 2 << 20
 
 type kafka struct {
 	brokers  []string
 	isSynced bool
+}
+
+func runKafka(brokers []string, isSynced bool, workload string, shape shape) (report, error) {
+	k := kafka{brokers: brokers, isSynced: isSynced}
+	switch workload {
+	case "append":
+		return k.measureAppends(shape)
+	case "push":
+		return k.measurePushes(shape)
+	case "delete":
+		return report{}, k.deleteTopics()
+	}
+	return nil, errUsage
 }
 
 // connect keeps the defaults of acks=all and idempotence. It turns off compression and lingering.
@@ -85,8 +89,8 @@ func (k kafka) deleteTopics() error {
 	return deleted.Error()
 }
 
-func (k kafka) measureAppends(shape shape, partitions int) (report, error) {
-	topic, err := k.createTopic(partitions)
+func (k kafka) measureAppends(shape shape) (report, error) {
+	topic, err := k.createTopic(shape.partitions)
 	if err != nil {
 		return nil, err
 	}
@@ -94,22 +98,24 @@ func (k kafka) measureAppends(shape shape, partitions int) (report, error) {
 	return measureAppends(shape, func(index int) (producer, error) {
 		// Manual flushing makes each append exactly one batch.
 		client, err := k.connect(kgo.ManualFlushing())
+		if err != nil {
+			return nil, err
+		}
 		records := make([]kgo.Record, shape.records)
-		return func(number int) error {
+		return connected(func(number int) error {
 			acknowledged, now := kgo.AbortingFirstErrPromise(client), time.Now()
 			for at, value := range appends[number%len(appends)] {
-				records[at] = kgo.Record{Topic: topic, Partition: int32(index % partitions), Value: value, Timestamp: now}
+				records[at] = kgo.Record{Topic: topic, Partition: int32(index % shape.partitions), Value: value, Timestamp: now}
 				client.Produce(background, &records[at], acknowledged.Promise())
 			}
 			if err := client.Flush(background); err != nil {
 				return err
 			}
 			return acknowledged.Err()
-		}, err
+		})
 	})
 }
 
-// measurePushes appends at a steady rate. Latency is measured from the time at which a record was due.
 func (k kafka) measurePushes(shape shape) (report, error) {
 	topic, err := k.createTopic(1)
 	if err != nil {
@@ -132,57 +138,11 @@ func (k kafka) measurePushes(shape shape) (report, error) {
 	if err := consumer.PollFetches(background).Err(); err != nil {
 		return nil, err
 	}
-
-	// The goroutine in sleepUntil occupies one of Go's processors.
-	runtime.GOMAXPROCS(runtime.GOMAXPROCS(0) + 1)
-	count, begin := shape.rate*shape.seconds, time.Now()
-	due := func(number int) time.Time {
-		return begin.Add(time.Duration(number) * time.Second / time.Duration(shape.rate))
+	send := func(done func(error)) {
+		producer.Produce(background, kgo.SliceRecord(record), func(_ *kgo.Record, err error) { done(err) })
 	}
-	ctx, fail := context.WithCancelCause(background)
-	defer fail(nil)
-	acknowledged := make([]time.Duration, count)
-	go func() {
-		for number := range count {
-			sleepUntil(due(number))
-			producer.Produce(background, kgo.SliceRecord(record), func(_ *kgo.Record, err error) {
-				acknowledged[number] = time.Since(due(number))
-				if err != nil {
-					fail(err)
-				}
-			})
-		}
-	}()
-	var pushed []time.Duration
-	for len(pushed) < count {
-		fetches, now := consumer.PollFetches(ctx), time.Now()
-		if err := fetches.Err(); err != nil {
-			fail(err)
-			return nil, context.Cause(ctx)
-		}
-		for range fetches.NumRecords() {
-			pushed = append(pushed, now.Sub(due(len(pushed))))
-		}
-	}
-	if err := producer.Flush(ctx); err != nil {
-		return nil, err
-	}
-	return report{"acknowledged_ms": latency(acknowledged), "pushed_ms": latency(pushed)}, nil
-}
-
-// sleepUntil uses a system call, because Go's timers can be a millisecond late.
-func sleepUntil(due time.Time) {
-	for wait := time.Until(due); wait > 0; wait = time.Until(due) {
-		syscall.Nanosleep(new(syscall.NsecToTimespec(wait.Nanoseconds())), nil)
-	}
-}
-
-func retry(attempt func() error) error {
-	deadline := time.Now().Add(clusterTimeout)
-	for {
-		if err := attempt(); err == nil || time.Now().After(deadline) {
-			return err
-		}
-		time.Sleep(retryInterval)
-	}
+	return measurePushes(shape, send, func(ctx context.Context) (int, error) {
+		fetches := consumer.PollFetches(ctx)
+		return fetches.NumRecords(), fetches.Err()
+	})
 }

@@ -21,7 +21,7 @@ func httpProducers(url string, shape shape) func(int) (producer, error) {
 	return func(int) (producer, error) {
 		// The buffer holds a whole request, which is then sent with one system call.
 		client := &http.Client{Transport: &http.Transport{WriteBufferSize: len(bodies[0]) + 4096}}
-		return func(number int) error { return post(client, url, bodies[number%len(bodies)]) }, nil
+		return connected(func(number int) error { return post(client, url, bodies[number%len(bodies)]) })
 	}
 }
 
