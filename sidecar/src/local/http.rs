@@ -15,9 +15,9 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody as _};
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, Request, State};
-use axum::http::header::{HOST, IF_MATCH};
+use axum::http::header::{CONNECTION, HOST, IF_MATCH};
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, Version};
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::{get, post};
@@ -31,7 +31,7 @@ use pyramid_runtime::net;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Code;
 
@@ -77,7 +77,24 @@ pub(super) fn router(service: LocalService, hosts: Vec<String>) -> Router {
         .fallback(no_path)
         .method_not_allowed_fallback(no_method)
         .layer(middleware::from_fn_with_state(Arc::from(hosts), refuse_forgery))
+        .layer(middleware::from_fn(close_after_unread_body))
         .with_state(HttpApi { service, bodies: Arc::new(Semaphore::new(BODIES_BYTES_MAX)) })
+}
+
+/// Adds `Connection: close` to a response that is sent before the end of the request's body. The
+/// server may have to close such a connection, and a client that reused it would not know the outcome
+/// of its next append.
+async fn close_after_unread_body(request: Request, next: Next) -> Response {
+    if request.version() >= Version::HTTP_2 || request.body().is_end_stream() {
+        return next.run(request).await;
+    }
+    let (set_read, mut read) = oneshot::channel();
+    let at_end = async { set_read.send(()).ok().and(None) };
+    let mut response = next.run(request.map(|body| Body::new(body.with_trailers(at_end)))).await;
+    if read.try_recv().is_err() {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }
 
 async fn refuse_forgery(

@@ -236,10 +236,38 @@ async fn idle_connection_stays_open_for_a_day() {
     let request = "HEAD / HTTP/1.1\r\nHost: localhost\r\nPyramid-Version: 1\r\n\r\n";
     let mut connection = connect(pusher.local).await;
     assert_eq!(status_line(&mut connection, request).await, "HTTP/1.1 404");
-    let mut headers = Vec::new();
-    while !headers.ends_with(b"\r\n\r\n") {
-        headers.push(connection.read_u8().await.unwrap());
-    }
+    rest_of_head(&mut connection).await;
     advance(Duration::from_secs(24 * 3600)).await;
     assert_eq!(status_line(&mut connection, request).await, "HTTP/1.1 404");
+}
+
+/// Reads what follows the status code, up to the body.
+async fn rest_of_head(connection: &mut BoxIo) -> String {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(connection.read_u8().await.unwrap());
+    }
+    String::from_utf8(head).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusal_before_the_body_announces_the_close() {
+    let (_writer, _application, pusher) = start_all().await;
+    let append = "POST /v1/streams/a/records HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n";
+    let cases = [
+        ("\r\n", "HTTP/1.1 403", true),
+        ("Pyramid-Version: 1\r\nIf-Match: *\r\n\r\n", "HTTP/1.1 400", true),
+        (
+            "Pyramid-Version: 1\r\nContent-Type: application/x-ndjson\r\n\r\n{",
+            "HTTP/1.1 400",
+            false,
+        ),
+        ("Pyramid-Version: 1\r\n\r\nx", "HTTP/1.1 200", false),
+    ];
+    for (rest, status, closes) in cases {
+        let mut connection = connect(pusher.local).await;
+        assert_eq!(status_line(&mut connection, &format!("{append}{rest}")).await, status);
+        let head = rest_of_head(&mut connection).await;
+        assert_eq!(head.contains("connection: close"), closes, "{rest}: {head}");
+    }
 }

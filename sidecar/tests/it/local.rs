@@ -13,7 +13,7 @@ use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, PushState, Reason, Refusal};
 use pyramid_pusher::Error;
-use pyramid_runtime::net::{TcpConnect, channel};
+use pyramid_runtime::net::channel;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
