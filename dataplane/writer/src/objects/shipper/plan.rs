@@ -114,7 +114,7 @@ mod tests {
     use pyramid_state::fixture::{ORDERS, TestLog, commit, id, key_stored, op, seal};
 
     use super::*;
-    use crate::objects::settings::TEST_SETTINGS;
+    use crate::objects::settings::{CHUNK_BYTES_MAX, TEST_SETTINGS};
 
     fn unsealed_tail(len_bytes: u64) -> UnsealedTail {
         UnsealedTail { base: Offset::new(5), next: Offset::new(25), len_bytes, oldest_ms: 1_000 }
