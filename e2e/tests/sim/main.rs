@@ -11,6 +11,7 @@ mod simulation;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 use std::thread;
@@ -31,9 +32,6 @@ const REPLICATED_SEEDS: u64 = 16;
 
 /// The totals so far are printed after this many seeds.
 const PROGRESS_SEEDS: u64 = 50;
-
-/// The number of seeds that run concurrently.
-const THREADS: usize = 2;
 
 /// The default number of seeds with a lost volume.
 const VOLUME_LOSS_SEEDS: u64 = 6;
@@ -118,7 +116,7 @@ fn run_seeds(seeds_default: u64, replicas_of: impl Fn(u64) -> u64 + Sync) -> Run
         }
     };
     thread::scope(|scope| {
-        for _ in 0..THREADS {
+        for _ in 0..thread::available_parallelism().unwrap().get() {
             scope.spawn(|| {
                 let claimed = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
                 claimed.take_while(|seed| *seed < from + seeds).for_each(run_seed);
@@ -271,8 +269,21 @@ fn cold_stream_does_not_block_snapshots() {
     assert!(used < 70, "{used} % of the WAL budget was used before a snapshot was published");
 }
 
+/// h2 forgets a reset stream after one second of real time, and then responds to its late frames.
+/// That can reorder simultaneous events, so this test runs itself with the real clock stopped.
 #[test]
 fn same_seed_gives_the_same_trace() {
+    if std::env::var_os("FAKETIME").is_none() {
+        let output = Command::new("faketime")
+            .args(["-m", "-f", "2027-01-01 00:00:00"])
+            .arg(std::env::current_exe().unwrap())
+            .args(["--exact", "same_seed_gives_the_same_trace", "--test-threads=1"])
+            .output()
+            .expect("faketime is installed (on Debian: apt-get install faketime)");
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains("test result: ok. 1 passed"), "{printed}{:?}", output.status);
+        return;
+    }
     let [one, other, _] = [(1, 1), (2, 1), (3, 3)].map(|(seed, replicas)| {
         let [first, second] = [(); 2].map(|()| simulate(seed, replicas).unwrap().trace);
         let differs = first.history.iter().zip(&second.history).find(|(a, b)| a != b);
