@@ -7,7 +7,7 @@ root=$(cd "$(dirname "$0")/.." && pwd)
 
 # The fingerprint covers the arguments, the settings, the size and time of the binaries, and the
 # content of the files that a test may read. Only the repository tests read all Rust sources and
-# Markdown pages. Another test reads only the pages whose paths, `../docs/NAME.md`, are in its binary.
+# Markdown pages. Another test reads only the pages whose relative paths are in its binary.
 state() {
     printf '%s\n' "$@"
     env | grep '^PYRAMID_' | sort || true

@@ -1,6 +1,6 @@
 - op: add
   path: /pod/metadata/annotations/traffic.sidecar.istio.io~1excludeInboundPorts
-  value: "[::]:7411"
+  value: "7411"
 - op: remove
   path: /pod/metadata/labels/app
 - op: add

@@ -1,6 +1,6 @@
 - op: add
   path: /pod/metadata/annotations/traffic.sidecar.istio.io~1excludeInboundPorts
-  value: "[::]:7411"
+  value: "7411"
 - op: add
   path: /pod/spec/initContainers/istio-init
   value:
