@@ -61,7 +61,11 @@ pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 pub const OPS_MAX: usize = 4096;
 
 const HEADER_LEN: usize = 8;
+
+/// The number of bytes of a batch before its first op.
 pub const BATCH_HEADER_LEN: usize = 48;
+
+/// The number of bytes of one op.
 pub const OP_LEN: usize = 64;
 
 const KIND_BATCH: u16 = 1;
@@ -246,6 +250,11 @@ impl Op {
         slice(data, self.data_pos, self.data_len)
     }
 
+    /// Decodes the [`OP_LEN`] bytes of one op.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Malformed`] if the row is short, or is not what [`Self::encode`] writes.
     pub fn decode(mut row: &[u8]) -> Result<Self, Error> {
         let row = &mut row;
         let stream_id = StreamId::new(u64_le(row)?).ok_or(malformed("stream id out of range"))?;
@@ -289,6 +298,7 @@ impl Op {
         Ok(op)
     }
 
+    /// Appends the [`OP_LEN`] bytes of this op.
     pub fn encode(&self, bytes: &mut impl BufMut) {
         bytes.put_u64_le(self.stream_id.get());
         bytes.put_u32_le(self.stream_revision);

@@ -24,6 +24,10 @@ pub fn field_header(number: u32, len: usize) -> Vec<u8> {
 }
 
 /// Returns the encoded messages in the field `number`, and the encoding of all other fields.
+///
+/// # Errors
+///
+/// Fails if `message` is not valid protobuf.
 pub fn split_field(mut message: &[u8], number: u32) -> Result<(Vec<&[u8]>, Vec<u8>), DecodeError> {
     let (mut values, mut others) = (Vec::new(), Vec::new());
     while !message.is_empty() {
@@ -64,6 +68,10 @@ pub(super) fn read_field(message: &mut impl Read) -> io::Result<Option<Vec<u8>>>
 }
 
 /// Reads a varint, and appends its encoding to `bytes`.
+///
+/// # Errors
+///
+/// Fails if the read fails, or if the varint is cut off or invalid.
 pub fn read_varint(message: &mut impl Read, bytes: &mut Vec<u8>) -> io::Result<u64> {
     let (start, mut byte) = (bytes.len(), [0x80]);
     while byte[0] >= 0x80 && bytes.len() - start < 10 {

@@ -79,6 +79,10 @@ impl State {
     }
 
     /// Works like [`Self::decode`], but ignores unknown fields.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the image is not valid protobuf, or describes an inconsistent State.
     pub fn decode_known_fields(image: &[u8]) -> Result<Self> {
         let malformed =
             |error| invalid(format!("the image is not a valid protobuf message: {error}"));
@@ -90,6 +94,9 @@ impl State {
     }
 
     /// Validates an image field by field, and returns its State without streams and subscriptions.
+    ///
+    /// # Errors
+    ///
     /// An invalid image yields [`io::ErrorKind::InvalidData`] or [`io::ErrorKind::UnexpectedEof`].
     pub fn summarize(image: &mut impl io::Read) -> io::Result<Self> {
         let invalid_data = |error| io::Error::new(io::ErrorKind::InvalidData, error);

@@ -103,7 +103,12 @@ impl State {
         Ok(ControlOutcome::Trimmed { first })
     }
 
-    /// The proposer ensures that the new references lead to the same records.
+    /// Replaces references to chunks with merged chunks or with a page. The proposer ensures that the
+    /// new references lead to the same records. Besides [`State::apply`], only a recovery calls this.
+    ///
+    /// # Errors
+    ///
+    /// Refuses the command, and changes nothing, if it does not match the stream's current index.
     pub fn chunks_replaced(&mut self, at: LogId, command: &stored::ChunksReplaced) -> Result {
         let (stream, running_ms) = (self.existing_stream(command.stream_id)?, self.running_ms);
         let pages = command.page.as_slice();

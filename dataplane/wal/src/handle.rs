@@ -482,6 +482,10 @@ impl Wal {
     }
 
     /// Waits until a read finds a damaged block, and returns its LSN. The log keeps running.
+    ///
+    /// # Panics
+    ///
+    /// Never panics, because this handle keeps the sender alive.
     pub async fn damaged(&self) -> u64 {
         let mut damaged = self.log.damaged_lsn.subscribe();
         let found = damaged.wait_for(Option::is_some).await;

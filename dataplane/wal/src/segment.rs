@@ -238,6 +238,10 @@ fn fill(
 }
 
 /// Returns whether the log contains more than its first block.
+///
+/// # Errors
+///
+/// Fails if the first segment cannot be read.
 pub fn is_used(disk: &dyn Disk, names: &[String]) -> io::Result<bool> {
     for name in names {
         match WalFileName::parse(name) {
