@@ -2,7 +2,7 @@
 //!
 //! The crates `aes`, `cbc` and `zeroize` are generic, so their code is compiled as part of the
 //! calling crate, and it is fifty times slower without optimisation. This crate is kept small so
-//! that debug builds can optimise it on its own; see `[profile.dev.package.pyramid-cipher]`.
+//! that debug builds can optimise it on its own; see `[profile.dev.package]`.
 
 use aes::Aes256;
 use aes::cipher::block_padding::Pkcs7;
