@@ -22,8 +22,8 @@ include e2e/release/release.mk
 
 .DEFAULT_GOAL := help
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
-	examples examples-all generate test sim torture fuzz canaries monitoring-test stores-test \
-	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
+	examples examples-all generate test test-crates test-servers sim torture fuzz canaries \
+	monitoring-test stores-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
 	bench bench-failover bench-history bench-soak bench-operator
 
 help:
@@ -135,10 +135,22 @@ generate: tools $(TS_PROTO) ## generate code with protoc and with buf for Python
 
 ##@ Tests (see docs/testing.md for what each needs)
 
+TEST := $(CARGO) test --workspace --locked --no-fail-fast
+
+# The suites that mostly wait for servers run beside those that only compute. The CLI's tests and the
+# crash tests need real time and much CPU, so they run alone.
 test: build examples generate api-tools ## run every suite that needs no cluster
-	$(CARGO) test --workspace --locked --tests --no-fail-fast
-	$(CARGO) test --workspace --locked --doc
+	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync test-crates test-servers
+	$(TEST) --test command -- --test-threads=4
+	$(TEST) --test process -- --test-threads=3
+
+test-crates:
+	$(TEST) --lib --bins --test it --test repo --test sim
+	$(TEST) --doc
 	$(CARGO) test --locked -p pyramid-storage --no-default-features --lib object_store::settings
+
+test-servers:
+	$(TEST) --test api --test s3 -- --test-threads=6
 
 # With SEEDS=1 the logs of all components are printed, and the long idle simulations are skipped.
 # Each seed runs with one replica and with several, unless REPLICAS is 1, 3 or 5.
