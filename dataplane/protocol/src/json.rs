@@ -15,6 +15,12 @@ use serde::{Deserialize, Serialize};
 use crate::pb::v1 as pb;
 use crate::{Batch, Offset, Position, PositionToken, Records, batch, records};
 
+/// The HTTP header that every request to the pusher needs, and that every push has.
+pub const VERSION_HEADER: &str = "pyramid-version";
+
+/// The value of [`VERSION_HEADER`].
+pub const VERSION: &str = "1";
+
 /// A record. Its offset, time and position are optional on input.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -16,14 +16,13 @@ use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pyramid_protocol::PositionToken;
-use pyramid_protocol::json::JsonPush;
+use pyramid_protocol::json::{JsonPush, VERSION, VERSION_HEADER};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::{Connect, Connection};
 use serde::Deserialize;
 
 use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, Target, root_cause};
-use crate::local::http::{VERSION, VERSION_HEADER};
 use crate::negotiation::truncate_reason;
 
 /// The rest of a longer response is not read.

@@ -24,6 +24,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use http_body_util::BodyExt;
 use pyramid_protocol::PositionToken;
+use pyramid_protocol::json::{VERSION, VERSION_HEADER};
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::local_server::Local;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
@@ -37,10 +38,6 @@ use tonic::Code;
 
 use self::problem::Problem;
 use super::{AppendSessions, LocalService};
-
-/// The header that every request needs, and that every push has.
-pub(crate) const VERSION_HEADER: &str = "pyramid-version";
-pub(crate) const VERSION: &str = "1";
 
 /// The total size of the names and values of the headers of a request, as for gRPC.
 const HEADERS_BYTES_MAX: usize = 16 << 10;
