@@ -142,7 +142,8 @@ async fn copy_of_running_writer_is_refused_and_deletes_nothing() {
 async fn refused_copy_stays_refused_after_original_stops() {
     for (is_killed, refusal) in [(false, superseded_failure()), (true, in_use_failure())] {
         let (mut machine, writer) = with_shipped_record(TASKS).await;
-        let copy = machine.copy();
+        let mut copy = machine.copy();
+        copy.tasks = Task::ALL;
         assert_eq!(failure(try_start(&copy).await), in_use_failure());
         if is_killed {
             machine.kill(writer).await;
@@ -392,7 +393,8 @@ async fn copy_with_its_own_bucket_starts_with_takeover() {
 #[tokio::test(start_paused = true)]
 async fn new_volume_does_not_adopt_objects_of_missing_volume() {
     let store = Arc::new(MemoryStore::new());
-    let (first, second) = (Machine::with_store(TASKS, &store), Machine::with_store(TASKS, &store));
+    let first = Machine::with_store(TASKS, &store);
+    let second = Machine::with_store(Task::ALL, &store);
     let mut writer = bootstrap_with_record(&first).await;
     writer.seal("a").await;
     let objects = store.objects();
@@ -435,7 +437,7 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
         writer.stop().await;
     }
     let objects = machine.store.objects();
-    machine.disk = backup;
+    (machine.disk, machine.tasks) = (backup, Task::ALL);
     let (code, text) = failure(try_start(&machine).await);
     let prefix = format!(
         "use the object store: the volume was rolled back: the object store holds {key}, which is \
