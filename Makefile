@@ -140,9 +140,11 @@ TEST := $(CARGO) test --workspace --locked --no-fail-fast
 # The suites that mostly wait for servers run beside those that only compute. The CLI's tests and the
 # crash tests need real time and much CPU, so they run alone.
 test: build examples generate api-tools ## run every suite that needs no cluster
-	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync test-crates test-servers
-	$(TEST) --test command -- --test-threads=4
-	$(TEST) --test process -- --test-threads=3
+	code=0; \
+	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync test-crates test-servers || code=1; \
+	$(TEST) --test command -- --test-threads=4 || code=1; \
+	$(TEST) --test process -- --test-threads=3 || code=1; \
+	exit $$code
 
 test-crates:
 	$(TEST) --lib --bins --test it --test repo --test sim

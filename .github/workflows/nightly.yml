@@ -67,6 +67,9 @@ jobs:
         with:
           path: .tools
           key: tools-${{ matrix.id }}-${{ hashFiles('e2e/tools/**', 'docs/examples/*/requirements.txt') }}
+      - name: Install faketime
+        if: matrix.id == 'sim'
+        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends faketime
       - name: Install PostgreSQL
         if: matrix.id == 'torture'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends postgresql
