@@ -73,7 +73,7 @@ pub(crate) struct WorkQueues {
     pub(crate) namespaces: Arc<WorkQueue<PartialObjectMeta<Namespace>>>,
 }
 
-/// The set of deleted objects that the statistics controller has not cleaned up yet.
+/// The set of deleted objects that the orphan controller has not cleaned up yet.
 #[derive(Default)]
 pub(crate) struct DeletedObjects {
     names: Mutex<BTreeSet<ObjectKey>>,

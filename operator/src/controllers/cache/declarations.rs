@@ -27,7 +27,7 @@ use crate::writer_client::{self, AdminError, OBJECTS_MAX};
 /// How long a failed listing is cached, so that the objects of an unresponsive Writer do not delay
 /// those of other Writers. The next successful listing clears the failure.
 pub(crate) const FAILURE_CACHE_TTL: Duration = Duration::from_secs(30);
-/// How long a reconciliation waits for the first listing. The statistics controller completes
+/// How long a reconciliation waits for the first listing. The poll controller completes
 /// listings that take longer.
 const FIRST_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after a pass over all objects, for each object. It is 50 s for 100,000 objects.

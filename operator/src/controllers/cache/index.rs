@@ -11,7 +11,7 @@ use tokio::sync::SetOnce;
 
 type CachedStream = Arc<DeserializeGuard<Stream>>;
 /// The namespace and name of a Stream.
-type StreamKey = (String, String);
+type NamespacedName = (String, String);
 
 /// The access lists of an undecodable Stream are unknown, so it is shared with this placeholder for
 /// all namespaces.
@@ -29,7 +29,7 @@ struct IndexState {
     /// The Streams by namespace and name.
     owned: HashMap<String, HashMap<String, CachedStream>>,
     /// Each pair is a namespace and a Stream from elsewhere whose access lists name it.
-    shared: BTreeSet<(String, Arc<StreamKey>)>,
+    shared: BTreeSet<(String, Arc<NamespacedName>)>,
 }
 
 impl StreamIndex {
@@ -39,7 +39,7 @@ impl StreamIndex {
     }
 
     /// Replaces all Streams in one step, and returns the keys of those that no longer exist.
-    pub(super) fn replace(&self, streams: Vec<CachedStream>) -> Vec<StreamKey> {
+    pub(super) fn replace(&self, streams: Vec<CachedStream>) -> Vec<NamespacedName> {
         let mut after = IndexState::default();
         for stream in streams {
             after.insert(stream);
@@ -84,7 +84,7 @@ impl StreamIndex {
 }
 
 impl IndexState {
-    fn get(&self, (namespace, name): &StreamKey) -> Option<&CachedStream> {
+    fn get(&self, (namespace, name): &NamespacedName) -> Option<&CachedStream> {
         self.owned.get(namespace)?.get(name)
     }
 
@@ -97,7 +97,7 @@ impl IndexState {
         before
     }
 
-    fn remove(&mut self, key: &Arc<StreamKey>) -> Option<CachedStream> {
+    fn remove(&mut self, key: &Arc<NamespacedName>) -> Option<CachedStream> {
         let (namespace, name) = &**key;
         let streams = self.owned.get_mut(namespace)?;
         let stream = streams.remove(name)?;
@@ -111,7 +111,7 @@ impl IndexState {
     }
 }
 
-fn key(stream: &DeserializeGuard<Stream>) -> StreamKey {
+fn key(stream: &DeserializeGuard<Stream>) -> NamespacedName {
     (stream.namespace().unwrap_or_default(), stream.name_any())
 }
 
