@@ -342,12 +342,13 @@ impl WalCore {
             output.write = Some(write);
             return output;
         }
+        let left_bytes = self.tail.end - self.tail.position;
         if self.retry.is_some() {
-            output.file_operation = self.files.make_space(&self.config, now);
+            output.file_operation = self.files.make_space(left_bytes, &self.config, now);
             output.stopped = self.is_stopping && !self.files.is_working();
         } else if !self.is_stopping || self.queued_frames > 0 {
             // During shutdown, do not create spares that only later appends would need.
-            output.file_operation = self.files.next_work(&self.config, now);
+            output.file_operation = self.files.next_work(left_bytes, &self.config, now);
         }
         let idle_at = self.idle_at.filter(|_| self.in_flight.is_none());
         let retry_at = self.retry.as_ref().map(|(at, _)| *at);
@@ -921,7 +922,7 @@ mod tests {
             (101 * MS, FileOperationResult::Ready),
             (101 * MS, FileOperationResult::Ready),
         ] {
-            let work = files.next_work(&config(), now);
+            let work = files.next_work(0, &config(), now);
             retired.push(work.and_then(|work| work.kind.segment()));
             if let Some(work) = work {
                 files.complete_work(work.number, result, now).unwrap();

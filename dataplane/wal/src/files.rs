@@ -20,6 +20,10 @@ const SPARES_DIVISOR: u64 = 8;
 /// The segment size divided by this number is reserved from appends while no spare exists.
 const RESERVE_DIVISOR: u64 = 16;
 
+/// The segment size divided by this number is the part of the reserve that only votes and purge
+/// marks may use. A replica cannot start without it.
+const STARTUP_DIVISOR: u64 = 4 * RESERVE_DIVISOR;
+
 /// An active segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
@@ -206,13 +210,22 @@ impl SegmentFiles {
         }
     }
 
-    /// Starts and returns the next file operation, if one is needed.
-    pub(super) fn next_work(&mut self, config: &Config, now: Duration) -> Option<FileOperation> {
+    /// Starts and returns the next file operation, if one is needed. `left_bytes` is the free space
+    /// in the newest segment.
+    pub(super) fn next_work(
+        &mut self,
+        left_bytes: u64,
+        config: &Config,
+        now: Duration,
+    ) -> Option<FileOperation> {
         if self.in_progress.is_some() {
             return None;
         }
+        // While a spare exists, entries may fill the newest segment to its end.
+        let can_start = self.ready.len() > 1 || left_bytes >= config.segment_bytes / STARTUP_DIVISOR;
         if self.is_releasing
             && !self.has_released
+            && can_start
             && let Some(work) = self.discard_spare()
         {
             return Some(work);
@@ -275,7 +288,7 @@ impl SegmentFiles {
     }
 
     /// Schedules the removal of a spare because another file on the volume needs space. The spare
-    /// is not replaced for a while.
+    /// is not replaced for a while. The last spare is kept if the next startup would need it.
     pub(super) fn release_space(&mut self, now: Duration) {
         self.is_releasing = true;
         self.has_released = false;
@@ -291,8 +304,13 @@ impl SegmentFiles {
 
     /// Frees a file, or if necessary a spare, for a write that found the disk full. Until that
     /// write succeeds, no entry that frees space can be written.
-    pub(super) fn make_space(&mut self, config: &Config, now: Duration) -> Option<FileOperation> {
-        let work = self.next_work(config, now);
+    pub(super) fn make_space(
+        &mut self,
+        left_bytes: u64,
+        config: &Config,
+        now: Duration,
+    ) -> Option<FileOperation> {
+        let work = self.next_work(left_bytes, config, now);
         if self.in_progress.is_none() { self.discard_spare() } else { work }
     }
 

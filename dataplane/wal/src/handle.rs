@@ -449,7 +449,8 @@ impl Wal {
     }
 
     /// Removes a spare because another file on the volume needs space. For several seconds, no new
-    /// spare is created and appends are refused. Returns whether space may have been freed.
+    /// spare is created and appends are refused. The last spare is kept if the newest segment has no
+    /// room for the votes of the next startup. Returns whether space may have been freed.
     pub async fn release_space(&self) -> bool {
         let (reply, released) = oneshot::channel();
         {

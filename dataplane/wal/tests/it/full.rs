@@ -62,6 +62,12 @@ impl TestWal {
         self.driver.turn(Duration::from_millis(ms))
     }
 
+    fn release_space(&mut self) -> bool {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let turn = async { self.driver.turn(Duration::from_millis(1)) };
+        runtime.block_on(async { tokio::join!(self.wal.release_space(), turn).0 })
+    }
+
     fn counts(&self) -> (u64, u64) {
         (self.flushed.load(Ordering::Relaxed), self.failed.load(Ordering::Relaxed))
     }
@@ -352,24 +358,41 @@ fn log_files_stay_within_budget() {
     assert!(!log.wal.usage().refuses_appends());
 }
 
+fn spares(disk: &SimDisk) -> usize {
+    disk.list("wal").unwrap().iter().filter(|name| name.starts_with("spare")).count()
+}
+
+#[test]
+fn last_spare_is_kept_for_the_next_startup() {
+    // A startup needs 16 KiB of this segment, and each small entry takes a block of 4 KiB.
+    let config = Config { segment_bytes: 1 << 20, spares_min: 2, ..Config::new(8 << 20, 4 << 10) };
+    let config = Config { block_bytes_max: 6 << 10, entry_bytes_max: 10 << 10, ..config };
+    for (left_bytes, spares_kept) in [(16 << 10, 0), (12 << 10, 1), (0, 1)] {
+        let disk = SimDisk::new();
+        pyramid_wal::create(&disk, &config, &IDENTITY).unwrap();
+        let mut log = TestWal::open(&disk, config);
+        for index in 1.. {
+            let entry = LogEntry { id: LogId { term: 1, index }, payload: Bytes::new() };
+            log.wal.append(vec![entry], Box::new(|result| result.unwrap())).unwrap();
+            log.turn_at(0);
+            if log.wal.flushed_lsn() == config.segment_bytes - left_bytes {
+                break;
+            }
+        }
+        while log.release_space() {}
+        assert_eq!(spares(&disk), spares_kept, "{left_bytes} bytes left");
+    }
+}
+
 #[test]
 fn released_spare_is_recreated_later() {
     let config = Config { spares_min: 2, ..config() };
     let disk = new_disk();
     let mut log = TestWal::open(&disk, config);
     log.turn_at(0);
-    let spares = |disk: &SimDisk| {
-        let names = disk.list("wal").unwrap();
-        names.iter().filter(|name| name.starts_with("spare")).count()
-    };
     assert_eq!(spares(&disk), 2);
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     for (left, has_given) in [(1, true), (0, true), (0, false)] {
-        let driver = &mut log.driver;
-        let given = runtime.block_on(async {
-            let turn = async { driver.turn(Duration::from_millis(1)) };
-            tokio::join!(log.wal.release_space(), turn).0
-        });
+        let given = log.release_space();
         assert_eq!((spares(&disk), given), (left, has_given));
         assert!(log.wal.usage().refuses_appends());
     }
