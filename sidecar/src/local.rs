@@ -3,7 +3,9 @@
 //! It listens on loopback only and needs no token, because the pod is the security boundary. The
 //! same port serves gRPC and [`http`].
 
+mod grpc_read;
 pub(crate) mod http;
+pub(crate) mod read;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::{Pin, pin};
@@ -13,21 +15,18 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::Version;
 use axum::http::header::CONTENT_TYPE;
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, StreamExt, TryFutureExt as _, stream};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use pyramid_client::read::{self, ReadEvent};
-use pyramid_client::{AppendSession, ByteBudget, Reader, append};
+use pyramid_client::{AppendSession, append};
+use pyramid_protocol::Position;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::LOCAL_DESCRIPTORS;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::local_server::{Local, LocalServer};
-use pyramid_protocol::pb::v1::read_request::Start;
-use pyramid_protocol::pb::v1::read_response::Item as PbItem;
 use pyramid_protocol::pb::v1::writer_server::{Writer, WriterServer};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
 use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -37,6 +36,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_health::server::health_reporter;
 use tower::ServiceExt as _;
 
+use self::read::ReadResources;
 use crate::graceful_stop::GracefulStop;
 use crate::routes::{Routes, Upstream};
 use crate::status::{PushStatus as StreamStatus, StatusBoard};
@@ -45,17 +45,12 @@ use crate::status::{PushStatus as StreamStatus, StatusBoard};
 const WAIT_APPLIED_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The time that in-flight calls get to finish at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time without progress after which a read fails. Appends are retried for as long.
-const READ_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same for a read with `follow`, whose caller expects to wait.
-const FOLLOW_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The implementation of the `Local` service.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalService {
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
-    /// The memory budget shared by all local reads.
-    pub(crate) memory: ByteBudget,
+    pub(crate) reads: ReadResources,
     pub(crate) board: StatusBoard,
     pub(crate) graceful_stop: GracefulStop,
 }
@@ -125,7 +120,10 @@ async fn serve_connection(
         let content_type = request.headers().get(CONTENT_TYPE);
         let is_grpc = request.version() == Version::HTTP_2
             && content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
-        if is_grpc { &grpc } else { &http }.clone().oneshot(request)
+        if is_grpc { &grpc } else { &http }
+            .clone()
+            .oneshot(request)
+            .map_ok(grpc_read::with_read_body)
     });
     let server = net::http_server();
     let mut serving = pin!(server.serve_connection(TokioIo::new(connection), service));
@@ -193,12 +191,7 @@ impl Local for LocalService {
         &self,
         request: Request<pb::ReadRequest>,
     ) -> Result<Response<Self::ReadStream>, Status> {
-        let mut request = request.into_inner();
-        let (name, upstream) = self.route(&request.stream)?;
-        request.stream = name;
-        let options = self.read_options(request, &upstream)?;
-        let reader = Reader::new(upstream.client.clone(), options);
-        Ok(Response::new(Box::pin(read_responses(reader))))
+        Ok(grpc_read::respond(self, request.into_inner())?)
     }
 
     async fn wait_applied(
@@ -243,53 +236,6 @@ impl Local for LocalService {
 }
 
 impl LocalService {
-    fn read_options(
-        &self,
-        request: pb::ReadRequest,
-        upstream: &Upstream,
-    ) -> Result<read::Options, Status> {
-        let pb::ReadRequest {
-            stream,
-            stream_id,
-            epoch,
-            start,
-            follow,
-            // The application has neither a fetcher nor permissions on the object store.
-            want_locations: _,
-            max_records,
-            max_bytes,
-            min_next_offset,
-        } = request;
-        let stream: StreamName =
-            stream.parse().map_err(|error: pyramid_protocol::stream_name::Error| {
-                invalid_argument(&error.to_string())
-            })?;
-        let start = match start {
-            Some(Start::Offset(offset)) => read::Start::Offset(Offset::new(offset)),
-            Some(Start::TimeMs(time_ms)) => read::Start::TimeMs(time_ms),
-            Some(Start::LastRecords(records)) => read::Start::LastRecords(records),
-            // Start at the oldest retained record, as the Writer does.
-            None => read::Start::LastRecords(u64::MAX),
-        };
-        let stream_id = match stream_id.map(StreamId::new) {
-            Some(None) => return Err(invalid_argument("stream_id must be between 1 and 2^53 - 1")),
-            Some(id) => id,
-            None => None,
-        };
-        Ok(read::Options {
-            stream_id,
-            epoch,
-            follow,
-            max_records,
-            max_bytes,
-            min_next_offset: min_next_offset.map(Offset::new),
-            fetcher: upstream.fetcher.clone(),
-            budget: self.memory.clone(),
-            give_up_after: Some(if follow { FOLLOW_RETRY_TIMEOUT } else { READ_RETRY_TIMEOUT }),
-            ..read::Options::new(stream, start)
-        })
-    }
-
     /// Waits until every subscription of this pusher that includes the stream has reached
     /// `position`.
     async fn wait_until_applied(
@@ -336,56 +282,6 @@ fn describe_status(status: &StreamStatus) -> String {
         None => "position unknown".to_owned(),
     };
     format!("{at}, {} {}", status.state.as_str_name(), status.message)
-}
-
-/// Converts a reader into responses, with a single `start` item no matter how often it reconnects.
-fn read_responses(reader: Reader) -> impl Stream<Item = Result<pb::ReadResponse, Status>> + Send {
-    stream::unfold((Some(reader), None), |(reader, mut epoch)| async move {
-        let mut reader = reader?;
-        loop {
-            let item = match reader.next().await? {
-                Ok(ReadEvent::Interrupted(_)) => continue,
-                Ok(ReadEvent::Started { position, .. }) if epoch == Some(position.epoch) => {
-                    continue;
-                }
-                // Otherwise the caller would store positions of the old epoch, which are refused
-                // later.
-                Ok(ReadEvent::Started { position, .. }) if epoch.is_some() => {
-                    let message = format!(
-                        "the Writer was recovered and the stream is now in epoch {}; read \
-                         again from the position you have reached",
-                        position.epoch
-                    );
-                    let refusal = Refusal::new(Reason::Unavailable, message);
-                    return Some((read_response(PbItem::Refused(refusal)), (None, epoch)));
-                }
-                Ok(ReadEvent::Started { position, first_offset, next_offset, is_stale }) => {
-                    epoch = Some(position.epoch);
-                    PbItem::Start(pb::ReadStart {
-                        position: Some(position.into()),
-                        first_offset: first_offset.get(),
-                        next_offset: next_offset.get(),
-                        stale: is_stale,
-                    })
-                }
-                Ok(ReadEvent::Batches(batches)) => PbItem::Batches(pb::ReadBatches {
-                    batches: batches.batches.iter().map(Batch::encode).collect(),
-                }),
-                Ok(ReadEvent::CaughtUp(next)) => {
-                    PbItem::CaughtUp(pb::CaughtUp { next_offset: next.get() })
-                }
-                Err(read::Error::Refused(refusal)) => PbItem::Refused(*refusal),
-                Err(read::Error::NoAnswer { last }) => {
-                    PbItem::Refused(Refusal::new(Reason::Unavailable, last))
-                }
-            };
-            return Some((read_response(item), (Some(reader), epoch)));
-        }
-    })
-}
-
-fn read_response(item: PbItem) -> Result<pb::ReadResponse, Status> {
-    Ok(pb::ReadResponse { item: Some(item) })
 }
 
 /// Hides a redirect from the application, which must retry at the pusher.
@@ -558,39 +454,4 @@ fn unsupported_call() -> Status {
     let message = "a pusher only forwards appends and reads (CLI: append, read, tail, info); this call \
      needs the Writer's own address, with --writer and --tls";
     Refusal::new(Reason::Unimplemented, message).into()
-}
-
-#[cfg(test)]
-mod tests {
-    use pyramid_client::fake_writer::{FakeWriter, refusal};
-    use pyramid_client::{Client, connection};
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn read_without_a_leader_ends_with_the_cause() {
-        let (connect, accept) = net::pipes();
-        let address = "127.0.0.1:1".parse().unwrap();
-        let writer = FakeWriter::start_on(accept, address, &["a"], ConnectionAge::default());
-        writer.change(|state| state.leader = Some(String::new()));
-        let options = connection::Options::tcp(writer.addresses());
-        let client = Client::new(connection::Options { connect: Arc::new(connect), ..options });
-        let upstream =
-            Upstream { writer: "w".into(), client: client.unwrap(), fetcher: None, tls: None };
-        let service = LocalService {
-            routes: watch::channel(Arc::new(Routes::single_writer(Arc::new(upstream), []))).1,
-            memory: ByteBudget::new(1 << 20),
-            board: StatusBoard::new([]),
-            graceful_stop: GracefulStop::new(&CancellationToken::new(), 0, Duration::ZERO),
-        };
-        let cause = Refusal::new(Reason::Unavailable, refusal(Reason::NotLeader).message);
-        for (follow, seconds) in [(false, 30..=32), (true, 60..=62)] {
-            let request = pb::ReadRequest { stream: "a".into(), follow, ..Default::default() };
-            let started = Instant::now();
-            let items = Local::read(&service, Request::new(request)).await.unwrap().into_inner();
-            let items: Vec<_> = items.map(|response| response.unwrap().item).collect().await;
-            assert_eq!(items, [Some(PbItem::Refused(cause.clone()))]);
-            assert!(seconds.contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
-        }
-    }
 }

@@ -26,22 +26,23 @@ use crate::error::Error;
 use crate::graceful_stop::GracefulStop;
 use crate::health::{HealthSampler, Readiness};
 use crate::local;
+use crate::local::read::{READS_BYTES_MAX, ReadResources};
 use crate::metrics::Metrics;
 use crate::push_size::{IN_FLIGHT_BYTES_MAX, InFlightBytes};
 use crate::routes::{DeliveryRoute, Routes, Upstream};
 use crate::status::StatusBoard;
 use crate::subscription::SubscriptionTask;
 
-/// The part of the pusher's memory that is set aside for connection windows and for chunk frames
-/// that are decoded ahead of a reader.
-const OVERHEAD_BYTES: usize = 20 << 20;
+/// The part of the pusher's memory that is set aside for chunk frames that are decoded ahead of a
+/// reader, and for the windows of idle reads.
+const OVERHEAD_BYTES: usize = 16 << 20;
 /// The read-ahead memory reserved for streams that hold nothing, across all subscriptions.
-const RESERVE_BYTES: usize = 8 << 20;
+const RESERVE_BYTES: usize = 6 << 20;
 /// The remaining read-ahead memory, which all streams share.
 const READ_AHEAD_BYTES: usize =
-    PUSHER_BYTES_MAX - OVERHEAD_BYTES - IN_FLIGHT_BYTES_MAX - RESERVE_BYTES;
+    PUSHER_BYTES_MAX - OVERHEAD_BYTES - IN_FLIGHT_BYTES_MAX - RESERVE_BYTES - READS_BYTES_MAX;
 /// The maximum number of open chunks across all subscriptions. Each subscription gets at least one.
-const CHUNKS_MAX: usize = 12;
+const CHUNKS_MAX: usize = 8;
 
 /// The dependencies of a pusher, which simulations replace.
 #[derive(Clone)]
@@ -264,8 +265,7 @@ pub(crate) async fn serve(
     let registry = metrics.registry(board.clone(), parts.certificate);
     let (mut watching, ops) = serve_ops(ops, &vitals, registry);
     let budget = ByteBudget::new(saturating_u32(READ_AHEAD_BYTES));
-    // The extra partition is for the readers of the local service.
-    let memory = partition_factory(&budget, subscriptions.len() + 1);
+    let memory = partition_factory(&budget, subscriptions.len());
     let in_flight = InFlightBytes::default();
     for name in subscriptions {
         let task = SubscriptionTask {
@@ -279,6 +279,7 @@ pub(crate) async fn serve(
             // starve another one.
             memory: memory(),
             push_slots: Arc::new(Semaphore::new(pushes_max)),
+            retry_slots: Arc::new(Semaphore::new(pushes_max.div_ceil(2))),
             in_flight: in_flight.clone(),
             timing,
             graceful_stop: graceful_stop.clone(),
@@ -292,7 +293,8 @@ pub(crate) async fn serve(
         });
     }
     let local = local.map(|(address, accept)| {
-        let service = local::LocalService { routes, memory: memory(), board, graceful_stop };
+        let reads = ReadResources::default();
+        let service = local::LocalService { routes, reads, board, graceful_stop };
         tasks.spawn(local::serve(service, accept, local_hosts, stop.clone()).map(Ok));
         address
     });

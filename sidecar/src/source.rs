@@ -2,6 +2,7 @@
 //! batches once it has caught up.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
@@ -11,22 +12,30 @@ use pyramid_client::{ByteBudget, Client, Reader};
 use pyramid_protocol::limits::PUSH_BYTES_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset, Position, StreamName, batch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use crate::metrics::Metrics;
 
 /// The maximum size of the tag and length that precede a batch in a push.
 const FIELD_LEN_MAX: usize = 6;
 
-/// The read-ahead limit per stream: one push in flight and two more. It applies while at least half
-/// of the budget is free. Otherwise the limit is one push, so that a stalled stream does not starve
-/// the others.
+/// The read-ahead limit per stream while at least half of the budget is free: one push in flight and
+/// two more.
 const READ_AHEAD_BYTES: usize = 3 * PUSH_BYTES_MAX;
+/// The limit otherwise. It is small, because a stalled stream may have to discard what it has read.
+const SCARCE_READ_AHEAD_BYTES: usize = 512 << 10;
+
+/// The time without progress after which a stream gives up what other streams are waiting for.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reads one stream, starting at a position.
 pub(crate) struct StreamSource {
-    reader: Reader,
-    budget: ByteBudget,
+    context: ReadContext,
+    stream: StreamName,
+    /// The reader, which is opened whenever there is none and the buffer is empty.
+    reader: Option<Reader>,
+    /// The time of the reader's last item.
+    read_at: Instant,
     /// The start of the first buffered batch, in the stream's current epoch.
     position: Position,
     buffered: VecDeque<BufferedBatch>,
@@ -36,7 +45,6 @@ pub(crate) struct StreamSource {
     stream_end: Option<StreamEnd>,
     /// Whether the read has caught up and has received only live records since.
     is_live: bool,
-    metrics: Metrics,
     /// The error that terminated the read.
     error: Option<read::Error>,
     /// The reason why the Writer is currently unreachable.
@@ -80,6 +88,13 @@ impl PushContent {
     }
 }
 
+/// Returns the first record of an encoded batch, or `None` if it was corrupted in memory.
+pub(crate) fn first_record(batch: Bytes) -> Option<pb::Record> {
+    let batch = Batch::decode(batch).ok()?;
+    batch.verify().ok()?;
+    Some(batch.iter().next()?.ok()?.1)
+}
+
 /// The resources that the streams of a subscription share for reading.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadContext {
@@ -96,30 +111,49 @@ impl StreamSource {
         stream: &StreamName,
         position: Position,
     ) -> Self {
-        let options = read::Options {
-            follow: true,
-            fetcher: read_context.fetcher.clone(),
-            budget: read_context.budget.clone(),
-            ..read::Options::from_position(stream.clone(), position)
-        };
         Self {
-            reader: Reader::new(read_context.client.clone(), options),
-            budget: read_context.budget.clone(),
+            context: read_context.clone(),
+            stream: stream.clone(),
+            reader: None,
+            read_at: Instant::now(),
             position,
             buffered: VecDeque::new(),
             buffered_bytes: 0,
             stream_next: position.offset,
             stream_end: None,
             is_live: false,
-            metrics: read_context.metrics.clone(),
             error: None,
             interruption: None,
         }
     }
 
-    /// Reads the next item into the buffer. This method is cancel safe.
-    pub(crate) async fn fill(&mut self) {
-        match self.reader.next().await {
+    /// Reads the next item into the buffer if it has capacity. Otherwise it closes the reader once
+    /// another stream needs to open a chunk. This method is cancel safe.
+    pub(crate) async fn read_ahead(&mut self) {
+        if self.can_read_more() {
+            return self.fill().await;
+        }
+        if self.reader.is_none() {
+            return std::future::pending().await;
+        }
+        sleep_until(self.read_at + STALL_TIMEOUT).await;
+        self.context.budget.wait_until_chunk_is_wanted().await;
+        (self.reader, self.is_live) = (None, false);
+    }
+
+    async fn fill(&mut self) {
+        let reader = self.reader.get_or_insert_with(|| {
+            let options = read::Options {
+                follow: true,
+                fetcher: self.context.fetcher.clone(),
+                budget: self.context.budget.clone(),
+                ..read::Options::from_position(self.stream.clone(), self.position)
+            };
+            Reader::new(self.context.client.clone(), options)
+        });
+        let item = reader.next().await;
+        self.read_at = Instant::now();
+        match item {
             Some(Ok(ReadEvent::Started { position, first_offset: _, next_offset, is_stale })) => {
                 self.interruption = None;
                 // All buffered records precede a position that is valid in this epoch.
@@ -138,12 +172,12 @@ impl StreamSource {
             }
             Some(Ok(ReadEvent::CaughtUp(next))) => self.handle_caught_up(next),
             Some(Ok(ReadEvent::Interrupted(message))) => {
-                self.metrics.read_failures.inc();
+                self.context.metrics.read_failures.inc();
                 self.is_live = false;
                 self.interruption = Some(message);
             }
             Some(Err(error)) => {
-                self.metrics.read_failures.inc();
+                self.context.metrics.read_failures.inc();
                 self.error = Some(error);
             }
             None => {
@@ -176,7 +210,7 @@ impl StreamSource {
     fn buffer(&mut self, batches: Batches) -> Result<(), batch::Error> {
         let Batches { batches, mut permit, origin } = batches;
         let bytes = batches.iter().map(Batch::encoded_len).sum();
-        self.metrics.record_read(origin, bytes);
+        self.context.metrics.record_read(origin, bytes);
         for batch in batches {
             // Copy once here, so that pushes and retries need no copy and a small batch does not
             // pin a whole frame in memory.
@@ -200,9 +234,11 @@ impl StreamSource {
     }
 
     /// Returns whether the buffer has capacity and the read is still running.
-    pub(crate) fn can_read_more(&self) -> bool {
-        let max = if self.budget.is_half_free() { READ_AHEAD_BYTES } else { PUSH_BYTES_MAX };
-        self.buffered_bytes < max && self.error.is_none()
+    fn can_read_more(&self) -> bool {
+        let is_scarce = !self.context.budget.is_half_free();
+        let max = if is_scarce { SCARCE_READ_AHEAD_BYTES } else { READ_AHEAD_BYTES };
+        let can_open = self.reader.is_some() || self.buffered.is_empty();
+        self.buffered_bytes < max && can_open && self.error.is_none()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -230,15 +266,6 @@ impl StreamSource {
     /// Returns the append time of the first buffered record.
     pub(crate) fn first_time_ms(&self) -> Option<u64> {
         self.buffered.front().map(|front| front.batch.append_time_ms)
-    }
-
-    /// Returns the first buffered record and its position, or `None` if it is missing or was
-    /// corrupted in memory.
-    pub(crate) fn first_record(&self) -> Option<(Position, pb::Record)> {
-        let batch = &self.buffered.front()?.batch;
-        batch.verify().ok()?;
-        let (offset, record) = batch.iter().next()?.ok()?;
-        Some((Position { offset, ..self.position }, record))
     }
 
     pub(crate) fn stream_next(&self) -> Offset {
@@ -323,8 +350,6 @@ fn records_within(batch: &Batch, bytes_max: usize) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use pyramid_client::connection;
     use pyramid_client::read::BatchOrigin;
     use pyramid_protocol::limits::APPEND_BYTES_MAX;
@@ -355,6 +380,7 @@ mod tests {
             metrics: Metrics::default(),
         };
         let mut source = StreamSource::open(&read_context, &"a".parse().unwrap(), position_at(10));
+        assert!(source.fill().now_or_never().is_none(), "this opens the reader");
         let permit = budget.share().acquire(batches.iter().map(Batch::encoded_len).sum()).await;
         source.buffer(Batches { batches, permit, origin: BatchOrigin::Writer }).unwrap();
         (source, budget)
@@ -443,12 +469,11 @@ mod tests {
         let (mut source, budget) = source(vec![large_batch(10)]).await;
         assert!(source.can_read_more());
         let held = budget.share().acquire(40 << 20).await;
-        assert!(source.can_read_more(), "one push is always read");
-        source.buffer(next_batches(12, &budget).await).unwrap();
         assert!(!source.can_read_more());
+        source.advance(position_at(12)).unwrap();
+        assert!(source.can_read_more(), "one push is always read");
         drop(held);
-        assert!(source.can_read_more());
-        for base in [14, 16, 18] {
+        for base in [12, 14, 16, 18, 20] {
             assert!(source.can_read_more(), "{base}");
             source.buffer(next_batches(base, &budget).await).unwrap();
         }

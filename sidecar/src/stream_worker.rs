@@ -12,8 +12,8 @@ use pyramid_protocol::pb::v1::push_response;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use pyramid_protocol::{Offset, Position};
 use pyramid_telemetry::metrics::Label;
-use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::{self, ApplicationClient};
@@ -32,7 +32,7 @@ use crate::position_checks::{CheckCause, CheckSchedule, must_check_all};
 use crate::push_size::PushSize;
 use crate::retry_delays::RetryDelays;
 use crate::settings::StreamSettings;
-use crate::source::{PushContent, ReadContext, StreamSource};
+use crate::source::{PushContent, ReadContext, STALL_TIMEOUT, StreamSource};
 use crate::status::{FailedPush, StatusBoard, SubscribedStream};
 
 /// The number of consecutive failures after which the read-ahead buffer is released for other
@@ -48,12 +48,35 @@ pub(crate) struct WorkerContext {
     pub(crate) board: StatusBoard,
     /// Limits the concurrent pushes to one application.
     pub(crate) push_slots: Arc<Semaphore>,
+    /// Limits the streams whose last push timed out to half of those slots.
+    pub(crate) retry_slots: Arc<Semaphore>,
     /// Limits the records that are being parked at the same time.
     pub(crate) park_slots: Arc<Semaphore>,
     pub(crate) checks: CheckSchedule,
     pub(crate) faults: FaultLog,
     pub(crate) timing: Timing,
     pub(crate) graceful_stop: GracefulStop,
+}
+
+impl WorkerContext {
+    /// Waits until a push has stalled while another stream could push, but has no memory.
+    async fn wait_until_memory_is_wanted(&self, started_at: Instant) {
+        sleep_until(started_at + STALL_TIMEOUT).await;
+        loop {
+            self.read_context.budget.wait_until_memory_is_wanted().await;
+            if self.push_slots.available_permits() > 0 {
+                return;
+            }
+            sleep(STALL_TIMEOUT).await;
+        }
+    }
+}
+
+/// Whether a stream needs one of the slots for pushes after a timeout.
+enum RetrySlot {
+    NotNeeded,
+    Needed,
+    Held { _permit: OwnedSemaphorePermit },
 }
 
 /// Pushes one stream.
@@ -83,6 +106,7 @@ pub(crate) struct StreamWorker {
     source: Option<StreamSource>,
     delays: RetryDelays,
     size: PushSize,
+    retry_slot: RetrySlot,
     /// The last failed push other than a position check, until the application makes progress.
     failed_push: Option<FailedPush>,
     last_push: Instant,
@@ -128,6 +152,7 @@ impl StreamWorker {
             source: None,
             delays: RetryDelays::new(),
             size: PushSize::new(),
+            retry_slot: RetrySlot::NotNeeded,
             failed_push: None,
             last_push: Instant::now(),
         }
@@ -150,6 +175,9 @@ impl StreamWorker {
         }
         if !self.has_lease() {
             return self.wait_for_lease().await;
+        }
+        if matches!(self.retry_slot, RetrySlot::Needed) {
+            return self.wait_for_retry_slot().await;
         }
         self.handle_events();
         // Check the position even while reads fail, so that a lost database is always detected.
@@ -201,6 +229,21 @@ impl StreamWorker {
 
     fn forget_failures(&mut self) {
         (self.delays, self.size, self.failed_push) = (RetryDelays::new(), PushSize::new(), None);
+        self.retry_slot = RetrySlot::NotNeeded;
+    }
+
+    /// Waits for a turn among the streams whose pushes hang. It holds no records while it waits.
+    async fn wait_for_retry_slot(&mut self) -> Result<(), WorkerStopped> {
+        tokio::select! {
+            biased;
+            () = self.stop.cancelled() => return Err(WorkerStopped),
+            Ok(permit) = Arc::clone(&self.shared.retry_slots).acquire_owned() => {
+                self.retry_slot = RetrySlot::Held { _permit: permit };
+            }
+            changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped)?,
+            () = lease::wait_until_lost(&mut self.lease) => {}
+        }
+        Ok(())
     }
 
     /// Queries the application's position, and proposes a start position in case it has none.
@@ -272,7 +315,7 @@ impl StreamWorker {
         tokio::select! {
             biased;
             () = self.stop.cancelled() => return Err(WorkerStopped),
-            () = fill(self.source.as_mut()) => {}
+            () = read_ahead(self.source.as_mut()) => {}
             Ok(()) = self.disconnects.changed() => self.disconnects.mark_changed(),
             Ok(()) = self.mismatches.changed() => self.mismatches.mark_changed(),
             changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped)?,
@@ -320,6 +363,7 @@ impl StreamWorker {
         let PushContent { next, records, is_move, .. } = load;
         let pushed = PushSummary { base, next, records, is_move };
         let bytes = load.batches.iter().map(Bytes::len).sum();
+        let first_batch = load.batches.first().cloned();
         let request = self.request(base, load);
         let push_timeout = self.applied.push_timeout;
         let deadline = self.size.timeout(pushed.records, push_timeout);
@@ -329,9 +373,9 @@ impl StreamWorker {
         let result = {
             let result = self.application.push(request, deadline);
             let skipped = wait_until_skipped(self.settings.clone(), pushed);
-            tokio::pin!(result, skipped);
+            let wanted = self.shared.wait_until_memory_is_wanted(started_at);
+            tokio::pin!(result, skipped, wanted);
             loop {
-                let source = self.source.as_mut().filter(|source| source.can_read_more());
                 tokio::select! {
                     biased;
                     result = &mut result => break Some(result),
@@ -344,18 +388,24 @@ impl StreamWorker {
                     () = &mut skipped => return Ok(PushResult::Failed),
                     // A single record may get extra time, but it must not hold a slot for that
                     // long.
-                    () = sleep_until(started_at + push_timeout), if slot.is_some() => slot = None,
-                    () = fill(source) => {}
+                    () = sleep_until(started_at + push_timeout), if slot.is_some() => {
+                        (slot, self.retry_slot) = (None, RetrySlot::NotNeeded);
+                    }
+                    // The push continues, and the records after it are read again.
+                    () = &mut wanted, if self.source.is_some() => self.source = None,
+                    () = read_ahead(self.source.as_mut()) => {}
                 }
             }
         };
         drop(slot);
+        self.retry_slot = RetrySlot::NotNeeded;
         self.last_push = Instant::now();
         let Some(result) = result else { return Err(WorkerStopped) };
         self.shared.read_context.metrics.record_push(pushed.records, bytes);
         match result {
             Ok(response) => {
-                self.handle_response(&pushed, started_at.elapsed(), response.result).await
+                self.handle_response(&pushed, first_batch, started_at.elapsed(), response.result)
+                    .await
             }
             Err(error) => {
                 let reason = PushFailure::from(&error);
@@ -364,6 +414,9 @@ impl StreamWorker {
                 if is_timeout || error == application::Error::Corrupt {
                     // Retries may take a long time, so release the memory for other streams.
                     self.source = None;
+                }
+                if is_timeout {
+                    self.retry_slot = RetrySlot::Needed;
                 }
                 self.size.record_failure(pushed.records, is_timeout);
                 self.handle_push_failure(&pushed, reason.text(), &error.to_string()).await
@@ -400,6 +453,7 @@ impl StreamWorker {
     async fn handle_response(
         &mut self,
         pushed: &PushSummary,
+        first_batch: Option<Bytes>,
         took: Duration,
         result: Option<push_response::Result>,
     ) -> Result<PushResult, WorkerStopped> {
@@ -450,7 +504,8 @@ impl StreamWorker {
                 Ok(PushResult::Failed)
             }
             PushAction::Rejected { offset, reason } => {
-                self.handle_rejection(offset, reason).await?;
+                self.handle_rejection(Position { offset, ..pushed.next }, first_batch, reason)
+                    .await?;
                 Ok(PushResult::Failed)
             }
         }
@@ -598,7 +653,9 @@ impl StreamWorker {
         if self.halt.is_none() {
             self.report_retrying(&message, fault);
         }
-        if self.delays.failures() > FAILURES_WITH_READ_AHEAD_MAX || wait > WAIT_WITH_READ_AHEAD_MAX
+        if self.delays.failures() > FAILURES_WITH_READ_AHEAD_MAX
+            || wait > WAIT_WITH_READ_AHEAD_MAX
+            || self.shared.read_context.budget.is_wanted()
         {
             self.source = None;
         }
@@ -746,6 +803,7 @@ impl StreamWorker {
         self.source = None;
         // Keep the push size: the lease may return soon, with the application as slow as before.
         (self.delays, self.failed_push) = (RetryDelays::new(), None);
+        self.retry_slot = RetrySlot::NotNeeded;
         self.needs_check = Some(CheckCause::Event);
         self.shared.board.update(&self.key, |status| {
             status.accepted = None;
@@ -763,9 +821,9 @@ impl StreamWorker {
 }
 
 /// Reads ahead into `source`. Without a source, the future never completes.
-async fn fill(source: Option<&mut StreamSource>) {
+async fn read_ahead(source: Option<&mut StreamSource>) {
     match source {
-        Some(source) => source.fill().await,
+        Some(source) => source.read_ahead().await,
         None => std::future::pending().await,
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! All partitions of a budget share one pool. A reader whose consumer has stalled keeps its bytes,
 //! and must not starve the others. Each partition therefore has its own reserve, which only readers
-//! that hold nothing may use. A stalled partition cannot block another one, and within a partition
-//! it takes many stalled readers to block an active one.
+//! that hold nothing may use, so a stalled partition cannot block another one. Within a partition,
+//! the budget reports when such a reader waits. The owner of a stalled reader then drops it, and
+//! later opens another one at the same position.
 //!
 //! Chunks are decoded a few frames ahead of their reader. These frames are not counted; instead,
 //! the number of open chunks per partition is limited. A small chunk counts as a fraction of one,
@@ -12,7 +13,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use futures::FutureExt as _;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 /// The default number of concurrently open chunks.
 const CHUNKS_MAX: usize = 4;
@@ -30,6 +32,38 @@ pub struct ByteBudget {
     reserve: BytePool,
     chunks: Arc<Semaphore>,
     chunk_permits_max: usize,
+    /// The readers of the partition that hold nothing and wait for memory.
+    memory_waiters: WaiterCount,
+    /// The same for an open chunk.
+    chunk_waiters: WaiterCount,
+}
+
+#[derive(Clone, Debug, Default)]
+struct WaiterCount(watch::Sender<usize>);
+
+/// Counts one waiter until it is dropped.
+struct Waiter<'a>(&'a WaiterCount);
+
+impl WaiterCount {
+    fn add(&self) -> Waiter<'_> {
+        self.0.send_modify(|count| *count += 1);
+        Waiter(self)
+    }
+
+    fn is_positive(&self) -> bool {
+        *self.0.borrow() > 0
+    }
+
+    async fn wait_until_positive(&self) {
+        // This count owns the sender, so the wait cannot fail.
+        drop(self.0.subscribe().wait_for(|count| *count > 0).await);
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.0.send_modify(|count| *count -= 1);
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -85,21 +119,32 @@ impl ByteBudget {
     #[must_use]
     pub fn new(bytes: u32) -> Self {
         let pool = BytePool::new(bytes);
-        let chunk_permits_max = CHUNKS_MAX * usize::from(CHUNK_PERMITS_MAX);
-        let chunks = Arc::new(Semaphore::new(chunk_permits_max));
-        Self { reserve: pool.clone(), pool, chunks, chunk_permits_max }
+        Self::with_pools(pool.clone(), pool, CHUNKS_MAX)
+    }
+
+    /// Creates a budget that limits only open chunks. Its readers need fewer calls to the Writer,
+    /// but each one that is not polled keeps up to 4 MiB in its connection.
+    #[must_use]
+    pub fn unlimited() -> Self {
+        Self::new(u32::MAX)
     }
 
     /// Creates a partition with an additional `reserve_bytes` for readers that hold nothing, and at
     /// most `chunks_max` open large chunks. Both values are raised to at least 1.
     #[must_use]
     pub fn partition(&self, reserve_bytes: u32, chunks_max: usize) -> Self {
+        Self::with_pools(self.pool.clone(), BytePool::new(reserve_bytes.max(1)), chunks_max)
+    }
+
+    fn with_pools(pool: BytePool, reserve: BytePool, chunks_max: usize) -> Self {
         let chunk_permits_max = chunks_max.max(1) * usize::from(CHUNK_PERMITS_MAX);
         Self {
-            pool: self.pool.clone(),
-            reserve: BytePool::new(reserve_bytes.max(1)),
+            pool,
+            reserve,
             chunks: Arc::new(Semaphore::new(chunk_permits_max)),
             chunk_permits_max,
+            memory_waiters: WaiterCount::default(),
+            chunk_waiters: WaiterCount::default(),
         }
     }
 
@@ -121,10 +166,24 @@ impl ByteBudget {
         self.pool.free.available_permits()
     }
 
-    /// Waits for a permit to open a chunk that decodes to `plain_bytes`.
-    pub(crate) async fn open_chunk(&self, plain_bytes: u64) -> ChunkPermit {
-        let permit = Arc::clone(&self.chunks).acquire_many_owned(chunk_permits(plain_bytes).into());
-        ChunkPermit { _permit: permit.await.expect("a budget's semaphores are never closed") }
+    pub(crate) fn is_limited(&self) -> bool {
+        self.pool.max < u32::MAX
+    }
+
+    /// Returns whether a reader of this partition holds nothing, and waits for memory or a chunk.
+    #[must_use]
+    pub fn is_wanted(&self) -> bool {
+        self.memory_waiters.is_positive() || self.chunk_waiters.is_positive()
+    }
+
+    /// Waits until a reader of this partition holds nothing and waits for memory.
+    pub async fn wait_until_memory_is_wanted(&self) {
+        self.memory_waiters.wait_until_positive().await;
+    }
+
+    /// Waits until a reader of this partition holds nothing and waits to open a chunk.
+    pub async fn wait_until_chunk_is_wanted(&self) {
+        self.chunk_waiters.wait_until_positive().await;
     }
 
     /// Returns a permit to prefetch a chunk, but only while more than half of the permits are free,
@@ -152,19 +211,50 @@ impl BudgetShare {
     ///
     /// Does not panic, because a budget is never closed.
     pub async fn acquire(&self, bytes: usize) -> BytePermit {
-        let ByteBudget { pool, reserve, .. } = &self.budget;
+        let ByteBudget { pool, reserve, memory_waiters, .. } = &self.budget;
+        let permit = tokio::select! {
+            biased;
+            permit = pool.take(bytes) => permit,
+            permit = async {
+                self.wait_until_empty().await;
+                if let Some(permit) = reserve.take(bytes).now_or_never() {
+                    return permit;
+                }
+                let _waiter = memory_waiters.add();
+                reserve.take(bytes).await
+            } => permit,
+        };
+        self.usage.bytes.fetch_add(bytes, Ordering::AcqRel);
+        BytePermit { permit, bytes, usage: Arc::clone(&self.usage) }
+    }
+
+    /// Waits for a permit to open a chunk that decodes to `plain_bytes`.
+    pub(crate) async fn open_chunk(&self, plain_bytes: u64) -> ChunkPermit {
+        let ByteBudget { chunks, chunk_waiters, .. } = &self.budget;
+        let permit = tokio::select! {
+            biased;
+            permit = Arc::clone(chunks).acquire_many_owned(chunk_permits(plain_bytes).into()) => permit,
+            permit = async {
+                self.wait_until_empty().await;
+                let _waiter = chunk_waiters.add();
+                std::future::pending().await
+            } => permit,
+        };
+        ChunkPermit { _permit: permit.expect("a budget's semaphores are never closed") }
+    }
+
+    pub(crate) fn budget(&self) -> &ByteBudget {
+        &self.budget
+    }
+
+    async fn wait_until_empty(&self) {
         loop {
             // Register before loading `bytes`, so that no notification is missed.
             let emptied = self.usage.empty_notify.notified();
-            let holds_nothing = self.usage.bytes.load(Ordering::Acquire) == 0;
-            let permit = tokio::select! {
-                biased;
-                permit = pool.take(bytes) => permit,
-                permit = reserve.take(bytes), if holds_nothing => permit,
-                () = emptied, if !holds_nothing => continue,
-            };
-            self.usage.bytes.fetch_add(bytes, Ordering::AcqRel);
-            return BytePermit { permit, bytes, usage: Arc::clone(&self.usage) };
+            if self.usage.bytes.load(Ordering::Acquire) == 0 {
+                return;
+            }
+            emptied.await;
         }
     }
 }
@@ -196,8 +286,6 @@ impl Drop for BytePermit {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
-
     use super::*;
 
     fn try_acquire(share: &BudgetShare, bytes: usize) -> Option<BytePermit> {
@@ -268,12 +356,38 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn only_an_empty_reader_asks_others_to_give_way() {
+        let part = ByteBudget::new(10).partition(5, 1);
+        let (greedy, modest) = (part.share(), part.share());
+        let _all = (greedy.acquire(10).await, greedy.open_chunk(8 << 20).await);
+        let _reserve = part.share().acquire(4).await;
+        let wanted = || {
+            let memory = part.wait_until_memory_is_wanted().now_or_never();
+            (memory.is_some(), part.wait_until_chunk_is_wanted().now_or_never().is_some())
+        };
+        let held = modest.acquire(1).await;
+        let mut for_memory = Box::pin(modest.acquire(4));
+        let mut for_chunk = Box::pin(modest.open_chunk(1));
+        assert!((&mut for_memory).now_or_never().is_none());
+        assert!((&mut for_chunk).now_or_never().is_none());
+        assert_eq!(wanted(), (false, false));
+        drop(held);
+        assert!((&mut for_memory).now_or_never().is_none());
+        assert_eq!(wanted(), (true, false));
+        assert!((&mut for_chunk).now_or_never().is_none());
+        drop(for_memory);
+        assert_eq!(wanted(), (false, true));
+        drop(for_chunk);
+        assert!(!part.is_wanted());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn open_chunks_are_limited() {
         let part = ByteBudget::new(10).partition(5, 1);
-        let open = part.open_chunk(8 << 20).await;
-        assert!(part.open_chunk(8 << 20).now_or_never().is_none());
+        let open = part.share().open_chunk(8 << 20).await;
+        assert!(part.share().open_chunk(8 << 20).now_or_never().is_none());
         drop(open);
-        assert!(part.open_chunk(8 << 20).now_or_never().is_some());
+        assert!(part.share().open_chunk(8 << 20).now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]
@@ -281,7 +395,7 @@ mod tests {
         let part = ByteBudget::new(10).partition(5, 4);
         let open: Vec<_> = std::iter::from_fn(|| part.try_prefetch_chunk(8 << 20)).collect();
         assert_eq!(open.len(), 2);
-        assert!(part.open_chunk(8 << 20).now_or_never().is_some());
+        assert!(part.share().open_chunk(8 << 20).now_or_never().is_some());
         assert!(ByteBudget::new(10).partition(5, 1).try_prefetch_chunk(8 << 20).is_some());
     }
 

@@ -190,6 +190,11 @@ impl ReplicaHandle {
         self.replica.grpc_client.clone()
     }
 
+    /// Returns the gRPC client for reads, which have a connection of their own.
+    pub(crate) fn read_client(&self) -> WriterClient<Channel> {
+        self.replica.read_client.clone()
+    }
+
     /// Returns the replica's `host:port`.
     #[must_use]
     pub fn address(&self) -> &str {

@@ -134,6 +134,8 @@ pub struct FakeWriterState {
     pub leader_checks: usize,
     /// The number of `Read` calls.
     pub reads: usize,
+    /// The total size of the batches that reads have sent.
+    pub sent_bytes: usize,
     /// The number of chunk locations served.
     pub locations: usize,
     /// The number of `Append` calls.

@@ -5,11 +5,14 @@
 //! the switch from chunks to live records has no gaps or duplicates. The same holds for a
 //! reconnect, which resumes at the last offset in the same stream id and epoch.
 //!
+//! A reader with a budget reads in several calls, each with a `window` of reserved memory.
+//!
 //! A replica without a leader serves stale reads. It may only be cut off from a healthy majority,
 //! so the reader accepts such a read only after it has asked all replicas for a leader.
 
 mod options;
 mod progress;
+mod window;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -34,12 +37,13 @@ use crate::budget::{BudgetShare, BytePermit, ChunkPermit};
 use crate::connection::{Client, ReplicaHandle};
 pub use crate::read::options::{Options, Start};
 use crate::read::progress::{BatchVerdict, ReadProgress, ReadProtocolViolation};
+use crate::read::window::{Window, WindowRequest};
 use crate::retry::Retry;
 
 /// An event in a read.
 #[derive(Debug)]
 pub enum ReadEvent {
-    /// The read has started or resumed. This is the first item, and is repeated after a reconnect.
+    /// The read has started or resumed. This is the first item, and is repeated with each call.
     Started {
         /// The start position, in the stream's current epoch.
         position: Position,
@@ -162,6 +166,7 @@ const CHUNK_FAILURES_MAX: u32 = 3;
 /// The responses of one call, with lookahead.
 struct PeekableResponses {
     messages: Streaming<pb::ReadResponse>,
+    window: Window,
     /// The next chunks, which are already being prefetched.
     chunks: VecDeque<(pb::ChunkLocation, ChunkBatches)>,
     /// The item after them, if it is not a chunk that can be prefetched.
@@ -174,6 +179,8 @@ enum ReadCallOutcome {
     Finished,
     /// The read must be reissued, because the offset has moved or a chunk location has expired.
     Moved(String),
+    /// The read must be reissued with this window.
+    NextWindow(WindowRequest),
     /// The read must be reissued, and the Writer reads chunks from now on.
     FallbackToWriter,
     /// The read must be reissued after a backoff.
@@ -206,12 +213,18 @@ impl ReadDriver {
     }
 
     async fn run(mut self) {
+        let mut next_window = WindowRequest::default();
         loop {
+            let window = Window::reserve(&self.share, std::mem::take(&mut next_window)).await;
             let before = self.progress.position();
             let writer = self.client.writer();
-            let Err(end) = self.call(&writer).await;
+            let Err(end) = self.call(&writer, window).await;
             let refusal = match end {
                 ReadCallOutcome::Finished => return,
+                ReadCallOutcome::NextWindow(request) => {
+                    next_window = request;
+                    continue;
+                }
                 ReadCallOutcome::FallbackToWriter => continue,
                 ReadCallOutcome::Moved(_) if self.progress.position() != before => continue,
                 // Back off if the Writer redirects the reader without progress.
@@ -252,10 +265,11 @@ impl ReadDriver {
     }
 
     /// Runs one `Read` call until it ends.
-    async fn call(&mut self, writer: &ReplicaHandle) -> CallResult<Infallible> {
-        let request = self.progress.request();
+    async fn call(&mut self, writer: &ReplicaHandle, window: Window) -> CallResult<Infallible> {
+        let request =
+            pb::ReadRequest { window_bytes: window.bytes as u64, ..self.progress.request() };
         let timed = request.min_next_offset.is_none();
-        let mut calls = writer.grpc_client();
+        let mut calls = writer.read_client();
         let opening = async {
             let mut messages = calls.read(request).await?.into_inner();
             let first = next(&mut messages).await?;
@@ -272,7 +286,8 @@ impl ReadDriver {
         let (first, messages) =
             opened.map_err(|status| classify_refusal(Refusal::from_status(&status)))?;
         self.prefer_leader(writer, first.as_ref()).await?;
-        let mut messages = PeekableResponses { messages, chunks: VecDeque::new(), peeked: None };
+        let mut messages =
+            PeekableResponses { messages, window, chunks: VecDeque::new(), peeked: None };
         self.handle_item(first, &mut messages).await?;
         loop {
             if let Some((location, chunk)) = messages.chunks.pop_front() {
@@ -285,6 +300,7 @@ impl ReadDriver {
                     biased;
                     item = next(&mut messages.messages) => item,
                     refusal = &mut abandoned => return Err(ReadCallOutcome::ConnectionLost(refusal)),
+                    next = messages.window.expired(&self.share) => return Err(ReadCallOutcome::NextWindow(next)),
                 },
             };
             let item = item.map_err(|status| classify_refusal(Refusal::from_status(&status)))?;
@@ -346,11 +362,12 @@ impl ReadDriver {
                     .map(Batch::decode)
                     .collect::<Result<_, _>>()
                     .map_err(|error| protocol_violation(error.into()))?;
-                let permit = self.share.acquire(bytes).await;
+                let permit = messages.window.take(&self.share, bytes).await;
                 self.deliver_batches(Batches { batches, permit, origin: BatchOrigin::Writer }).await
             }
             Some(PbItem::Chunk(location)) => {
-                let open = self.progress.options().budget.open_chunk(location.plain_bytes).await;
+                messages.window.release();
+                let open = self.share.open_chunk(location.plain_bytes).await;
                 let chunk = self.open(&location, open)?;
                 self.read_chunk(location, chunk, messages).await
             }
@@ -358,11 +375,15 @@ impl ReadDriver {
                 let next_offset = Offset::new(next_offset);
                 self.progress.check_offset(next_offset).map_err(protocol_violation)?;
                 self.record_progress();
+                messages.window.is_caught_up = true;
                 self.deliver(ReadEvent::CaughtUp(next_offset)).await?;
                 if self.progress.options().follow { Ok(()) } else { Err(ReadCallOutcome::Finished) }
             }
-            Some(PbItem::Moved(pb::Moved { offset })) => {
+            Some(PbItem::Moved(pb::Moved { offset, next_batch_bytes })) => {
                 self.progress.check_offset(Offset::new(offset)).map_err(protocol_violation)?;
+                if let Some(next) = messages.window.after_refusal(next_batch_bytes) {
+                    return Err(ReadCallOutcome::NextWindow(next));
+                }
                 Err(ReadCallOutcome::Moved(
                     "the read was redirected without making progress".to_owned(),
                 ))

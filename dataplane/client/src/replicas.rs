@@ -42,6 +42,8 @@ const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct Replica {
     pub(crate) address: String,
     pub(crate) grpc_client: WriterClient<Channel>,
+    /// The connection for reads. Other calls never wait for its buffers or its limit on calls.
+    pub(crate) read_client: WriterClient<Channel>,
     /// Cancels the open calls to this replica. Each call holds a receiver.
     cancel_calls: watch::Sender<()>,
 }
@@ -49,14 +51,17 @@ pub(crate) struct Replica {
 impl Replica {
     /// Returns `None` if the address is invalid.
     fn new(connect: &Arc<dyn Connect>, address: &str) -> Option<Arc<Self>> {
-        let calls = WriterClient::new(net::channel(Arc::clone(connect), address).ok()?)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let abandoned = watch::Sender::new(());
+        let client = || {
+            let client = WriterClient::new(net::channel(Arc::clone(connect), address).ok()?)
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX);
+            Some(client)
+        };
         Some(Arc::new(Self {
             address: address.to_owned(),
-            grpc_client: calls,
-            cancel_calls: abandoned,
+            grpc_client: client()?,
+            read_client: client()?,
+            cancel_calls: watch::Sender::new(()),
         }))
     }
 

@@ -33,9 +33,9 @@ use crate::open_files::{self, ClientKind};
 
 /// A client's HTTP/2 stream window, large enough for one stream to saturate a fast local link.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// A client's HTTP/2 connection window. It covers several streams, so one slow reader does not
-/// block the others.
-const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// A client's HTTP/2 connection window. It is never the limit, so that a call that is not polled
+/// cannot stop the others. A client with many reads bounds its memory with their `window_bytes`.
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// A server's HTTP/2 stream window, which bounds the unread data of a call. It is small because any
 /// client can fill it and leave it full.
 pub const SERVER_STREAM_WINDOW_BYTES: u32 = 256 << 10;

@@ -222,7 +222,8 @@ impl SegmentFiles {
             return None;
         }
         // While a spare exists, entries may fill the newest segment to its end.
-        let can_start = self.ready.len() > 1 || left_bytes >= config.segment_bytes / STARTUP_DIVISOR;
+        let can_start =
+            self.ready.len() > 1 || left_bytes >= config.segment_bytes / STARTUP_DIVISOR;
         if self.is_releasing
             && !self.has_released
             && can_start

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use pyramid_client::{AppendSession, append};
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_protocol::{Offset, Position, PositionToken};
@@ -10,7 +11,7 @@ use super::{PushResult, StreamWorker, WorkerContext, WorkerStopped};
 use crate::halt_message::{HaltContext, halt_message};
 use crate::negotiation::{HaltReason, StreamView, check_against_leader};
 use crate::parking::{NotParked, Omission, RejectedRecord, is_permanent};
-use crate::source::{PushContent, StreamSource};
+use crate::source::{PushContent, first_record};
 use crate::status::FailedPush;
 
 /// The metric label of a record whose copy could not be appended.
@@ -34,9 +35,11 @@ impl StreamWorker {
     /// Parks the first record of a push, which the application has rejected, or halts the stream.
     pub(super) async fn handle_rejection(
         &mut self,
-        offset: Offset,
+        at: Position,
+        first_batch: Option<Bytes>,
         reason: String,
     ) -> Result<(), WorkerStopped> {
+        let offset = at.offset;
         let park_slots = Arc::clone(&self.shared.park_slots);
         let slot = tokio::select! {
             biased;
@@ -51,7 +54,7 @@ impl StreamWorker {
             self.halt(HaltReason::Rejected { offset, reason, not_parked: None }, None);
             return Ok(());
         };
-        let Some((at, record)) = self.source.as_ref().and_then(StreamSource::first_record) else {
+        let Some(record) = first_batch.and_then(first_record) else {
             self.source = None;
             return self
                 .back_off("failed to decode the rejected record".to_owned())

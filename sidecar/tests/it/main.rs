@@ -15,6 +15,7 @@ mod ops;
 mod parking;
 mod pod;
 mod skips;
+mod stalls;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

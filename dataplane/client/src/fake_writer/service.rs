@@ -94,6 +94,7 @@ impl Writer for FakeWriterService {
             live: false,
             last_sent: None,
             records: 0,
+            sent_bytes: 0,
             ended: false,
         };
         let items = stream::unfold(read, |mut read| async move {
@@ -345,6 +346,7 @@ struct ReadCall {
     /// The offset of the last `CaughtUp`.
     last_sent: Option<u64>,
     records: u64,
+    sent_bytes: u64,
     ended: bool,
 }
 
@@ -353,6 +355,10 @@ enum ReadStep {
     End(Item),
     Wait,
     Ended,
+}
+
+fn moved(offset: u64, next_batch_bytes: u64) -> ReadStep {
+    ReadStep::End(Item::Moved(pb::Moved { offset, next_batch_bytes }))
 }
 
 impl ReadCall {
@@ -406,25 +412,39 @@ impl ReadCall {
         }
         if self.request.want_locations && cursor < stream.shipped_offset() {
             if self.live || self.locations == LOCATIONS_PER_READ_MAX {
-                return Ok(ReadStep::End(Item::Moved(pb::Moved { offset: cursor })));
+                return Ok(moved(cursor, 0));
             }
             let chunk = stream.chunks.iter().find(|chunk| cursor < chunk.next_offset).unwrap();
             let chunk = chunk.clone();
             self.locations += 1;
+            self.sent_bytes = self.request.window_bytes;
             state.locations += 1;
             self.records += chunk.next_offset - cursor;
             self.cursor = Some((id, chunk.next_offset));
             return Ok(ReadStep::Item(Item::Chunk(chunk)));
         }
         if cursor < stream.next() {
-            let batches = stream
+            let mut batches = stream
                 .batches
                 .iter()
                 .filter(|batch| cursor < batch.next_offset().get())
                 .take(BATCHES_PER_MESSAGE)
                 .map(|batch| batch.skip_to(batch.base_offset.max(Offset::new(cursor))).unwrap())
                 .collect::<Vec<_>>();
-            let next = batches.last().unwrap().next_offset().get();
+            let (first_bytes, window_bytes) = (batches[0].encoded_len(), self.request.window_bytes);
+            let fitting = batches.iter().take_while(|batch| {
+                let sent_bytes = self.sent_bytes + batch.encoded_len() as u64;
+                let fits = window_bytes == 0 || sent_bytes <= window_bytes;
+                if fits {
+                    self.sent_bytes = sent_bytes;
+                }
+                fits
+            });
+            let count = fitting.count();
+            batches.truncate(count);
+            let Some(last) = batches.last() else { return Ok(moved(cursor, first_bytes as u64)) };
+            let next = last.next_offset().get();
+            state.sent_bytes += batches.iter().map(|batch| batch.encoded_len()).sum::<usize>();
             self.live = true;
             self.records += next - cursor;
             self.cursor = Some((id, next));

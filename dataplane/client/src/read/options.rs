@@ -42,15 +42,13 @@ pub struct Options {
     pub fetcher: Option<Fetcher>,
     /// Whether to let the Writer read the chunks if the fetcher cannot.
     pub falls_back: bool,
-    /// The memory limit, which readers may share. Batches count against it until they are dropped.
+    /// The memory limit, which readers may share. Batches count against it from before
+    /// the Writer sends them until they are dropped. There is none by default.
     pub budget: ByteBudget,
     /// Fails with [`Error::NoAnswer`](super::Error::NoAnswer) after this long without a
     /// connection. `None` retries forever.
     pub give_up_after: Option<Duration>,
 }
-
-/// The size of the default, unshared budget.
-const DEFAULT_BUDGET_BYTES: u32 = 16 << 20;
 
 impl Options {
     /// Returns options for reading `stream` through the Writer, from `start` to its current end.
@@ -67,7 +65,7 @@ impl Options {
             min_next_offset: None,
             fetcher: None,
             falls_back: false,
-            budget: ByteBudget::new(DEFAULT_BUDGET_BYTES),
+            budget: ByteBudget::unlimited(),
             give_up_after: None,
         }
     }

@@ -364,6 +364,59 @@ async fn readers_hold_no_more_than_their_budget() {
     assert_eq!(budget.free(), all);
 }
 
+/// Starts a Writer whose stream `a` has `count` live batches of 100 kB.
+async fn writer_with_backlog(count: usize) -> FakeWriter {
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    for number in 0..count {
+        writer.append("a", &[format!("{number:10}").repeat(10_000)]);
+    }
+    writer
+}
+
+#[tokio::test(start_paused = true)]
+async fn writer_sends_only_what_is_reserved_and_nothing_twice() {
+    let writer = writer_with_backlog(50).await;
+    let budget = ByteBudget::new(4 << 20);
+    let mut reader = reader(&writer, Options { budget: budget.clone(), ..options(&writer) });
+    let mut taken = read_records(&mut reader, 1).await;
+    sleep(Duration::from_secs(60)).await;
+    let unread_bytes = writer.inspect(|state| state.sent_bytes) - taken.len() * 100_000;
+    assert!((1..=(4 << 20) - budget.free() + 1_000).contains(&unread_bytes), "{unread_bytes}");
+    taken.extend(read_records(&mut reader, 50 - taken.len()).await);
+    assert!(taken == expected_records(&writer, 0));
+    assert_eq!(writer.inspect(|state| state.sent_bytes) / 100_000, 50);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_follower_gives_its_window_back() {
+    let writer = writer_with_backlog(1).await;
+    let budget = ByteBudget::new(4 << 20);
+    let options = Options { follow: true, budget: budget.clone(), ..options(&writer) };
+    let mut reader = reader(&writer, options);
+    assert_reads_from(&mut reader, &writer, 0).await;
+    assert!(budget.free() < 4 << 20);
+    timeout(Duration::from_secs(60), read_records(&mut reader, 1)).await.unwrap_err();
+    assert_eq!((budget.free(), writer.inspect(|state| state.reads)), (4 << 20, 4));
+    writer.append("a", &["small"]);
+    assert_reads_from(&mut reader, &writer, 1).await;
+    assert_eq!((budget.free(), writer.inspect(|state| state.reads)), (4 << 20, 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn readers_that_are_not_polled_stop_no_other_call() {
+    let writer = writer_with_backlog(45).await;
+    let client = client(&writer);
+    let mut stalled = Vec::new();
+    for _ in 0..6 {
+        let mut reader = Reader::new(client.clone(), options(&writer));
+        next(&mut reader).await.unwrap().unwrap();
+        stalled.push(reader);
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert!(writer.inspect(|state| state.sent_bytes) > 24 << 20);
+    assert_reads_from(&mut Reader::new(client, options(&writer)), &writer, 0).await;
+}
+
 /// Returns a Writer in epoch 1, and the Writer in epoch 2 that has replaced it.
 async fn replaced_and_recovered() -> (FakeWriter, FakeWriter) {
     let replaced = FakeWriter::with_streams(&["a"]).await;

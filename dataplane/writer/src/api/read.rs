@@ -131,6 +131,10 @@ struct ReadSession {
     follow: bool,
     want_locations: bool,
     limit: ReadLimit,
+    /// What remains of the caller's window in bytes, or `None` if it has none.
+    window_bytes: Option<u64>,
+    /// The size of the next batch, once it has not fit in the window.
+    next_batch_bytes: Option<u64>,
     sent_bytes: u64,
     locations_sent: usize,
     caught_up: bool,
@@ -260,6 +264,8 @@ async fn open_session(
         follow: request.follow,
         want_locations: request.want_locations,
         limit: read_limit,
+        window_bytes: limit(request.window_bytes),
+        next_batch_bytes: None,
         sent_bytes: 0,
         locations_sent: 0,
         caught_up: false,
@@ -438,6 +444,10 @@ impl ReadSession {
             if self.limit.is_exhausted() || (self.caught_up && !self.follow) {
                 return Ok(None);
             }
+            if let Some(next_batch_bytes) = self.next_batch_bytes {
+                let offset = self.position.get();
+                return Ok(Some(Item::Moved(pb::Moved { offset, next_batch_bytes })));
+            }
             if let Some(batches) = self.read_chunk().await? {
                 if let Some(item) = self.send(ReadSource::Chunk, batches)? {
                     return Ok(Some(item));
@@ -466,7 +476,7 @@ impl ReadSession {
                     // The replica may have purged these records without having applied, since its
                     // restart, the entry that locates their chunk. It cannot apply that entry
                     // without a leader.
-                    if self.leadership.is_none() {
+                    if self.leadership.is_none() && self.next_batch_bytes.is_none() {
                         return Err(self.member.not_leader());
                     }
                 }
@@ -515,6 +525,7 @@ impl ReadSession {
             .filter(|next| next.base_offset == end)
             && memory_bytes + open_bytes(next) <= OPEN_CHUNKS_BYTES_MAX
             && self.limit.continues_after(end.saturating_sub(self.position.get()), plain_bytes)
+            && self.window_bytes.is_none_or(|left| plain_bytes < left)
         {
             let start = ChunkStart::Offset(Offset::new(end));
             // A failure is reported if it recurs when the read reaches the chunk.
@@ -584,7 +595,7 @@ impl ReadSession {
 
     async fn locate(&mut self, stream: &StreamState, chunk: &ChunkRef) -> Result<Item, Refusal> {
         if self.locations_sent == LOCATIONS_PER_READ_MAX {
-            return Ok(Item::Moved(pb::Moved { offset: self.position.get() }));
+            return Ok(Item::Moved(pb::Moved { offset: self.position.get(), next_batch_bytes: 0 }));
         }
         let location = self.member.chunks.locate(stream, chunk).await.map_err(|error| {
             tracing::error!(
@@ -595,6 +606,8 @@ impl ReadSession {
             member_refusal(&self.member, &error)
         })?;
         self.locations_sent += 1;
+        // The caller needs the memory of its window for the chunk.
+        self.window_bytes = self.window_bytes.and(Some(0));
         self.member.metrics.locations.inc();
         let records = chunk.next_offset - self.position.get();
         self.limit.consume(records, chunk.plain_bytes);
@@ -667,6 +680,8 @@ impl ReadSession {
             let bytes_max = usize::try_from(self.sent_bytes / 2).unwrap_or(ITEM_BYTES_MAX);
             bytes_max.clamp(FIRST_ITEM_BYTES_MAX, ITEM_BYTES_MAX)
         };
+        let window_bytes = self.window_bytes.and_then(|left| usize::try_from(left).ok());
+        let bytes_max = window_bytes.map_or(bytes_max, |left| bytes_max.min(left).max(1));
         let read = live::read(view, wal, self.stream_id, self.position, end, bytes_max);
         match read.await {
             Ok(batches) => Ok(batches),
@@ -687,7 +702,7 @@ impl ReadSession {
     }
 
     /// Builds an item from `batches` and advances the position. Records before the position and
-    /// batches beyond the limits are dropped.
+    /// batches beyond the limits or the window are dropped.
     fn send(&mut self, from: ReadSource, batches: Vec<Batch>) -> Result<Option<Item>, Refusal> {
         let mut encoded = Vec::with_capacity(batches.len());
         for batch in batches {
@@ -708,6 +723,11 @@ impl ReadSession {
                 self.limit.exhaust();
                 break;
             }
+            if self.window_bytes.is_some_and(|left| left < bytes) {
+                self.next_batch_bytes = Some(bytes);
+                break;
+            }
+            self.window_bytes = self.window_bytes.map(|left| left - bytes);
             self.limit.consume(u64::from(batch.record_count), bytes);
             self.sent_bytes = self.sent_bytes.saturating_add(bytes);
             self.position = batch.next_offset();

@@ -281,6 +281,37 @@ async fn read_waits_for_min_next_offset() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn read_ends_before_a_batch_that_exceeds_its_window() {
+    let (_machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
+    for values in APPENDS {
+        writer.append("a", values).await;
+    }
+    let all = batches(&writer.read(read("a", 0)).await);
+    let lens: Vec<_> = all.iter().map(|batch| batch.encoded_len() as u64).collect();
+    let moved = |offset, next_batch_bytes| Item::Moved(pb::Moved { offset, next_batch_bytes });
+    for is_shipped in [false, true] {
+        if is_shipped {
+            writer.seal("a").await;
+        }
+        for (window_bytes, count, last) in [
+            (lens[0] - 1, 0, moved(0, lens[0])),
+            (lens[0] + lens[1] - 1, 1, moved(2, lens[1])),
+            (lens[0] + lens[1], 2, moved(3, lens[2])),
+            (lens.iter().sum(), 4, Item::CaughtUp(pb::CaughtUp { next_offset: 9 })),
+        ] {
+            let items = writer.read(pb::ReadRequest { window_bytes, ..read("a", 0) }).await;
+            assert_eq!((&batches(&items)[..], items.last()), (&all[..count], Some(&last)));
+        }
+    }
+    writer.append("a", APPENDS[1]).await;
+    let request = pb::ReadRequest { window_bytes: 1 << 20, want_locations: true, ..read("a", 0) };
+    let items = writer.read(request).await;
+    assert!(matches!(items[1], Item::Chunk(_)));
+    assert_eq!(items[2..], [moved(9, lens[1])]);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn read_returns_16_usable_locations_then_moved() {
     let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     for offset in 0..18 {
@@ -291,7 +322,7 @@ async fn read_returns_16_usable_locations_then_moved() {
     let located = |from| pb::ReadRequest { want_locations: true, ..read("a", from) };
     let items = writer.read(located(0)).await;
     assert_eq!(items.len(), 18);
-    assert_eq!(items.last(), Some(&Item::Moved(pb::Moved { offset: 16 })));
+    assert_eq!(items.last(), Some(&Item::Moved(pb::Moved { offset: 16, next_batch_bytes: 0 })));
     let store = Arc::clone(&machine.store);
     let fetcher = Fetcher::new().with_memory(store).with_threads(Threads::Inline);
     for (offset, item) in (0..16).zip(&items[1..17]) {

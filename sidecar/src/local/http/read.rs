@@ -3,36 +3,23 @@
 //! The status is sent once the read has started. A later error is the last line or event, and a
 //! response with lines is then aborted, so that no client takes it for complete.
 
-use std::io;
-use std::time::Duration;
-
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, Uri};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use prost::Message as _;
-use pyramid_client::Reader;
 use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::pb::v1::read_request::Start;
-use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, PositionToken};
 use serde::Deserialize;
 use serde_json::json;
-use tokio::time::timeout;
 
 use super::problem::Problem;
 use super::{HttpApi, PathResult, parse_header, parse_query};
-use crate::local::{ResponseStream, read_responses};
-
-/// The size from which a part of the response is sent. The JSON of a whole batch of small records
-/// could be fifty times as large as the batch.
-const PART_BYTES: usize = 64 << 10;
-
-/// The idle time after which a comment is sent, so that both sides notice a dead connection.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+use crate::local::read::{Format, LocalRead, Message, ReadLimit};
 
 const EVENT_STREAM: &str = "text/event-stream";
 
@@ -48,23 +35,14 @@ struct ReadQuery {
     last: Option<u64>,
     follow: Option<bool>,
     max_records: Option<u64>,
-    max_bytes: Option<usize>,
+    max_bytes: Option<u64>,
 }
 
-/// A record with its offset and time, or `None` if it is corrupt.
-type DecodedRecord = Option<(Offset, u64, pb::Record)>;
-
-/// A read whose status has been sent.
-struct OpenRead {
-    items: ResponseStream<pb::ReadResponse>,
-    /// The records that were received and not sent yet.
-    records: Box<dyn Iterator<Item = DecodedRecord> + Send>,
+/// One JSON line or one event for each record.
+#[derive(Clone, Copy)]
+struct JsonFormat {
     start: Position,
     is_events: bool,
-    records_left: u64,
-    bytes_left: usize,
-    has_sent_record: bool,
-    has_failed: bool,
 }
 
 pub(super) async fn read(
@@ -77,34 +55,18 @@ pub(super) async fn read(
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     let is_events = accept.is_some_and(|accept| accept.contains(EVENT_STREAM));
     let resume_at = parse_header(&headers, "last-event-id", "a position")?;
-    let (name, upstream) = api.service.route(&stream?.0)?;
     let request = pb::ReadRequest {
-        stream: name,
+        stream: stream?.0,
         follow: query.follow.unwrap_or(is_events),
         ..start_of(&query, resume_at)?
     };
-    let reader =
-        Reader::new(upstream.client.clone(), api.service.read_options(request, &upstream)?);
-    let mut items: ResponseStream<_> = Box::pin(read_responses(reader));
-    let start = match next_item(&mut items).await? {
-        Some(Item::Start(start)) => start.position.and_then(|at| Position::try_from(at).ok()),
-        Some(_) | None => None,
-    };
-    let start = start.ok_or_else(|| Refusal::new(Reason::Internal, "the read has no start"))?;
-    let read = OpenRead {
-        items,
-        records: Box::new(std::iter::empty()),
-        start,
-        is_events,
-        records_left: query.max_records.unwrap_or(u64::MAX),
-        bytes_left: query.max_bytes.unwrap_or(usize::MAX),
-        has_sent_record: false,
-        has_failed: false,
-    };
+    let mut read = LocalRead::open(&api.service, request)?;
+    let (start, _) = read.start().await?;
+    let limit = ReadLimit::new(query.max_records, query.max_bytes);
+    let parts = read.into_parts(start, limit, JsonFormat { start, is_events });
     let start = PositionToken(start).to_string();
     // With this id, a client that reconnects before the first record misses none.
-    let first = is_events.then(|| Ok(format!("id: {start}\n\n")));
-    let parts = stream::unfold(read, async |mut read| Some((read.next_part().await?, read)));
+    let first = is_events.then(|| Ok(Bytes::from(format!("id: {start}\n\n"))));
     let content_type = if is_events { EVENT_STREAM } else { "application/x-ndjson" };
     let headers =
         [(CONTENT_TYPE, content_type), (CACHE_CONTROL, "no-store"), (START_HEADER, &start)];
@@ -135,82 +97,57 @@ fn start_of(
     })
 }
 
-async fn next_item(items: &mut ResponseStream<pb::ReadResponse>) -> Result<Option<Item>, Problem> {
-    match items.next().await.transpose()?.and_then(|response| response.item) {
-        Some(Item::Refused(refusal)) => Err(refusal.into()),
-        item => Ok(item),
-    }
-}
-
-fn decode(batch: bytes::Bytes) -> impl Iterator<Item = DecodedRecord> {
-    let batch = Batch::decode(batch).ok();
-    let corrupt = batch.is_none().then_some(None);
-    let records = batch.into_iter().flat_map(|batch| {
-        let time_ms = batch.append_time_ms;
-        batch.iter().map(move |it| it.ok().map(|(offset, record)| (offset, time_ms, record)))
-    });
-    records.chain(corrupt)
-}
-
-impl OpenRead {
-    /// Returns the next part of the body, or `None` at its end.
-    async fn next_part(&mut self) -> Option<io::Result<String>> {
-        if self.has_failed {
-            // The server flushes the error while the body is not ready.
-            tokio::task::yield_now().await;
-            return (!self.is_events).then(|| Err(io::ErrorKind::ConnectionAborted.into()));
-        }
-        let mut part = String::new();
-        if let Err(problem) = self.fill(&mut part).await {
-            self.has_failed = true;
-            part += &match self.is_events {
-                true => format!("event: error\ndata: {}\n\n", problem.to_json()),
-                false => format!("{}\n", json!({ "error": problem.to_json() })),
-            };
-        }
-        (!part.is_empty()).then_some(Ok(part))
-    }
-
-    /// Adds the records that have arrived, and waits if there are none.
-    async fn fill(&mut self, part: &mut String) -> Result<(), Problem> {
-        while self.records_left > 0 && part.len() < PART_BYTES {
-            if let Some(record) = self.records.next() {
-                self.add(record, part)?;
-                continue;
-            }
-            if !part.is_empty() {
-                break;
-            }
-            match timeout(KEEP_ALIVE, next_item(&mut self.items)).await {
-                Ok(item) => match item? {
-                    Some(Item::Batches(pb::ReadBatches { batches })) => {
-                        self.records = Box::new(batches.into_iter().flat_map(decode));
-                    }
-                    Some(_) => {}
-                    None => self.records_left = 0,
-                },
-                Err(_idle) if self.is_events => part.push_str(":\n\n"),
-                Err(_idle) => {}
-            }
-        }
-        Ok(())
-    }
-
-    fn add(&mut self, record: DecodedRecord, part: &mut String) -> Result<(), Refusal> {
-        let corrupt = || Refusal::new(Reason::Damaged, "a record cannot be decoded");
-        let (offset, time_ms, record) = record.ok_or_else(corrupt)?;
-        if self.has_sent_record && record.encoded_len() > self.bytes_left {
-            self.records_left = 0;
-            return Ok(());
-        }
-        self.bytes_left = self.bytes_left.saturating_sub(record.encoded_len());
-        (self.records_left, self.has_sent_record) = (self.records_left - 1, true);
-        let record = JsonRecord::new(Some(self.start), offset, time_ms, &record);
-        let json = serde_json::to_string(&record).map_err(|_| corrupt())?;
-        *part += &match record.next().filter(|_| self.is_events) {
-            Some(next) => format!("id: {next}\ndata: {json}\n\n"),
-            None => json + "\n",
+impl JsonFormat {
+    fn encode(self, offset: Offset, time_ms: u64, record: &pb::Record) -> Option<Vec<u8>> {
+        let record = JsonRecord::new(Some(self.start), offset, time_ms, record);
+        let mut bytes = match record.next().filter(|_| self.is_events) {
+            Some(next) => format!("id: {next}\ndata: ").into_bytes(),
+            None => Vec::new(),
         };
-        Ok(())
+        serde_json::to_writer(&mut bytes, &record).ok()?;
+        bytes.extend_from_slice(if self.is_events { b"\n\n" } else { b"\n" });
+        Some(bytes)
+    }
+}
+
+impl Format for JsonFormat {
+    fn messages(
+        self,
+        batches: Vec<Batch>,
+        mut limit: ReadLimit,
+    ) -> impl Iterator<Item = Result<Message, Refusal>> + Send {
+        let records = batches.into_iter().flat_map(|batch| {
+            let time_ms = batch.append_time_ms;
+            batch.iter().map(move |record| (time_ms, record))
+        });
+        records.map(move |(time_ms, record)| {
+            let corrupt = || Refusal::new(Reason::Damaged, "a record cannot be decoded");
+            let (offset, record) = record.map_err(|_| corrupt())?;
+            if !limit.admit(1, record.encoded_len()) {
+                return Ok(Message { bytes: Vec::new(), next: offset, limit });
+            }
+            let bytes = self.encode(offset, time_ms, &record).ok_or_else(corrupt)?;
+            Ok(Message { bytes, next: Offset::new(offset.get() + 1), limit })
+        })
+    }
+
+    fn caught_up(self, _next: Offset) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn keep_alive(self) -> Vec<u8> {
+        if self.is_events { b":\n\n".to_vec() } else { Vec::new() }
+    }
+
+    fn failure(self, refusal: Refusal) -> Vec<u8> {
+        let problem = Problem::from(refusal).to_json();
+        match self.is_events {
+            true => format!("event: error\ndata: {problem}\n\n").into_bytes(),
+            false => format!("{}\n", json!({ "error": problem })).into_bytes(),
+        }
+    }
+
+    fn aborts_after_failure(self) -> bool {
+        !self.is_events
     }
 }
