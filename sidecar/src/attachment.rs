@@ -15,6 +15,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
+use crate::application_health::HealthMonitor;
 use crate::metrics::Metrics;
 use crate::status::StatusBoard;
 
@@ -44,6 +45,7 @@ pub(crate) struct AttachmentTask {
     /// The latest assignment, if one has arrived. It remains in effect while the Writer is
     /// unreachable.
     pub(crate) assignment: watch::Sender<Option<ReceivedAssignment>>,
+    pub(crate) application_health: HealthMonitor,
     pub(crate) metrics: Metrics,
 }
 
@@ -130,6 +132,7 @@ impl AttachmentTask {
             pod: self.pod.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             trust_bundle_sha256: bundle.clone(),
+            leases: self.lease_claims(),
         };
         send(&requests, Request::Hello(hello));
         let mut changes = self.board.changes();
@@ -222,6 +225,15 @@ impl AttachmentTask {
         self.assignment.send_replace(Some(ReceivedAssignment { number, assignment, received_at }));
     }
 
+    /// Returns the leases in the last assignment, even if they have expired since.
+    fn lease_claims(&self) -> Vec<pb::LeaseClaim> {
+        let assigned = self.assignment.borrow();
+        let leased = assigned.iter().flat_map(|it| &it.assignment.streams).filter(|it| it.leased);
+        leased
+            .map(|it| pb::LeaseClaim { stream: it.stream.clone(), failovers: it.failovers })
+            .collect()
+    }
+
     fn is_exclusive(&self) -> bool {
         let assigned = self.assignment.borrow();
         assigned.as_ref().is_some_and(|one| one.assignment.mode() == pb::DeliveryMode::Exclusive)
@@ -246,7 +258,8 @@ impl AttachmentTask {
     /// buffer is full.
     fn report(&self, requests: &mpsc::Sender<pb::AttachRequest>, version: u64) -> Option<u64> {
         let (streams, version) = self.board.reports(&self.subscription, version);
-        send(requests, Request::Report(pb::AttachReport { streams })).then_some(version)
+        let health = self.application_health.health().into();
+        send(requests, Request::Report(pb::AttachReport { streams, health })).then_some(version)
     }
 }
 

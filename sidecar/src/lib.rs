@@ -15,11 +15,13 @@
 //! In a [`pod`], the pusher is configured with names only. The namespace's bootstrap configuration
 //! provides the addresses of the Writers and the issuer, a service account token is exchanged for a
 //! certificate, and the `routes` are built from both. `lease` tracks which pusher may push an
-//! exclusive stream, and [`graceful_stop`] stops pushes before the pod terminates.
+//! exclusive stream, `application_health` tracks whether this one should, and [`graceful_stop`]
+//! stops pushes before the pod terminates.
 //!
 //! The pusher deliberately stores no state. After a restart, it queries the application.
 
 pub mod application;
+mod application_health;
 mod attachment;
 pub mod config;
 mod error;

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::{self, ApplicationClient};
+use crate::application_health::HealthMonitor;
 use crate::config::Timing;
 use crate::fault_log::FaultLog;
 use crate::graceful_stop::GracefulStop;
@@ -54,6 +55,7 @@ pub(crate) struct WorkerContext {
     pub(crate) park_slots: Arc<Semaphore>,
     pub(crate) checks: CheckSchedule,
     pub(crate) faults: FaultLog,
+    pub(crate) application_health: HealthMonitor,
     pub(crate) timing: Timing,
     pub(crate) graceful_stop: GracefulStop,
 }
@@ -353,6 +355,7 @@ impl StreamWorker {
         let mut slot = tokio::select! {
             biased;
             () = self.stop.cancelled() => return Err(WorkerStopped),
+            () = lease::wait_until_lost(&mut self.lease) => return Ok(PushResult::Failed),
             slot = push_slots.acquire() => Some(slot),
         };
         if self.apply_settings() || !self.has_lease() {
@@ -401,6 +404,7 @@ impl StreamWorker {
         self.retry_slot = RetrySlot::NotNeeded;
         self.last_push = Instant::now();
         let Some(result) = result else { return Err(WorkerStopped) };
+        self.shared.application_health.record_push(&result);
         self.shared.read_context.metrics.record_push(pushed.records, bytes);
         match result {
             Ok(response) => {
@@ -805,12 +809,16 @@ impl StreamWorker {
         (self.delays, self.failed_push) = (RetryDelays::new(), None);
         self.retry_slot = RetrySlot::NotNeeded;
         self.needs_check = Some(CheckCause::Event);
-        self.shared.board.update(&self.key, |status| {
+        let has_changed = self.shared.board.update(&self.key, |status| {
             status.accepted = None;
             status.state = PushState::Standby;
             status.message.clear();
             status.failed_push = None;
         });
+        if has_changed {
+            // This report frees a revoked stream for its next holder.
+            self.shared.board.request_report(&self.key.subscription);
+        }
         tokio::select! {
             biased;
             () = self.stop.cancelled() => Err(WorkerStopped),

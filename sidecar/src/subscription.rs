@@ -13,6 +13,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::ApplicationClient;
+use crate::application_health::HealthMonitor;
 use crate::attachment::{AttachmentTask, ReceivedAssignment};
 use crate::config::Timing;
 use crate::error::Error;
@@ -109,6 +110,13 @@ impl SubscriptionTask {
             .map_err(|_invalid| Error::Application { address: application.to_string() })?
             .with_shared_limit(self.in_flight.clone());
         let (assignment, assigned) = watch::channel(None);
+        let application_health = HealthMonitor::new(stop.clone());
+        let probing = Box::pin(application_health.clone().run(
+            application.clone(),
+            Arc::clone(&self.name),
+            assigned.clone(),
+            self.timing.push_timeout,
+        ));
         let attachment = AttachmentTask {
             client: upstream.client.clone(),
             board: self.board.clone(),
@@ -116,6 +124,7 @@ impl SubscriptionTask {
             pod: self.pod.clone(),
             tls: upstream.tls.clone(),
             assignment,
+            application_health: application_health.clone(),
             metrics: self.metrics.clone(),
         };
         let shared = WorkerContext {
@@ -131,6 +140,7 @@ impl SubscriptionTask {
             park_slots: Arc::new(Semaphore::new(PARKS_MAX)),
             checks: CheckSchedule::new(self.timing.check_gap),
             faults: FaultLog::default(),
+            application_health,
             timing: self.timing,
             graceful_stop: self.graceful_stop.clone(),
         };
@@ -140,11 +150,13 @@ impl SubscriptionTask {
             // Detach only after the pushes have finished, so that the leases are held until then.
             let leave = CancellationToken::new();
             let working = async {
-                let worked = workers.run(assigned, stop).await;
+                let worked = workers.run(assigned, stop.clone()).await;
+                // This ends the probes if the workers have failed.
+                stop.cancel();
                 leave.cancel();
                 worked
             };
-            let ((), worked) = tokio::join!(attachment.run(leave.clone()), working);
+            let ((), (), worked) = tokio::join!(attachment.run(leave.clone()), probing, working);
             board.retain(&name, |_| false);
             worked
         })

@@ -119,6 +119,8 @@ pub struct FakeWriterState {
     pub reports: BTreeMap<(String, String), pb::StreamReport>,
     /// The number of report messages received, including empty ones.
     pub report_messages: u64,
+    /// The application's health in the latest report message.
+    pub application_health: pb::ApplicationHealth,
     /// If set, all calls are refused with `NOT_LEADER` and this address.
     pub leader: Option<String>,
     /// The refusals for the next appends.

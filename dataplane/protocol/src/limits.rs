@@ -34,6 +34,10 @@ pub const NAME_BYTES_MAX: usize = 256;
 /// The maximum number of streams in one subscription.
 pub const SUBSCRIPTION_STREAMS_MAX: usize = 1024;
 
+/// The offset in `base` and `next` of a probe, which is a push that only tests whether the
+/// application responds. No stream reaches it, and it fits the numbers of JavaScript and SQL.
+pub const PROBE_OFFSET: u64 = (1 << 53) - 1;
+
 /// The maximum number of skips in one subscription.
 pub const SKIPS_MAX: usize = 100;
 

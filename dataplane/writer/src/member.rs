@@ -3,6 +3,7 @@
 pub mod attachments;
 pub(crate) mod lag;
 mod leadership;
+pub mod leases;
 mod membership;
 pub(crate) mod parking;
 pub mod permissions;

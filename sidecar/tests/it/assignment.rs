@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::pb::v1::{self as pb, DeliveryMode, PushState, Reason, Refusal};
+use pyramid_protocol::pb::v1::{
+    self as pb, ApplicationHealth, DeliveryMode, PushState, Reason, Refusal,
+};
 use pyramid_pusher::Config;
 use pyramid_pusher::health::Readiness;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::fake_application::{ApplicationFault, FakeApplication};
@@ -176,10 +178,17 @@ async fn denied_read_is_reported_and_retried() {
 /// A lease duration that outlasts any test.
 const LONG_LEASE_MS: u32 = 600_000;
 
-/// Grants or revokes the leases for all pushers of `s`.
-fn set_leased(writer: &FakeWriter, lease_ms: Option<u32>) {
+/// Changes the assignment of `s`, and makes it exclusive.
+fn change_exclusive(writer: &FakeWriter, change: impl FnOnce(&mut pb::Assignment)) {
     writer.change_assignment("s", |assignment| {
         assignment.set_mode(DeliveryMode::Exclusive);
+        change(assignment);
+    });
+}
+
+/// Grants or revokes the leases for all pushers of `s`.
+fn set_leased(writer: &FakeWriter, lease_ms: Option<u32>) {
+    change_exclusive(writer, |assignment| {
         for stream in &mut assignment.streams {
             stream.leased = lease_ms.is_some();
             stream.lease_ms = lease_ms.unwrap_or(0);
@@ -310,5 +319,102 @@ async fn lease_renewal_needs_no_position_check() {
     }
     assert_eq!(application.inspect(|state| state.position_checks["a"]), position_checks);
     application.check();
+    pusher.stop().await;
+}
+
+/// Waits until the pusher reports this health, and returns how many seconds that took.
+async fn wait_for_health(writer: &FakeWriter, health: ApplicationHealth) -> u64 {
+    let start = Instant::now();
+    // A real Writer resends the assignment, and each one triggers a report.
+    eventually(health.as_str_name(), async || {
+        change_exclusive(writer, |assignment| assignment.streams[0].lease_ms += 1);
+        sleep(Duration::from_millis(100)).await;
+        writer.inspect(|state| state.application_health == health)
+    })
+    .await;
+    start.elapsed().as_secs()
+}
+
+#[tokio::test(start_paused = true)]
+async fn standby_and_idle_holder_report_their_health() {
+    for lease_ms in [None, Some(LONG_LEASE_MS)] {
+        let (writer, mut application) =
+            (writer_with_stream().await, FakeApplication::start().await);
+        set_leased(&writer, lease_ms);
+        let mut config = config(&writer, &[("s", &application)]);
+        config.timing.idle_check = LONG_TIMEOUT;
+        let pusher = TestPusher::start_with(&writer, config).await;
+        wait_for_health(&writer, ApplicationHealth::Healthy).await;
+        let database = application.inspect(|state| state.database.clone());
+        assert_eq!(database.positions.len(), usize::from(lease_ms.is_some()));
+
+        application.stop().await;
+        let seconds = wait_for_health(&writer, ApplicationHealth::Down).await;
+        assert!((15..=21).contains(&seconds), "{seconds}");
+        application.restart().await;
+        let seconds = wait_for_health(&writer, ApplicationHealth::Healthy).await;
+        assert!((10..=13).contains(&seconds), "{seconds}");
+        assert_eq!(application.inspect(|state| state.database.clone()), database);
+        application.check();
+        pusher.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_fault_that_also_fails_probes_is_an_outage() {
+    for (fault, expected) in [
+        (ApplicationFault::HangAlways, ApplicationHealth::Down),
+        (ApplicationFault::FailAlways, ApplicationHealth::Down),
+        (ApplicationFault::NotReady(0), ApplicationHealth::Down),
+        (ApplicationFault::Hang, ApplicationHealth::Healthy),
+        (ApplicationFault::FailAt(0), ApplicationHealth::Healthy),
+        (ApplicationFault::RejectAt(0), ApplicationHealth::Healthy),
+    ] {
+        let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+        application.set_fault("a", Some(fault.clone()));
+        set_leased(&writer, Some(LONG_LEASE_MS));
+        change_exclusive(&writer, |assignment| assignment.ack_timeout_ms = 20_000);
+        let _pusher = TestPusher::start(&writer, &application).await;
+        sleep(Duration::from_secs(45)).await;
+        assert_eq!(writer.inspect(|state| state.application_health), expected, "{fault:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn broadcast_and_paused_subscriptions_are_not_probed() {
+    let (writer, application, pusher) = start_all().await;
+    sleep(Duration::from_secs(10)).await;
+    change_exclusive(&writer, |assignment| assignment.paused = true);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(application.inspect(|state| state.probes), 0);
+    change_exclusive(&writer, |assignment| assignment.paused = false);
+    application.wait_for("a probe", |state| state.probes > 0).await;
+    pusher.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn revoked_stream_is_released_at_once() {
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    set_leased(&writer, Some(LONG_LEASE_MS));
+    let pusher = TestPusher::start(&writer, &application).await;
+    wait_for_state(&writer, "a", PushState::Waiting).await;
+    let revoked = Instant::now();
+    set_leased(&writer, None);
+    wait_for_state(&writer, "a", PushState::Standby).await;
+    assert!(revoked.elapsed() < Duration::from_millis(100), "{:?}", revoked.elapsed());
+    pusher.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leases_are_claimed_after_a_reconnect() {
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let failovers = Some(pb::Failovers { count: 1, failed_next_offset: 7 });
+    set_leased(&writer, Some(LONG_LEASE_MS));
+    change_exclusive(&writer, |assignment| assignment.streams[0].failovers = failovers);
+    let pusher = TestPusher::start(&writer, &application).await;
+    wait_for_state(&writer, "a", PushState::Waiting).await;
+    writer.network.break_connections();
+    let claims = [pb::LeaseClaim { stream: "a".to_owned(), failovers }];
+    writer.wait_for("the claims", |state| state.hellos["s"].leases == claims).await;
     pusher.stop().await;
 }

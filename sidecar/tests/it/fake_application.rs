@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use pyramid_client::fake_network::{ANY_PORT, listen};
 use pyramid_client::fake_writer::{KillableAccept, SharedState, value};
-use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, PUSH_BYTES_MAX};
+use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, PROBE_OFFSET, PUSH_BYTES_MAX};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{self as pb};
@@ -40,6 +40,8 @@ pub(crate) struct ApplicationState {
     pub(crate) faults: BTreeMap<String, ApplicationFault>,
     /// The number of empty pushes per stream.
     pub(crate) position_checks: BTreeMap<String, usize>,
+    /// The number of probes, which are not counted as position checks.
+    pub(crate) probes: usize,
     /// The number of non-empty pushes per stream.
     pub(crate) pushes: BTreeMap<String, usize>,
     /// The offsets of the pushes that moved the position without records, without repetitions.
@@ -62,6 +64,8 @@ pub(crate) enum ApplicationFault {
     NotReady(u32),
     /// Hangs on every push with records, without applying it.
     Hang,
+    /// Hangs on every push, even on a probe.
+    HangAlways,
     /// Hangs on pushes with more than this many records, without applying them.
     HangAboveSize(u32),
     /// Blocks pushes with records until the token is cancelled.
@@ -190,6 +194,10 @@ impl ApplicationState {
     }
 
     fn check_rules(&mut self, request: &pb::PushRequest, batches: &[Batch]) {
+        if is_probe(request) {
+            self.probes += 1;
+            return;
+        }
         let mut broken = Vec::new();
         let in_flight = self.in_flight.entry(request.stream.clone()).or_default();
         *in_flight += 1;
@@ -226,6 +234,12 @@ impl ApplicationState {
     }
 }
 
+fn is_probe(request: &pb::PushRequest) -> bool {
+    request.base.is_some_and(|base| base.offset == PROBE_OFFSET)
+        && request.next == request.base
+        && request.batches.is_empty()
+}
+
 /// Counts a push as finished when dropped, even if the caller disconnected.
 struct InFlightGuard(Arc<SharedState<ApplicationState>>, String);
 
@@ -250,7 +264,8 @@ impl Consumer for FakeConsumerService {
         let batches: Vec<_> =
             request.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap()).collect();
         let stream = request.stream.clone();
-        let _in_flight = InFlightGuard(Arc::clone(&self.0), stream.clone());
+        let _in_flight =
+            (!is_probe(&request)).then(|| InFlightGuard(Arc::clone(&self.0), stream.clone()));
         let fault = self.0.change(|state| {
             state.check_rules(&request, &batches);
             state.faults.get(&stream).cloned()
@@ -280,7 +295,9 @@ impl Consumer for FakeConsumerService {
             Some(ApplicationFault::NotReady(retry_after_ms)) => {
                 Some(PushResult::NotReady(pb::NotReady { retry_after_ms }))
             }
-            Some(ApplicationFault::Hang) => std::future::pending().await,
+            Some(ApplicationFault::Hang | ApplicationFault::HangAlways) => {
+                std::future::pending().await
+            }
             Some(ApplicationFault::HangAboveSize(records)) => {
                 let pushed: u32 = batches.iter().map(|batch| batch.record_count).sum();
                 if pushed > records {

@@ -173,6 +173,7 @@ async fn wait_for_hello(writer: &FakeWriter, bundle_pem: &str) {
         pod: "projector-0".to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         trust_bundle_sha256: bundle::hex(&bundle::digest(bundle_pem).unwrap()),
+        leases: Vec::new(),
     };
     writer.wait_for("hello", |state| state.hellos.get("shop/projector") == Some(&expected)).await;
 }

@@ -529,6 +529,7 @@ impl AttachCall {
                     })) = request else { return None };
                     self.shared.change(|state| {
                         state.report_messages += 1;
+                        state.application_health = report.health();
                         for report in report.streams {
                             remember_parked(state, &self.subscription, &report);
                             let key = (self.subscription.clone(), report.stream.clone());

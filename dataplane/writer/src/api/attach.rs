@@ -290,16 +290,17 @@ fn assignment(
     })?;
     registration.attached.set_object(lag::uid(&found));
     let LeaseStatus { leased, recheck_at } = match found.mode() {
-        StoredDeliveryMode::Exclusive => registration.attached.leases(&found.streams),
+        StoredDeliveryMode::Exclusive => registration.attached.leases(&found),
         StoredDeliveryMode::Unspecified | StoredDeliveryMode::Broadcast => {
             registration.attached.clear_leases();
             LeaseStatus { leased: vec![None; streams.len()], recheck_at: None }
         }
     };
     let now = Instant::now();
-    for (stream, until) in streams.iter_mut().zip(leased) {
-        let left = until.map(|until| until.saturating_duration_since(now).as_millis());
-        stream.leased = until.is_some();
+    for (stream, grant) in streams.iter_mut().zip(leased) {
+        let left = grant.map(|grant| grant.until.saturating_duration_since(now).as_millis());
+        stream.leased = grant.is_some();
+        stream.failovers = grant.and_then(|grant| grant.failovers);
         stream.lease_ms = left.map_or(0, |left| u32::try_from(left).unwrap_or(u32::MAX));
     }
     let assignment = pb::Assignment {
@@ -359,13 +360,13 @@ fn is_broadcast(assignment: &pb::Assignment) -> bool {
     assignment.mode() == pb::DeliveryMode::Broadcast
 }
 
-/// Compares two assignments, ignoring the remaining lease times and the parked records. A pusher
-/// needs those only when it starts a stream, which takes a new or a resent assignment anyway.
+/// Compares two assignments, ignoring how much of each lease remains, the failovers and the parked
+/// records. For those, the next new or resent assignment is early enough.
 fn is_same_assignment(one: &pb::Assignment, other: &pb::Assignment) -> bool {
     let essentials = |assignment: &pb::Assignment| {
         let mut assignment = assignment.clone();
         for stream in &mut assignment.streams {
-            stream.lease_ms = 0;
+            (stream.lease_ms, stream.failovers) = (stream.lease_ms.min(1), None);
             (stream.parked_up_to, stream.parked_in_a_row) = (None, 0);
         }
         assignment

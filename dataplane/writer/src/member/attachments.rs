@@ -4,18 +4,20 @@
 //! Safety comes from the application's offset check. Reports only show lag, and leases only avoid
 //! duplicate work.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message as _;
 use pyramid_protocol::limits::{NAME_BYTES_MAX, STREAM_NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
-use pyramid_protocol::pb::v1::{self as pb, PushState};
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth, PushState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::log::appender::AppenderHandle;
+use crate::member::leases::{Candidate, Grant, LEASE_DURATION, LeaseTable, Move};
 use crate::member::permissions::Caller;
 
 /// The maximum number of stream reports that are kept per pusher.
@@ -48,6 +50,7 @@ struct PusherRegistry {
     next_id: u64,
     /// The subscriptions that have a pusher or an unexpired lease.
     subscriptions: BTreeMap<String, SubscriptionPushers>,
+    pod_loads: PodLoads,
     /// The final reports by subscription, until their positions are in the log.
     final_reports: BTreeMap<String, Arc<FinalReports>>,
     /// The term in which this replica is the leader, and the time from which it grants leases.
@@ -57,10 +60,59 @@ struct PusherRegistry {
 /// The pushers and leases of one subscription.
 #[derive(Default)]
 struct SubscriptionPushers {
-    ids: BTreeSet<u64>,
+    calls: BTreeMap<u64, AttachedCall>,
     leases: LeaseTable,
-    /// Signals changes to the leases.
+}
+
+impl SubscriptionPushers {
+    fn wake_all(&self) {
+        for call in self.calls.values() {
+            call.changes.send_replace(());
+        }
+    }
+}
+
+/// The state of one pusher's call.
+struct AttachedCall {
+    /// Signals that the pusher's leases may have changed.
     changes: watch::Sender<()>,
+    /// The leases that the pusher had before it attached, until this leader grants leases.
+    claims: Vec<pb::LeaseClaim>,
+}
+
+/// The number of leases by pod name and pusher id. A pod attaches once for each subscription.
+#[derive(Default)]
+struct PodLoads(BTreeMap<String, BTreeMap<u64, usize>>);
+
+impl PodLoads {
+    fn set(&mut self, pod: &str, id: u64, load: usize) {
+        if load > 0 && !pod.is_empty() {
+            self.0.entry(pod.to_owned()).or_default().insert(id, load);
+        } else if let Some(loads) = self.0.get_mut(pod) {
+            loads.remove(&id);
+            if loads.is_empty() {
+                self.0.remove(pod);
+            }
+        }
+    }
+
+    /// Describes a pusher for the lease table.
+    fn candidate<'a>(&self, pushers: &'a BTreeMap<u64, Pusher>, id: u64) -> Option<Candidate<'a>> {
+        let pusher = pushers.get(&id)?;
+        // Pods in different namespaces can have the same name.
+        let is_same_pod = |other: u64| {
+            other != id && pushers.get(&other).is_some_and(|it| it.caller == pusher.caller)
+        };
+        let loads = self.0.get(&pusher.hello.pod).into_iter().flatten();
+        Some(Candidate {
+            id,
+            pod: &pusher.hello.pod,
+            last_message_at: pusher.last_message_at,
+            health: pusher.health,
+            reports: &pusher.reports,
+            load_elsewhere: loads.filter(|(id, _)| is_same_pod(**id)).map(|(_, load)| load).sum(),
+        })
+    }
 }
 
 /// An attached pusher.
@@ -74,8 +126,8 @@ pub struct Pusher {
     pub uid: String,
     /// The latest report for each stream.
     pub reports: Arc<BTreeMap<String, pb::StreamReport>>,
-    /// Whether the pusher is retrying or halted on any stream.
-    pub is_failing: bool,
+    /// Whether the pusher's application responds.
+    pub health: ApplicationHealth,
     /// When the pusher last sent a message.
     pub last_message_at: Instant,
 }
@@ -124,8 +176,8 @@ pub struct AttachGuard {
 /// The leases that a pusher of an Exclusive subscription holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LeaseStatus {
-    /// The expiry of the pusher's lease on each requested stream.
-    pub(crate) leased: Vec<Option<Instant>>,
+    /// The pusher's lease on each stream of the subscription.
+    pub(crate) leased: Vec<Option<Grant>>,
     /// When a timer may next change the leases.
     pub(crate) recheck_at: Option<Instant>,
 }
@@ -144,25 +196,28 @@ impl Attachments {
         for text in [&mut hello.pod, &mut hello.version] {
             text.truncate(text.floor_char_boundary(NAME_BYTES_MAX));
         }
+        let mut claims = std::mem::take(&mut hello.leases);
+        claims.retain(|claim| claim.stream.len() <= STREAM_NAME_BYTES_MAX);
+        claims.truncate(SUBSCRIPTION_STREAMS_MAX);
+        claims.shrink_to_fit();
         let now = Instant::now();
         let mut registry = self.0.lock();
         let PusherRegistry { pushers, next_id, subscriptions, .. } = &mut *registry;
         // Drop subscriptions that have no pushers and whose leases have expired.
-        subscriptions.retain(|_, group| {
-            !group.ids.is_empty() || group.leases.next_expiry().is_some_and(|end| now < end)
-        });
+        subscriptions
+            .retain(|_, group| !group.calls.is_empty() || group.leases.next_expiry(now).is_some());
         let group = subscriptions.entry(hello.subscription.clone()).or_default();
-        if group.ids.len() >= PUSHERS_PER_SUBSCRIPTION_MAX {
+        if group.calls.len() >= PUSHERS_PER_SUBSCRIPTION_MAX {
             return Err(TooManyPushers);
         }
         let id = *next_id;
         *next_id += 1;
-        group.ids.insert(id);
+        let (sender, changes) = watch::channel(());
+        group.calls.insert(id, AttachedCall { changes: sender, claims });
         group.leases.take_over(&hello.pod, id, now);
-        let (subscription, changes) = (hello.subscription.clone(), group.changes.subscribe());
+        let (subscription, health) = (hello.subscription.clone(), ApplicationHealth::Unspecified);
         let (uid, reports) = (String::new(), Arc::default());
-        let pusher =
-            Pusher { caller, hello, uid, reports, is_failing: false, last_message_at: now };
+        let pusher = Pusher { caller, hello, uid, reports, health, last_message_at: now };
         pushers.insert(id, pusher);
         Ok(AttachGuard { attachments: self.clone(), subscription, id, changes })
     }
@@ -203,7 +258,7 @@ impl Attachments {
         registry.final_reports.clear();
         for group in registry.subscriptions.values_mut() {
             group.leases.clear();
-            group.changes.send_replace(());
+            group.wake_all();
         }
     }
 
@@ -224,6 +279,7 @@ impl AttachGuard {
         let mut registry = self.attachments.0.lock();
         let Some(pusher) = registry.pushers.get_mut(&self.id) else { return };
         pusher.last_message_at = Instant::now();
+        pusher.health = report.health();
         for mut stream in report.streams {
             stream.message.truncate(stream.message.floor_char_boundary(MESSAGE_BYTES_MAX));
             if stream.stream.len() > STREAM_NAME_BYTES_MAX {
@@ -233,7 +289,6 @@ impl AttachGuard {
                 Arc::make_mut(&mut pusher.reports).insert(stream.stream.clone(), stream);
             }
         }
-        pusher.is_failing = pusher.reports.values().any(is_failure);
     }
 
     /// Notes the object that declares the subscription, so that a later object of the same name does
@@ -260,54 +315,77 @@ impl AttachGuard {
     pub(crate) fn retain_reports(&self, is_assigned: impl Fn(&str) -> bool) {
         if let Some(pusher) = self.attachments.0.lock().pushers.get_mut(&self.id) {
             Arc::make_mut(&mut pusher.reports).retain(|stream, _| is_assigned(stream));
-            pusher.is_failing = pusher.reports.values().any(is_failure);
         }
     }
 
-    /// Watches the leases of the subscription. Read them after this call to avoid missing a change.
+    /// Watches the pusher's leases. Read them after this call to avoid missing a change.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changes.clone()
     }
 
-    /// Updates the leases of an Exclusive subscription, and returns those of this pusher. `streams`
-    /// must be sorted by name.
-    pub(crate) fn leases(&self, streams: &[String]) -> LeaseStatus {
-        let now = Instant::now();
+    /// Updates the leases of an Exclusive subscription, and returns those of this pusher.
+    pub(crate) fn leases(&self, subscription: &stored::Subscription) -> LeaseStatus {
+        let (status, moves) = self.update_leases(subscription);
+        for Move { stream, from, to, reason } in moves {
+            let subscription = self.subscription.as_str();
+            tracing::info!(
+                subscription, %stream,
+                "moved the stream from pod {from:?} to {to:?}: {}", reason.text()
+            );
+        }
+        status
+    }
+
+    fn update_leases(&self, subscription: &stored::Subscription) -> (LeaseStatus, Vec<Move>) {
         let mut registry = self.attachments.0.lock();
-        let PusherRegistry { pushers, subscriptions, leadership, .. } = &mut *registry;
-        let none = || LeaseStatus { leased: vec![None; streams.len()], recheck_at: None };
-        let Some(group) = subscriptions.get_mut(&self.subscription) else { return none() };
-        let candidates: Vec<_> = group
-            .ids
-            .iter()
-            .filter_map(|id| {
-                let Pusher { is_failing, last_message_at, .. } = pushers.get(id)?;
-                Some(LeaseCandidate {
-                    id: *id,
-                    last_message_at: *last_message_at,
-                    is_failing: *is_failing,
-                })
-            })
-            .collect();
+        let now = Instant::now();
+        let PusherRegistry { pushers, subscriptions, pod_loads, leadership, .. } = &mut *registry;
+        let pushers = &*pushers;
+        let Some(group) = subscriptions.get_mut(&self.subscription) else {
+            let leased = vec![None; subscription.streams.len()];
+            return (LeaseStatus { leased, recheck_at: None }, Vec::new());
+        };
         let grants_from = leadership.map(|(_, from)| from);
         let may_grant = grants_from.is_some_and(|from| from <= now);
-        let pod_of = |id| pushers.get(&id).map_or("", |pusher| pusher.hello.pod.as_str());
-        if group.leases.update(now, may_grant, streams, &candidates, pod_of) {
-            group.changes.send_replace(());
+        if let Some(call) = group.calls.get_mut(&self.id)
+            && let Some(pusher) = pod_loads.candidate(pushers, self.id)
+        {
+            // The claims are repeated, because the start of the term clears the table.
+            group.leases.claim(&pusher, &call.claims, now);
+            if may_grant {
+                call.claims = Vec::new();
+            }
         }
-        LeaseStatus {
-            leased: streams.iter().map(|stream| group.leases.expiry(stream, self.id)).collect(),
-            recheck_at: grants_from.filter(|_| !may_grant).or_else(|| group.leases.next_expiry()),
+        let candidates: Vec<_> =
+            group.calls.keys().filter_map(|id| pod_loads.candidate(pushers, *id)).collect();
+        let changes = group.leases.update(now, may_grant, subscription, &candidates);
+        for Candidate { id, pod, .. } in candidates {
+            pod_loads.set(pod, id, changes.loads.get(&id).copied().unwrap_or(0));
         }
+        for call in changes.pushers.iter().filter_map(|id| group.calls.get(id)) {
+            call.changes.send_replace(());
+        }
+        let leased = subscription.streams.iter().map(|stream| {
+            let grant = group.leases.held(stream, self.id, now)?;
+            // A claimed stream is only reserved until the previous leader's leases have expired.
+            Some(if may_grant { grant } else { Grant { until: now, ..grant } })
+        });
+        let recheck_at =
+            grants_from.filter(|_| !may_grant).or_else(|| group.leases.next_expiry(now));
+        (LeaseStatus { leased: leased.collect(), recheck_at }, changes.moves)
     }
 
     /// Clears the leases of a subscription that is not Exclusive.
     pub(crate) fn clear_leases(&self) {
         let mut registry = self.attachments.0.lock();
-        if let Some(group) = registry.subscriptions.get_mut(&self.subscription)
-            && group.leases.clear()
-        {
-            group.changes.send_replace(());
+        let PusherRegistry { pushers, subscriptions, pod_loads, .. } = &mut *registry;
+        if let Some(pusher) = pushers.get(&self.id) {
+            pod_loads.set(&pusher.hello.pod, self.id, 0);
+        }
+        let Some(group) = subscriptions.get_mut(&self.subscription) else { return };
+        group.calls.entry(self.id).and_modify(|call| call.claims = Vec::new());
+        if group.leases.clear() {
+            group.wake_all();
         }
     }
 
@@ -316,9 +394,9 @@ impl AttachGuard {
         let mut registry = self.attachments.0.lock();
         let Some(group) = registry.subscriptions.get_mut(&self.subscription) else { return };
         // Remove the pusher first, so that it gets no new leases before it is dropped.
-        group.ids.remove(&self.id);
-        if group.leases.release(self.id) {
-            group.changes.send_replace(());
+        group.calls.remove(&self.id);
+        if group.leases.release(self.id, Instant::now()) {
+            group.wake_all();
         }
     }
 }
@@ -345,8 +423,12 @@ pub(crate) fn is_failure(report: &pb::StreamReport) -> bool {
 impl Drop for AttachGuard {
     fn drop(&mut self) {
         let mut registry = self.attachments.0.lock();
+        let pusher = registry.pushers.remove(&self.id);
+        if let Some(pusher) = &pusher {
+            registry.pod_loads.set(&pusher.hello.pod, self.id, 0);
+        }
         // The positions of a silent pusher may be older than the remembered ones.
-        if let Some(pusher) = registry.pushers.remove(&self.id)
+        if let Some(pusher) = pusher
             && !pusher.is_silent(Instant::now())
             && registry.leadership.is_some()
         {
@@ -354,134 +436,10 @@ impl Drop for AttachGuard {
             Arc::make_mut(reports).add(&pusher);
         }
         let Some(group) = registry.subscriptions.get_mut(&self.subscription) else { return };
-        group.ids.remove(&self.id);
-        if group.ids.is_empty() && group.leases.next_expiry().is_none() {
+        group.calls.remove(&self.id);
+        if group.calls.is_empty() && group.leases.next_expiry(Instant::now()).is_none() {
             registry.subscriptions.remove(&self.subscription);
         }
-    }
-}
-
-/// How long a lease lasts after its holder's last message. A new leader grants no leases for this
-/// long, so that those of the previous leader expire first.
-///
-/// A leader that is cut off stops renewing leases when its Raft lease expires, and no other replica
-/// can be elected before that. The pause cannot be shorter, because a leader may renew a lease
-/// immediately before it transfers leadership.
-pub const LEASE_DURATION: Duration = Duration::from_secs(3);
-
-/// A pusher that is eligible for leases.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct LeaseCandidate {
-    /// Pushers that attached earlier have smaller ids.
-    id: u64,
-    last_message_at: Instant,
-    is_failing: bool,
-}
-
-/// The leases of one Exclusive subscription, which assign each stream to one pusher.
-///
-/// A lease expires [`LEASE_DURATION`] after its holder's last message, whatever the state of the connection.
-/// A free stream goes to the pusher with the fewest leases, and ties go to the one that attached
-/// first. Failing pushers come last. A held lease is never rebalanced, because the new holder has
-/// not yet shown that its application responds.
-///
-/// Leases only avoid duplicate work. If clock skew or a late message makes two pushers push the
-/// same stream, the application's offset check resolves the conflict.
-#[derive(Debug, Default)]
-struct LeaseTable(BTreeMap<String, Lease>);
-
-#[derive(Debug)]
-struct Lease {
-    holder: u64,
-    /// The pod of the holder, or an empty string if it is unknown.
-    pod: String,
-    until: Instant,
-}
-
-impl LeaseTable {
-    /// Renews the leases of active pushers and expires the others. If `may_grant` is set, also
-    /// grants the free streams. `candidates` must be sorted by id. Returns whether any lease
-    /// expired or was granted.
-    fn update<'a>(
-        &mut self,
-        now: Instant,
-        may_grant: bool,
-        streams: &[String],
-        candidates: &[LeaseCandidate],
-        pod_of: impl Fn(u64) -> &'a str,
-    ) -> bool {
-        let before = self.0.len();
-        self.0.retain(|stream, lease| {
-            let place = candidates.binary_search_by_key(&lease.holder, |candidate| candidate.id);
-            if let Some(holder) = place.ok().and_then(|place| candidates.get(place)) {
-                lease.until = holder.last_message_at + LEASE_DURATION;
-            }
-            now < lease.until && streams.binary_search(stream).is_ok()
-        });
-        let mut changed = self.0.len() != before;
-        if !may_grant {
-            return changed;
-        }
-        let mut loads: BTreeMap<u64, usize> = BTreeMap::new();
-        for lease in self.0.values() {
-            *loads.entry(lease.holder).or_default() += 1;
-        }
-        let mut eligible: Vec<_> = candidates
-            .iter()
-            .filter(|candidate| now < candidate.last_message_at + LEASE_DURATION)
-            .map(|one| (one.is_failing, loads.get(&one.id).copied().unwrap_or(0), one))
-            .collect();
-        for stream in streams {
-            if self.0.contains_key(stream) {
-                continue;
-            }
-            let first =
-                eligible.iter_mut().min_by_key(|(failing, load, one)| (*failing, *load, one.id));
-            let Some((_, load, one)) = first else { break };
-            *load += 1;
-            let lease = Lease {
-                holder: one.id,
-                pod: pod_of(one.id).to_owned(),
-                until: one.last_message_at + LEASE_DURATION,
-            };
-            self.0.insert(stream.clone(), lease);
-            changed = true;
-        }
-        changed
-    }
-
-    /// Transfers the leases of a reconnecting pod to its new attachment. A pusher without a pod
-    /// name is always treated as new.
-    fn take_over(&mut self, pod: &str, id: u64, last_message_at: Instant) {
-        if pod.is_empty() {
-            return;
-        }
-        for lease in self.0.values_mut().filter(|lease| lease.pod == pod) {
-            lease.holder = id;
-            lease.until = last_message_at + LEASE_DURATION;
-        }
-    }
-
-    /// Releases all leases of `holder`, and returns whether there were any.
-    fn release(&mut self, holder: u64) -> bool {
-        let before = self.0.len();
-        self.0.retain(|_, lease| lease.holder != holder);
-        self.0.len() != before
-    }
-
-    /// Releases all leases, and returns whether there were any.
-    fn clear(&mut self) -> bool {
-        !std::mem::take(&mut self.0).is_empty()
-    }
-
-    /// Returns the expiry of the stream's lease if the pusher `by` holds it.
-    fn expiry(&self, stream: &str, by: u64) -> Option<Instant> {
-        self.0.get(stream).filter(|lease| lease.holder == by).map(|lease| lease.until)
-    }
-
-    /// Returns the earliest expiry of any lease.
-    fn next_expiry(&self) -> Option<Instant> {
-        self.0.values().map(|lease| lease.until).min()
     }
 }
 
@@ -497,7 +455,7 @@ mod tests {
         let attached = attachments.attach(pb::AttachHello::default(), Caller::Local).unwrap();
         let message = format!("x{}", "ä".repeat(MESSAGE_BYTES_MAX));
         let report = pb::StreamReport { stream: "s".into(), message, ..Default::default() };
-        attached.report(pb::AttachReport { streams: vec![report] });
+        attached.report(pb::AttachReport { streams: vec![report], ..Default::default() });
         let kept = &attachments.pushers()[0].reports["s"].message;
         assert_eq!(*kept, format!("x{}", "ä".repeat((MESSAGE_BYTES_MAX - 1) / 2)));
     }
@@ -508,11 +466,11 @@ mod tests {
         let hello = pb::AttachHello { subscription: "s".into(), ..Default::default() };
         let attached = attachments.attach(hello.clone(), Caller::Local).unwrap();
         let report = pb::StreamReport { stream: "orders".into(), ..Default::default() };
-        attached.report(pb::AttachReport { streams: vec![report.clone()] });
+        attached.report(pb::AttachReport { streams: vec![report.clone()], ..Default::default() });
         let (uid, reports) = (String::new(), Arc::new([("orders".to_owned(), report)].into()));
         let last_message_at = attachments.pushers()[0].last_message_at;
-        let caller = Caller::Local;
-        let pusher = Pusher { caller, hello, uid, reports, is_failing: false, last_message_at };
+        let (caller, health) = (Caller::Local, ApplicationHealth::Unspecified);
+        let pusher = Pusher { caller, hello, uid, reports, health, last_message_at };
         assert_eq!(attachments.pushers(), [pusher]);
         drop(attached);
         assert_eq!(attachments.pushers(), []);
@@ -551,9 +509,8 @@ mod tests {
 
     /// Returns which of the streams `a` and `b` each pusher holds.
     fn leased<const N: usize>(all: [&AttachGuard; N]) -> [[bool; 2]; N] {
-        let streams = ["a".to_owned(), "b".to_owned()];
         all.map(|one| {
-            let leased = one.leases(&streams).leased;
+            let leased = one.leases(&subscription("ab")).leased;
             [leased[0].is_some(), leased[1].is_some()]
         })
     }
@@ -570,13 +527,13 @@ mod tests {
         let (one, other) =
             (attach_exclusive(&attachments, "1"), attach_exclusive(&attachments, "2"));
         assert_eq!(
-            one.leases(&["a".to_owned()]),
+            one.leases(&subscription("a")),
             LeaseStatus { leased: vec![None], recheck_at: None }
         );
         attachments.set_leader_term(Some(1));
         let from = Instant::now() + LEASE_DURATION;
         let nothing = LeaseStatus { leased: vec![None], recheck_at: Some(from) };
-        assert_eq!(one.leases(&["a".to_owned()]), nothing);
+        assert_eq!(one.leases(&subscription("a")), nothing);
         advance(LEASE_DURATION - Duration::from_millis(1)).await;
         heartbeat(&[&one, &other]);
         assert_eq!(leased([&one, &other]), [[false; 2]; 2]);
@@ -600,7 +557,7 @@ mod tests {
         let (one, other) =
             (attach_exclusive(&attachments, "1"), attach_exclusive(&attachments, "2"));
         let mut changes = other.changes();
-        one.leases(&["a".to_owned(), "b".to_owned()]);
+        one.leases(&subscription("ab"));
         assert_eq!(leased([&one, &other]), [[true, false], [false, true]]);
         changes.mark_unchanged();
         heartbeat(&[&one]);
@@ -621,7 +578,7 @@ mod tests {
         drop(one);
         advance(LEASE_DURATION / 2).await;
         let other = attach_exclusive(&attachments, "2");
-        let status = other.leases(&["a".to_owned()]);
+        let status = other.leases(&subscription("a"));
         assert_eq!(
             status,
             LeaseStatus {
@@ -657,127 +614,61 @@ mod tests {
         assert_eq!(leased([&other]), [[false, true]], "the streams must be reassigned");
     }
 
-    const SECOND: Duration = Duration::from_secs(1);
-
-    fn streams(names: &str) -> Vec<String> {
-        names.chars().map(String::from).collect()
+    /// Returns a subscription with one stream for each character.
+    fn subscription(streams: &str) -> stored::Subscription {
+        let streams = streams.chars().map(String::from).collect();
+        stored::Subscription { streams, ..Default::default() }
     }
 
-    /// Builds candidates from pairs of id and seconds between `start` and the last message.
-    fn candidates(start: Instant, all: &[(u64, u32)]) -> Vec<LeaseCandidate> {
-        let candidate = |&(id, after)| LeaseCandidate {
-            id,
-            last_message_at: start + SECOND * after,
-            is_failing: false,
-        };
-        all.iter().map(candidate).collect()
+    #[tokio::test(start_paused = true)]
+    async fn claimed_stream_is_reserved_until_leases_are_granted() {
+        let attachments = Attachments::default();
+        let one = attach_exclusive(&attachments, "1");
+        let failovers = Some(pb::Failovers { count: 1, failed_next_offset: 7 });
+        let leases = vec![pb::LeaseClaim { stream: "a".into(), failovers }];
+        let hello = pb::AttachHello { subscription: "s".into(), leases, ..Default::default() };
+        let other = attachments.attach(hello, Caller::Local).unwrap();
+        attachments.set_leader_term(Some(1));
+        let leased = |pusher: &AttachGuard| pusher.leases(&subscription("a")).leased;
+        for left in [Duration::ZERO, Duration::ZERO, LEASE_DURATION] {
+            advance(LEASE_DURATION / 3).await;
+            heartbeat(&[&one, &other]);
+            assert_eq!(leased(&one), [None]);
+            assert_eq!(leased(&other), [Some(Grant { until: Instant::now() + left, failovers })]);
+        }
     }
 
-    /// Formats each stream followed by the id of its holder.
-    fn holders(leases: &LeaseTable) -> String {
-        leases.0.iter().map(|(stream, lease)| format!("{stream}{} ", lease.holder)).collect()
-    }
-
-    fn update(
-        leases: &mut LeaseTable,
-        now: Instant,
-        names: &str,
-        all: &[LeaseCandidate],
-    ) -> (bool, String) {
-        let changed = leases.update(now, true, &streams(names), all, |_| "");
-        (changed, holders(leases))
-    }
-
-    #[test]
-    fn first_pusher_keeps_its_lease_while_it_reports() {
-        let (start, mut leases) = (Instant::now(), LeaseTable::default());
-        let all = candidates(start, &[(1, 0), (2, 0)]);
-        assert_eq!(update(&mut leases, start, "a", &all), (true, "a1 ".into()));
-        let all = candidates(start, &[(1, 2), (2, 3)]);
-        let later = start + SECOND * 4;
-        assert_eq!(update(&mut leases, later, "a", &all), (false, "a1 ".into()));
-        assert_eq!(leases.expiry("a", 1), Some(start + SECOND * 5));
-        assert_eq!((leases.expiry("a", 2), leases.expiry("b", 1)), (None, None));
-        assert_eq!(leases.next_expiry(), Some(start + SECOND * 5));
-    }
-
-    #[test]
-    fn silent_pusher_loses_its_lease_after_three_seconds() {
-        let (start, mut leases) = (Instant::now(), LeaseTable::default());
-        update(&mut leases, start, "a", &candidates(start, &[(1, 0)]));
-        let all = candidates(start, &[(1, 0), (2, 2)]);
-        let just_before = start + LEASE_DURATION - Duration::from_nanos(1);
-        assert_eq!(update(&mut leases, just_before, "a", &all), (false, "a1 ".into()));
-        assert_eq!(update(&mut leases, start + LEASE_DURATION, "a", &all), (true, "a2 ".into()));
-        let all = candidates(start, &[(1, 4), (2, 4)]);
-        let later = start + SECOND * 5;
-        assert_eq!(
-            update(&mut leases, later, "a", &all),
-            (false, "a2 ".into()),
-            "the lease must not move back"
-        );
-    }
-
-    #[test]
-    fn lease_of_a_vanished_pusher_must_expire_first() {
-        let (start, mut leases) = (Instant::now(), LeaseTable::default());
-        update(&mut leases, start, "a", &candidates(start, &[(1, 0)]));
-        let all = candidates(start, &[(2, 2)]);
-        assert_eq!(update(&mut leases, start + SECOND * 2, "a", &all), (false, "a1 ".into()));
-        assert_eq!(update(&mut leases, start + SECOND * 3, "a", &all), (true, "a2 ".into()));
-        // A released lease is available immediately.
-        assert!(leases.release(2));
-        assert!(!leases.release(2));
-        let all = candidates(start, &[(3, 3)]);
-        assert_eq!(update(&mut leases, start + SECOND * 3, "a", &all), (true, "a3 ".into()));
-    }
-
-    #[test]
-    fn free_streams_are_balanced_and_held_ones_do_not_move() {
-        let (start, mut leases) = (Instant::now(), LeaseTable::default());
-        let all = candidates(start, &[(1, 0), (2, 0), (3, 0)]);
-        let result = update(&mut leases, start, "abcde", &all);
-        assert_eq!(result, (true, "a1 b2 c3 d1 e2 ".into()));
-        leases.release(1);
-        let all = candidates(start, &[(2, 0), (3, 0), (4, 0)]);
-        let result = update(&mut leases, start, "abcdef", &all);
-        assert_eq!(result, (true, "a4 b2 c3 d3 e2 f4 ".into()));
-        // A new pusher gets nothing while no stream is free.
-        let all = candidates(start, &[(2, 0), (3, 0), (4, 0), (5, 0)]);
-        assert!(!update(&mut leases, start, "abcdef", &all).0);
-        let result = update(&mut leases, start, "bf", &all);
-        assert_eq!(result, (true, "b2 f4 ".into()), "removed streams must lose their leases");
-    }
-
-    #[test]
-    fn failing_pusher_is_chosen_last() {
-        let (start, mut leases) = (Instant::now(), LeaseTable::default());
-        let mut all = candidates(start, &[(1, 0), (2, 0)]);
-        all[0].is_failing = true;
-        assert_eq!(update(&mut leases, start, "ab", &all), (true, "a2 b2 ".into()));
-        leases.release(2);
-        assert_eq!(update(&mut leases, start, "ab", &all[..1]), (true, "a1 b1 ".into()));
-    }
-
-    #[test]
-    fn no_grants_while_the_previous_leaders_leases_may_last() {
-        let (start, mut leases) = (Instant::now(), LeaseTable::default());
-        let (names, all) = (streams("a"), candidates(start, &[(1, 0)]));
-        assert!(!leases.update(start, false, &names, &all, |_| ""));
-        assert_eq!((holders(&leases), leases.next_expiry()), (String::new(), None));
-        assert!(leases.update(start, true, &names, &all, |_| ""));
-        assert!(leases.clear());
-        assert!(!leases.clear());
-    }
-
-    #[test]
-    fn reconnecting_pod_keeps_its_leases() {
-        let (start, mut leases) = (Instant::now(), LeaseTable::default());
-        let pods = |id| if id == 1 { "pod-1" } else { "pod-2" };
-        leases.update(start, true, &streams("ab"), &candidates(start, &[(1, 0), (2, 0)]), pods);
-        leases.take_over("pod-1", 3, start + SECOND);
-        leases.take_over("", 4, start + SECOND);
-        assert_eq!(holders(&leases), "a3 b2 ");
-        assert_eq!(leases.expiry("a", 3), Some(start + SECOND * 4));
+    #[tokio::test(start_paused = true)]
+    async fn subscriptions_with_one_stream_spread_over_the_pods() {
+        let attachments = Attachments::default();
+        attachments.set_leader_term(Some(1));
+        advance(LEASE_DURATION).await;
+        // Each pusher is listed with its pod, and with whether it holds the stream.
+        let (mut all, mut grants) = (Vec::new(), 0);
+        for (pod, expected) in [(0, [12, 0, 0]), (1, [6, 6, 0]), (2, [4, 4, 4])] {
+            for number in 0..12 {
+                let (subscription, name) = (format!("s{number}"), format!("pod-{pod}"));
+                let hello = pb::AttachHello { subscription, pod: name, ..Default::default() };
+                all.push((pod, attachments.attach(hello, Caller::Local).unwrap(), false));
+            }
+            for _ in 0..10 {
+                advance(LEASE_DURATION / 3).await;
+                for (_, pusher, holds) in &mut all {
+                    let state = if *holds { PushState::Waiting } else { PushState::Standby };
+                    let mut report = pb::StreamReport { stream: "a".into(), ..Default::default() };
+                    report.set_state(state);
+                    let health = ApplicationHealth::Healthy.into();
+                    pusher.report(pb::AttachReport { streams: vec![report], health });
+                    let is_leased = pusher.leases(&subscription("a")).leased[0].is_some();
+                    grants += usize::from(is_leased && !*holds);
+                    *holds = is_leased;
+                }
+            }
+            let load = |of: u8| all.iter().filter(|(pod, _, holds)| *pod == of && *holds).count();
+            assert_eq!([0, 1, 2].map(load), expected);
+        }
+        assert!(grants <= 12 + 6 + 6, "{grants} grants");
+        drop(all);
+        assert_eq!(attachments.0.lock().pod_loads.0.len(), 0);
     }
 }

@@ -6,7 +6,7 @@ use pyramid_protocol::limits::{STREAM_NAME_BYTES_MAX, WATCH_STREAMS_MAX};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::attach_request::Message as ToWriter;
 use pyramid_protocol::pb::v1::attach_response::Message as FromWriter;
-use pyramid_protocol::pb::v1::{Effect, PushState, Reason};
+use pyramid_protocol::pb::v1::{ApplicationHealth, Effect, PushState, Reason};
 use pyramid_writer::task::Task::Shipper;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -113,6 +113,8 @@ async fn watch_calls_share_a_memory_limit() {
 struct Pusher {
     to_writer: mpsc::Sender<pb::AttachRequest>,
     from_writer: Streaming<pb::AttachResponse>,
+    /// The health that [`Pusher::renew`] reports.
+    health: ApplicationHealth,
 }
 
 impl Pusher {
@@ -120,7 +122,7 @@ impl Pusher {
         let (to_writer, requests) = mpsc::channel(8);
         let from_writer =
             writer.calls.attach(ReceiverStream::new(requests)).await.unwrap().into_inner();
-        Self { to_writer, from_writer }
+        Self { to_writer, from_writer, health: ApplicationHealth::Unspecified }
     }
 
     async fn hello(writer: &mut Writer) -> Self {
@@ -159,7 +161,7 @@ fn report() -> ToWriter {
 
 fn report_on(stream: &str) -> ToWriter {
     let report = pb::StreamReport { stream: stream.into(), ..Default::default() };
-    ToWriter::Report(pb::AttachReport { streams: vec![report] })
+    ToWriter::Report(pb::AttachReport { streams: vec![report], ..Default::default() })
 }
 
 /// Waits until a pusher has reported `stream`, and returns all reported streams.
@@ -349,7 +351,7 @@ impl Pusher {
             ..Default::default()
         };
         let streams = received.streams.iter().map(report).collect();
-        self.send(ToWriter::Report(pb::AttachReport { streams })).await;
+        self.send(ToWriter::Report(pb::AttachReport { streams, health: self.health.into() })).await;
         let leased = received.streams.into_iter().filter(|stream| stream.leased);
         leased.map(|stream| (stream.stream, stream.lease_ms)).collect()
     }
@@ -457,5 +459,54 @@ async fn leases_are_balanced_and_follow_the_subscription() {
         !timeout(DEADLINE, broadcast).await.expect("the mode changes"),
         "Broadcast has no leases"
     );
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leases_follow_load_and_health_without_expiring() {
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
+    writer.put_subscription(exclusive_subscription(1, &["a", "b"])).await.unwrap();
+    let mut first = attach(&mut writer, "pod-1").await;
+    first.health = ApplicationHealth::Healthy;
+    first.wait_for_leases("ab").await;
+    let mut second = attach(&mut writer, "pod-2").await;
+    for _ in 0..10 {
+        assert_eq!(while_reporting(&mut first, second.renew()).await, []);
+    }
+
+    second.health = ApplicationHealth::Healthy;
+    while_reporting(&mut second, first.wait_for_leases("b")).await;
+    let released = Instant::now();
+    second.wait_for_leases("a").await;
+    assert!(released.elapsed() < Duration::from_millis(100), "{:?}", released.elapsed());
+
+    first.health = ApplicationHealth::Down;
+    let failed = Instant::now();
+    while_reporting(&mut first, second.wait_for_leases("ab")).await;
+    assert!(failed.elapsed() < LEASE_DURATION, "{:?}", failed.elapsed());
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_leader_leaves_a_stream_with_its_holder() {
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
+    writer.put_subscription(exclusive_subscription(1, &["a"])).await.unwrap();
+    let mut standby = attach(&mut writer, "pod-1").await;
+    standby.renew().await;
+    let mut holder = Pusher::new(&mut writer).await;
+    let leases = vec![pb::LeaseClaim { stream: "a".into(), failovers: None }];
+    let hello = pb::AttachHello { subscription: "s".into(), leases, ..Default::default() };
+    holder.send(ToWriter::Hello(hello)).await;
+    let reserved = [("a".to_owned(), 0)];
+    assert_eq!(holder.renew().await, reserved, "leases of a previous leader may still be valid");
+    let granted = async {
+        loop {
+            let leases = holder.renew().await;
+            if leases != reserved {
+                return leases.len();
+            }
+        }
+    };
+    assert_eq!(timeout(TAKEOVER_MAX, while_reporting(&mut standby, granted)).await, Ok(1));
     writer.stop().await;
 }

@@ -56,7 +56,10 @@ impl Pusher {
     async fn report(&self, accepted: pb::Position, parked_in_a_row: u32) {
         let (stream, accepted) = ("a".into(), Some(accepted));
         let report = pb::StreamReport { stream, accepted, parked_in_a_row, ..Default::default() };
-        let report = attach_request::Message::Report(pb::AttachReport { streams: vec![report] });
+        let report = attach_request::Message::Report(pb::AttachReport {
+            streams: vec![report],
+            ..Default::default()
+        });
         self.requests.send(pb::AttachRequest { message: Some(report) }).await.unwrap();
     }
 

@@ -277,7 +277,7 @@ async fn lag_is_reported_per_subscription() {
     let accepted = pb::Position { stream_id: info.stream_id, epoch: info.epoch, offset: 1 };
     let (accepted, state) = (Some(accepted), pb::PushState::HaltedRejected.into());
     let report = pb::StreamReport { stream: "a".into(), accepted, state, ..Default::default() };
-    let report = pb::AttachReport { streams: vec![report] };
+    let report = pb::AttachReport { streams: vec![report], ..Default::default() };
     let messages =
         [pb::attach_request::Message::Hello(hello), pb::attach_request::Message::Report(report)];
     let (sender, requests) = tokio::sync::mpsc::channel(4);

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use pyramid_e2e::history::{HistoryRecorder, Invocation, OperationResult};
 use pyramid_e2e::readers::decode_run;
 use pyramid_protocol::Batch;
+use pyramid_protocol::limits::PROBE_OFFSET;
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{
@@ -330,6 +331,11 @@ impl Consumer for SimConsumerService {
         let push = request.into_inner();
         if self.defect.borrow().fails_at(&push) {
             return Err(Status::unknown("a record cannot be processed"));
+        }
+        // A probe cannot change anything, so it may overlap with the pushes of any pod.
+        if push.base.is_some_and(|base| base.offset == PROBE_OFFSET) {
+            let result = Some(PushResult::WrongOffset(WrongOffset::default()));
+            return Ok(Response::new(PushResponse { result }));
         }
         let in_flight = self.pushes.start(&push.stream, self.pod);
         let response = tokio::select! {

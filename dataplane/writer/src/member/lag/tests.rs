@@ -101,7 +101,7 @@ fn pusher(name: &str, pod: &str, reports: impl IntoIterator<Item = pb::StreamRep
         hello: pb::AttachHello { subscription: name.into(), pod: pod.into(), ..Default::default() },
         uid: "uid".into(),
         reports: Arc::new(reports.into_iter().map(|it| (it.stream.clone(), it)).collect()),
-        is_failing: false,
+        health: pb::ApplicationHealth::Unspecified,
         last_message_at: Instant::now(),
     }
 }

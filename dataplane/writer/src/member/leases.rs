@@ -1,0 +1,432 @@
+//! [`LeaseTable`]: decides which pusher holds each stream of an Exclusive subscription. It has no
+//! clock and no I/O. `docs/decisions/0026-leases-follow-health-and-load.md` explains the rules.
+//!
+//! Leases only avoid duplicate work. If clock skew or a late message makes two pushers push the
+//! same stream, the application's position check resolves the conflict.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth, PushState};
+use tokio::time::Instant;
+
+/// How long a lease lasts after its holder's last message. A new leader grants no leases for this
+/// long, so that those of the previous leader expire first.
+///
+/// A leader that is cut off stops renewing leases when its Raft lease expires, and no other replica
+/// can be elected before that. The pause cannot be shorter, because a leader may renew a lease
+/// immediately before it transfers leadership.
+pub const LEASE_DURATION: Duration = Duration::from_secs(3);
+
+/// The number of streams that may move for balance at the same time, and per [`BALANCE_INTERVAL`].
+const BALANCE_MOVES_MAX: usize = 8;
+const BALANCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a stream may fail over until an application gets past the push that failed.
+const FAILOVERS_MAX: u32 = 2;
+
+/// How long after its failover a stream may be about to crash its new application.
+const TRIAL_DURATION: Duration = Duration::from_secs(15);
+
+/// An attached pusher.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate<'a> {
+    /// Pushers that attached earlier have smaller ids.
+    pub(super) id: u64,
+    /// Its pod, or an empty string if that is unknown.
+    pub(super) pod: &'a str,
+    pub(super) last_message_at: Instant,
+    pub(super) health: ApplicationHealth,
+    pub(super) reports: &'a BTreeMap<String, pb::StreamReport>,
+    /// The number of streams that its pod has in other subscriptions.
+    pub(super) load_elsewhere: usize,
+}
+
+/// A lease as its holder sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Grant {
+    pub(crate) until: Instant,
+    pub(crate) failovers: Option<pb::Failovers>,
+}
+
+/// The reason why a stream has moved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MoveReason {
+    PusherGone,
+    Failover,
+    LastFailover,
+    Balance,
+}
+
+impl MoveReason {
+    pub(super) const fn text(self) -> &'static str {
+        match self {
+            Self::PusherGone => "its pusher has stopped or cannot be reached",
+            Self::Failover => "its application is down",
+            Self::LastFailover => {
+                "its application is down again at the same records; it fails over again only after \
+                 they are accepted, or after `pyramid sub retry`"
+            }
+            Self::Balance => "to spread the streams evenly",
+        }
+    }
+}
+
+/// A completed move of a stream between two pods.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Move {
+    pub(super) stream: String,
+    pub(super) from: String,
+    pub(super) to: String,
+    pub(super) reason: MoveReason,
+}
+
+/// The result of [`LeaseTable::update`].
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    /// The pushers that have gained or lost a lease.
+    pub(super) pushers: BTreeSet<u64>,
+    pub(super) moves: Vec<Move>,
+    /// The number of streams of each active pusher, once all moves are complete.
+    pub(super) loads: BTreeMap<u64, usize>,
+}
+
+/// The leases of one Exclusive subscription.
+///
+/// A lease expires [`LEASE_DURATION`] after its holder's last message, whatever the state of the
+/// connection. To move a stream, its lease is revoked first. The stream is free once the holder has
+/// finished its push and stands by.
+#[derive(Debug, Default)]
+pub(super) struct LeaseTable {
+    /// An expired lease remains until its stream is granted again, and passes on its failovers.
+    leases: BTreeMap<String, Lease>,
+    /// When streams last started to move for balance.
+    balanced_at: Option<Instant>,
+    /// The subscription's retry token at the last update.
+    retry_token: Option<String>,
+}
+
+#[derive(Debug)]
+struct Lease {
+    holder: u64,
+    pod: String,
+    granted_at: Instant,
+    until: Instant,
+    revocation: Option<Revocation>,
+    failovers: Option<pb::Failovers>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Revocation {
+    /// The pusher that is to receive the stream.
+    to: u64,
+    reason: MoveReason,
+}
+
+impl Lease {
+    fn new(holder: &Candidate<'_>, failovers: Option<pb::Failovers>, now: Instant) -> Self {
+        Self {
+            holder: holder.id,
+            pod: holder.pod.to_owned(),
+            granted_at: now,
+            until: holder.last_message_at + LEASE_DURATION,
+            revocation: None,
+            failovers,
+        }
+    }
+
+    fn is_held(&self, now: Instant) -> bool {
+        now < self.until && self.revocation.is_none()
+    }
+
+    fn renew(&mut self, holder: &Candidate<'_>, report: Option<&pb::StreamReport>, now: Instant) {
+        if self.revocation.is_none() {
+            self.failovers.take_if(|it| report.is_some_and(|report| has_recovered(report, *it)));
+        } else if report
+            .is_some_and(|it| [PushState::Standby, PushState::Paused].contains(&it.state()))
+        {
+            self.until = self.until.min(now);
+            return;
+        } else if holder.health == ApplicationHealth::Down {
+            // Its push may hang for a long time, so the lease expires instead.
+            return;
+        }
+        self.until = holder.last_message_at + LEASE_DURATION;
+    }
+}
+
+/// Returns whether the records that failed before a failover have turned out to be harmless.
+fn has_recovered(report: &pb::StreamReport, failovers: pb::Failovers) -> bool {
+    [PushState::Waiting, PushState::HaltedRejected].contains(&report.state())
+        || report.accepted.is_some_and(|accepted| accepted.offset >= failovers.failed_next_offset)
+}
+
+/// Returns whether a stream can move for balance. A halted or failing stream would not work any
+/// better elsewhere, and its state would be lost.
+fn is_movable(lease: &Lease, report: Option<&pb::StreamReport>, now: Instant) -> bool {
+    lease.is_held(now)
+        && lease.failovers.is_none()
+        && report.is_some_and(|it| [PushState::Pushing, PushState::Waiting].contains(&it.state()))
+}
+
+/// An active pusher and a summary of its streams.
+struct Workload<'a> {
+    pusher: Candidate<'a>,
+    /// The number of its streams, once all moves are complete.
+    load: usize,
+    /// The number of its streams that can move for balance.
+    movable: usize,
+    /// Whether its application responds to probes, but does not accept some records.
+    is_retrying: bool,
+    /// Whether one of its streams has just failed over, and may crash the application.
+    is_on_trial: bool,
+}
+
+impl Workload<'_> {
+    fn is_healthy(&self) -> bool {
+        self.pusher.health == ApplicationHealth::Healthy
+    }
+
+    /// The pusher with the smallest rank receives the next stream.
+    fn rank(&self) -> (u8, bool, usize, usize, u64) {
+        let health = match self.pusher.health {
+            ApplicationHealth::Healthy => 0,
+            ApplicationHealth::Recovering => 1,
+            ApplicationHealth::Unspecified => 2,
+            ApplicationHealth::Down => 3,
+        };
+        (health, self.is_retrying, self.load, self.pusher.load_elsewhere, self.pusher.id)
+    }
+}
+
+/// The active pushers by id.
+type Workloads<'a> = BTreeMap<u64, Workload<'a>>;
+
+impl LeaseTable {
+    /// Renews and expires leases. If `may_grant` is set, also grants the free streams and starts
+    /// moves. `candidates` must be sorted by id.
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        may_grant: bool,
+        subscription: &stored::Subscription,
+        candidates: &[Candidate<'_>],
+    ) -> Changes {
+        self.renew(now, subscription, candidates);
+        let mut workloads = self.workloads(now, candidates);
+        let mut changes = Changes::default();
+        if may_grant {
+            self.grant(now, &subscription.streams, &mut workloads, &mut changes);
+            if !subscription.paused {
+                self.fail_over(now, &mut workloads, &mut changes);
+                self.balance(now, &mut workloads, &mut changes);
+            }
+        }
+        changes.loads = workloads.iter().map(|(id, workload)| (*id, workload.load)).collect();
+        changes
+    }
+
+    fn renew(
+        &mut self,
+        now: Instant,
+        subscription: &stored::Subscription,
+        candidates: &[Candidate<'_>],
+    ) {
+        let token = self.retry_token.replace(subscription.retry_token.clone());
+        let is_retried = token.is_some_and(|token| token != subscription.retry_token);
+        self.leases.retain(|stream, lease| {
+            lease.failovers.take_if(|_| is_retried);
+            let place = candidates.binary_search_by_key(&lease.holder, |candidate| candidate.id);
+            if let Some(holder) = place.ok().and_then(|place| candidates.get(place)) {
+                lease.renew(holder, holder.reports.get(stream), now);
+            }
+            subscription.streams.binary_search(stream).is_ok()
+        });
+    }
+
+    fn workloads<'a>(&self, now: Instant, candidates: &[Candidate<'a>]) -> Workloads<'a> {
+        let mut workloads = Workloads::new();
+        for &pusher in candidates.iter().filter(|it| now < it.last_message_at + LEASE_DURATION) {
+            let workload =
+                Workload { pusher, load: 0, movable: 0, is_retrying: false, is_on_trial: false };
+            workloads.insert(pusher.id, workload);
+        }
+        for (stream, lease) in &self.leases {
+            let id = lease.revocation.map_or(lease.holder, |revocation| revocation.to);
+            let Some(workload) = workloads.get_mut(&id) else { continue };
+            let report = workload.pusher.reports.get(stream);
+            workload.load += 1;
+            workload.movable += usize::from(is_movable(lease, report, now));
+            // A stream that does not exist is also retried, but has no position.
+            workload.is_retrying |=
+                report.is_some_and(|it| it.state() == PushState::Retrying && it.accepted.is_some());
+            workload.is_on_trial |= lease.failovers.is_some()
+                && (lease.revocation.is_some() || now < lease.granted_at + TRIAL_DURATION);
+        }
+        workloads
+    }
+
+    /// Grants each free stream to the pusher for which it was revoked, or else to the best one.
+    fn grant(
+        &mut self,
+        now: Instant,
+        streams: &[String],
+        workloads: &mut Workloads<'_>,
+        changes: &mut Changes,
+    ) {
+        for stream in streams {
+            let old = self.leases.get(stream);
+            if old.is_some_and(|lease| now < lease.until) {
+                continue;
+            }
+            let revocation = old.and_then(|lease| lease.revocation);
+            let planned = revocation.and_then(|it| workloads.get(&it.to));
+            let pusher = if let Some(planned) = planned.filter(|it| it.is_healthy()) {
+                planned.pusher
+            } else {
+                let Some(best) = workloads.values_mut().min_by_key(|it| it.rank()) else { return };
+                best.load += 1;
+                best.pusher
+            };
+            let lease = Lease::new(&pusher, old.and_then(|lease| lease.failovers), now);
+            changes.pushers.insert(pusher.id);
+            if let Some(old) = self.leases.insert(stream.clone(), lease)
+                && old.holder != pusher.id
+            {
+                changes.pushers.insert(old.holder);
+                changes.moves.push(Move {
+                    stream: stream.clone(),
+                    from: old.pod,
+                    to: pusher.pod.to_owned(),
+                    reason: revocation.map_or(MoveReason::PusherGone, |it| it.reason),
+                });
+            }
+        }
+    }
+
+    /// Revokes the leases of pushers whose application is down, if another one is healthy.
+    fn fail_over(&mut self, now: Instant, workloads: &mut Workloads<'_>, changes: &mut Changes) {
+        for (stream, lease) in &mut self.leases {
+            let Some(holder) = workloads.get(&lease.holder).map(|it| it.pusher) else { continue };
+            let count = lease.failovers.map_or(0, |it| it.count).saturating_add(1);
+            let is_down = holder.health == ApplicationHealth::Down;
+            if !is_down || !lease.is_held(now) || count > FAILOVERS_MAX {
+                continue;
+            }
+            // A stream makes its last failover alone. Otherwise, it could remain on a pod that
+            // another stream keeps crashing.
+            let is_last = count == FAILOVERS_MAX;
+            let targets =
+                workloads.values_mut().filter(|it| it.is_healthy() && !(is_last && it.is_on_trial));
+            let Some(target) = targets.min_by_key(|it| it.rank()) else { continue };
+            let mut reason = MoveReason::Failover;
+            // Without a position, the holder has pushed no record that could be the cause.
+            if let Some(report) = holder.reports.get(stream)
+                && let Some(accepted) = report.accepted
+            {
+                let failed_next_offset = accepted.offset.saturating_add(report.push_records.max(1));
+                lease.failovers = Some(pb::Failovers { count, failed_next_offset });
+                if is_last {
+                    reason = MoveReason::LastFailover;
+                }
+            }
+            target.load += 1;
+            target.is_on_trial |= lease.failovers.is_some();
+            lease.revocation = Some(Revocation { to: target.pusher.id, reason });
+            changes.pushers.insert(holder.id);
+            if let Some(workload) = workloads.get_mut(&holder.id) {
+                workload.load = workload.load.saturating_sub(1);
+            }
+        }
+    }
+
+    /// Revokes a few leases of the busiest pushers in favour of the least busy ones.
+    ///
+    /// Each move makes the loads in this subscription more even, or keeps them as even and makes
+    /// the total loads of the pods more even. Therefore the moves come to an end.
+    fn balance(&mut self, now: Instant, workloads: &mut Workloads<'_>, changes: &mut Changes) {
+        if self.balanced_at.is_some_and(|at| now < at + BALANCE_INTERVAL) {
+            return;
+        }
+        let moving = self.leases.values().filter(|lease| lease.revocation.is_some()).count();
+        for _ in moving..BALANCE_MOVES_MAX {
+            let sources = workloads.values().filter(|it| it.movable > 0);
+            let source = sources.max_by_key(|it| (it.load, it.pusher.load_elsewhere));
+            let targets = workloads.values().filter(|it| it.is_healthy() && !it.is_retrying);
+            let Some((source, target)) = source.zip(targets.min_by_key(|it| it.rank())) else {
+                return;
+            };
+            let (from, to) = (source.pusher, target.pusher);
+            if (source.load, from.load_elsewhere) <= (target.load + 1, to.load_elsewhere) {
+                return;
+            }
+            let found = self.leases.iter_mut().find(|(stream, lease)| {
+                lease.holder == from.id && is_movable(lease, from.reports.get(*stream), now)
+            });
+            let Some((_, lease)) = found else { return };
+            lease.revocation = Some(Revocation { to: to.id, reason: MoveReason::Balance });
+            self.balanced_at = Some(now);
+            changes.pushers.insert(from.id);
+            workloads.entry(to.id).and_modify(|it| it.load += 1);
+            workloads.entry(from.id).and_modify(|it| {
+                it.load = it.load.saturating_sub(1);
+                it.movable -= 1;
+            });
+        }
+    }
+
+    /// Restores the leases that a pusher had from the previous leader, unless they have a holder.
+    pub(super) fn claim(
+        &mut self,
+        pusher: &Candidate<'_>,
+        claims: &[pb::LeaseClaim],
+        now: Instant,
+    ) {
+        for claim in claims {
+            let lease = || Lease::new(pusher, claim.failovers, now);
+            self.leases.entry(claim.stream.clone()).or_insert_with(lease);
+        }
+    }
+
+    /// Transfers the leases of a reconnecting pod to its new attachment. A pusher without a pod
+    /// name is always treated as new.
+    pub(super) fn take_over(&mut self, pod: &str, id: u64, now: Instant) {
+        if pod.is_empty() {
+            return;
+        }
+        for lease in self.leases.values_mut().filter(|lease| lease.pod == pod) {
+            lease.holder = id;
+            lease.until = now + LEASE_DURATION;
+        }
+    }
+
+    /// Ends all leases of a pusher that has left, and returns whether there were any.
+    pub(super) fn release(&mut self, holder: u64, now: Instant) -> bool {
+        let mut has_released = false;
+        for lease in self.leases.values_mut().filter(|lease| lease.holder == holder) {
+            lease.until = now;
+            has_released = true;
+        }
+        has_released
+    }
+
+    /// Forgets all leases, and returns whether there were any.
+    pub(super) fn clear(&mut self) -> bool {
+        !std::mem::take(self).leases.is_empty()
+    }
+
+    /// Returns the stream's lease if the pusher `by` holds it.
+    pub(super) fn held(&self, stream: &str, by: u64, now: Instant) -> Option<Grant> {
+        let lease = self.leases.get(stream).filter(|it| it.holder == by && it.is_held(now))?;
+        Some(Grant { until: lease.until, failovers: lease.failovers })
+    }
+
+    /// Returns when the next lease expires.
+    pub(super) fn next_expiry(&self, now: Instant) -> Option<Instant> {
+        self.leases.values().map(|lease| lease.until).filter(|until| now < *until).min()
+    }
+}

@@ -1,0 +1,484 @@
+use ApplicationHealth::{Down, Healthy, Recovering, Unspecified};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+
+const STEPS_PER_SECOND: u32 = 4;
+
+/// A model of a pusher and its application.
+struct Pod {
+    name: String,
+    health: ApplicationHealth,
+    /// The state that it reports for its streams while its application is not down.
+    state: PushState,
+    /// Whether its pushes are in flight, so that it cannot release a stream.
+    is_busy: bool,
+    is_silent: bool,
+    load_elsewhere: usize,
+    last_message_at: Instant,
+    reports: BTreeMap<String, pb::StreamReport>,
+}
+
+/// A subscription with its pods, whose ids start at 1.
+struct Model {
+    table: LeaseTable,
+    now: Instant,
+    may_grant: bool,
+    subscription: stored::Subscription,
+    pods: BTreeMap<u64, Pod>,
+    next_id: u64,
+    /// The offset that applications report. Those that are down have failed at 0 to 10.
+    offset: u64,
+    /// If set, an application is down exactly while it has this stream.
+    poison: Option<&'static str>,
+    moves: Vec<Move>,
+}
+
+fn candidate(id: u64, pod: &Pod) -> Candidate<'_> {
+    Candidate {
+        id,
+        pod: &pod.name,
+        last_message_at: pod.last_message_at,
+        health: pod.health,
+        reports: &pod.reports,
+        load_elsewhere: pod.load_elsewhere,
+    }
+}
+
+impl Model {
+    /// Starts with streams `0000`, `0001` and so on, and with healthy pods that share them.
+    fn new(streams: usize, pods: usize) -> Self {
+        let streams = (0..streams).map(|number| format!("{number:04}")).collect();
+        let mut model = Self {
+            table: LeaseTable::default(),
+            now: Instant::now(),
+            may_grant: true,
+            subscription: stored::Subscription { streams, ..Default::default() },
+            pods: BTreeMap::new(),
+            next_id: 1,
+            offset: 0,
+            poison: None,
+            moves: Vec::new(),
+        };
+        for _ in 0..pods {
+            model.add(Healthy);
+        }
+        model.run(1);
+        model
+    }
+
+    fn add(&mut self, health: ApplicationHealth) -> &mut Pod {
+        let id = self.next_id;
+        self.next_id += 1;
+        self.pods.entry(id).or_insert(Pod {
+            name: id.to_string(),
+            health,
+            state: PushState::Waiting,
+            is_busy: false,
+            is_silent: false,
+            load_elsewhere: 0,
+            last_message_at: self.now,
+            reports: BTreeMap::new(),
+        })
+    }
+
+    fn pod(&mut self, id: u64) -> &mut Pod {
+        self.pods.get_mut(&id).unwrap()
+    }
+
+    fn leave(&mut self, id: u64) {
+        self.pods.remove(&id);
+        self.table.release(id, self.now);
+    }
+
+    /// Lets each pod act on its leases and report, and then updates the table.
+    fn step(&mut self) {
+        let mut leased: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
+        for (stream, lease) in self.table.leases.iter().filter(|(_, it)| it.is_held(self.now)) {
+            leased.entry(lease.holder).or_default().push(stream);
+        }
+        let mut pushed = BTreeSet::new();
+        for (id, pod) in self.pods.iter_mut().filter(|(_, pod)| !pod.is_silent) {
+            let leased = leased.remove(id).unwrap_or_default();
+            if let Some(poison) = self.poison {
+                pod.health = if leased.contains(&poison) { Down } else { Healthy };
+            }
+            if !pod.is_busy {
+                pod.reports.values_mut().for_each(|report| {
+                    (report.state, report.accepted) = (PushState::Standby.into(), None);
+                });
+            }
+            let (state, offset) = if pod.health == Down {
+                (PushState::Retrying, 0)
+            } else {
+                (pod.state, self.offset)
+            };
+            for stream in leased {
+                let report = pod.reports.entry(stream.to_owned()).or_default();
+                report.set_state(state);
+                report.accepted = Some(pb::Position { offset, ..Default::default() });
+                report.push_records = 10;
+            }
+            for (stream, report) in &pod.reports {
+                let is_pushing = report.state() != PushState::Standby && pod.health != Down;
+                assert!(!is_pushing || pushed.insert(stream.clone()), "{stream} has two holders");
+            }
+        }
+        self.now += Duration::from_secs(1) / STEPS_PER_SECOND;
+        for pod in self.pods.values_mut().filter(|pod| !pod.is_silent) {
+            pod.last_message_at = self.now;
+        }
+        let all: Vec<_> = self.pods.iter().map(|(id, pod)| candidate(*id, pod)).collect();
+        let changes = self.table.update(self.now, self.may_grant, &self.subscription, &all);
+        self.moves.extend(changes.moves);
+    }
+
+    fn run(&mut self, seconds: u32) {
+        for _ in 0..seconds * STEPS_PER_SECOND {
+            self.step();
+        }
+    }
+
+    fn streams_of(&self, id: u64) -> Vec<(&String, Grant)> {
+        let streams = self.subscription.streams.iter();
+        streams.filter_map(|it| Some((it, self.table.held(it, id, self.now)?))).collect()
+    }
+
+    /// Returns the number of leases of each pod.
+    fn loads(&self) -> Vec<usize> {
+        self.pods.keys().map(|id| self.streams_of(*id).len()).collect()
+    }
+
+    fn reasons(&self) -> Vec<MoveReason> {
+        self.moves.iter().map(|it| it.reason).collect()
+    }
+
+    /// Replaces the table, as a change of leader does.
+    fn change_leader(&mut self) {
+        let mut table = LeaseTable::default();
+        for (id, pod) in self.pods.iter().rev() {
+            let claim = |(stream, grant): (&String, Grant)| pb::LeaseClaim {
+                stream: stream.clone(),
+                failovers: grant.failovers,
+            };
+            let claims: Vec<_> = self.streams_of(*id).into_iter().map(claim).collect();
+            table.claim(&candidate(*id, pod), &claims, self.now);
+        }
+        (self.table, self.may_grant) = (table, false);
+        self.run(3);
+        self.may_grant = true;
+    }
+}
+
+#[test]
+fn free_streams_go_to_the_healthiest_pods() {
+    for (healths, loads) in [
+        ([Healthy, Healthy, Healthy], [2, 2, 1]),
+        ([Recovering, Healthy, Healthy], [0, 3, 2]),
+        ([Down, Unspecified, Recovering], [0, 0, 5]),
+        ([Down, Unspecified, Unspecified], [0, 3, 2]),
+        ([Down, Down, Down], [2, 2, 1]),
+    ] {
+        let mut model = Model::new(5, 0);
+        for health in healths {
+            model.add(health);
+        }
+        model.run(5);
+        assert_eq!((model.loads(), model.reasons()), (loads.to_vec(), vec![]), "{healths:?}");
+    }
+}
+
+#[test]
+fn stream_fails_over_only_from_down_to_healthy() {
+    let all = [Healthy, Recovering, Unspecified, Down];
+    for (holder, standby) in all.into_iter().flat_map(|one| all.map(|other| (one, other))) {
+        let mut model = Model::new(1, 2);
+        model.pod(1).health = holder;
+        model.pod(2).health = standby;
+        model.run(30);
+        let moves = usize::from((holder, standby) == (Down, Healthy));
+        assert_eq!(model.reasons(), vec![MoveReason::Failover; moves], "{holder:?} {standby:?}");
+        assert_eq!(model.loads(), [1 - moves, moves]);
+    }
+}
+
+#[test]
+fn lease_of_a_silent_pusher_lasts_three_seconds() {
+    let mut model = Model::new(1, 2);
+    model.pod(1).is_silent = true;
+    for _ in 1..3 * STEPS_PER_SECOND {
+        model.step();
+    }
+    assert_eq!(model.loads(), [1, 0]);
+    model.step();
+    assert_eq!(model.loads(), [0, 1]);
+    model.pod(1).is_silent = false;
+    model.run(30);
+    let (stream, from, to) = ("0000".into(), "1".into(), "2".into());
+    assert_eq!(model.moves, [Move { stream, from, to, reason: MoveReason::PusherGone }]);
+}
+
+#[test]
+fn new_pod_gets_streams_once_it_is_healthy() {
+    let mut model = Model::new(6, 1);
+    for health in [Unspecified, Down, Recovering] {
+        model.add(health);
+    }
+    model.run(60);
+    assert_eq!(model.loads(), [6, 0, 0, 0]);
+    model.pod(2).health = Healthy;
+    model.pod(3).health = Healthy;
+    model.run(60);
+    assert_eq!(model.loads(), [2, 2, 2, 0]);
+    assert_eq!(model.reasons(), [MoveReason::Balance; 4]);
+}
+
+#[test]
+fn only_working_streams_move_for_balance() {
+    for (state, paused, loads) in [
+        (PushState::Waiting, false, [2, 2]),
+        (PushState::Pushing, false, [2, 2]),
+        (PushState::Waiting, true, [4, 0]),
+        (PushState::Asking, false, [4, 0]),
+        (PushState::Retrying, false, [4, 0]),
+        (PushState::HaltedRejected, false, [4, 0]),
+    ] {
+        let mut model = Model::new(4, 1);
+        model.pod(1).state = state;
+        model.subscription.paused = paused;
+        model.add(Healthy);
+        model.run(10);
+        assert_eq!(model.loads(), loads, "{state:?} {paused}");
+    }
+}
+
+#[test]
+fn pod_that_accepts_no_records_gets_no_more_streams() {
+    let mut model = Model::new(100, 1);
+    model.add(Healthy).state = PushState::Retrying;
+    model.run(30);
+    assert_eq!(model.loads(), [100 - BALANCE_MOVES_MAX, BALANCE_MOVES_MAX]);
+}
+
+#[test]
+fn holder_finishes_its_push_before_a_stream_moves() {
+    let mut model = Model::new(100, 1);
+    model.pod(1).is_busy = true;
+    model.add(Healthy);
+    model.run(60);
+    assert_eq!(model.loads(), [100 - BALANCE_MOVES_MAX, 0]);
+    model.pod(1).is_busy = false;
+    model.step();
+    assert_eq!(model.streams_of(2).len(), BALANCE_MOVES_MAX);
+}
+
+#[test]
+fn failover_does_not_wait_for_a_push_that_hangs() {
+    let mut model = Model::new(1, 2);
+    model.pod(1).is_busy = true;
+    model.pod(1).health = Down;
+    model.run(3);
+    assert_eq!(model.loads(), [0, 0]);
+    model.step();
+    assert_eq!(model.loads(), [0, 1]);
+}
+
+#[test]
+fn stream_returns_if_its_target_fails_during_the_move() {
+    let mut model = Model::new(2, 1);
+    model.add(Healthy);
+    model.step();
+    assert_eq!(model.loads(), [1, 0]);
+    model.pod(2).health = Unspecified;
+    model.run(10);
+    assert_eq!((model.loads(), model.reasons()), (vec![2, 0], vec![]));
+}
+
+#[test]
+fn thousand_streams_spread_with_the_fewest_moves() {
+    let mut model = Model::new(1_024, 1);
+    for _ in 1..50 {
+        model.add(Healthy);
+    }
+    for second in 1..=10 {
+        model.run(1);
+        assert_eq!(model.moves.len(), second * BALANCE_MOVES_MAX);
+    }
+    model.run(117);
+    assert_eq!(BTreeSet::from_iter(model.loads()), BTreeSet::from([20, 21]));
+    assert_eq!(model.moves.len(), 1_024 - 21);
+}
+
+#[test]
+fn load_in_other_subscriptions_breaks_ties() {
+    for (streams, elsewhere, loads) in [
+        (1, [0, 0], [1, 0]),
+        (1, [5, 5], [1, 0]),
+        (1, [6, 5], [0, 1]),
+        (2, [9, 0], [1, 1]),
+        (2, [0, 9], [1, 1]),
+    ] {
+        let mut model = Model::new(streams, 1);
+        model.pod(1).load_elsewhere = elsewhere[0];
+        model.add(Healthy).load_elsewhere = elsewhere[1];
+        model.run(10);
+        assert_eq!((model.loads(), model.moves.len()), (loads.to_vec(), loads[1]), "{elsewhere:?}");
+    }
+}
+
+#[test]
+fn rolling_update_ends_evenly() {
+    let mut model = Model::new(12, 3);
+    for old in 1..=3 {
+        model.add(Recovering);
+        model.run(3);
+        model.pod(old + 3).health = Healthy;
+        model.run(1);
+        model.leave(old);
+        model.step();
+    }
+    model.run(3);
+    assert_eq!(model.loads(), [4, 4, 4]);
+}
+
+#[test]
+fn poison_record_stops_moving_and_ends_up_alone() {
+    for pods in 2..=5 {
+        for (state, poison) in [(PushState::Waiting, "0000"), (PushState::Pushing, "0007")] {
+            let mut model = Model::new(10, pods);
+            model.pods.values_mut().for_each(|pod| pod.state = state);
+            model.poison = Some(poison);
+            model.offset = 10;
+            model.run(60);
+            let of_poison = model.moves.iter().filter(|it| it.stream == poison);
+            let reasons: Vec<_> = of_poison.map(|it| it.reason).collect();
+            assert_eq!(reasons, [MoveReason::Failover, MoveReason::LastFailover], "{pods}");
+            let down = model.pods.iter().filter(|(_, pod)| pod.health == Down);
+            let loads: Vec<_> = down.map(|(id, _)| model.streams_of(*id).len()).collect();
+            assert_eq!(loads, [1], "{pods} {state:?}");
+        }
+    }
+}
+
+/// Returns a model whose only stream has used up its failovers, and is on pod 1, which is down.
+fn after_last_failover() -> Model {
+    let mut model = Model::new(1, 2);
+    model.poison = Some("0000");
+    model.run(60);
+    model.poison = None;
+    assert_eq!((model.loads(), model.moves.len()), (vec![1, 0], 2));
+    model
+}
+
+#[test]
+fn stream_fails_over_again_after_the_failed_push() {
+    for (state, offset, loads) in [
+        (PushState::Pushing, 9, [1, 0]),
+        (PushState::Pushing, 10, [0, 1]),
+        (PushState::Waiting, 0, [0, 1]),
+        (PushState::HaltedRejected, 0, [0, 1]),
+    ] {
+        let mut model = after_last_failover();
+        model.offset = offset;
+        model.pod(1).state = state;
+        for health in [Healthy, Down] {
+            model.pod(1).health = health;
+            model.run(1);
+        }
+        assert_eq!(model.loads(), loads, "{state:?} {offset}");
+    }
+}
+
+#[test]
+fn retry_allows_more_failovers() {
+    let mut model = after_last_failover();
+    model.subscription.retry_token = "again".into();
+    model.run(1);
+    assert_eq!(model.loads(), [0, 1]);
+}
+
+#[test]
+fn failovers_outlast_the_holder_and_the_leader() {
+    let mut model = after_last_failover();
+    model.poison = Some("0000");
+    model.add(Healthy);
+    model.leave(1);
+    model.run(60);
+    model.change_leader();
+    model.run(60);
+    assert_eq!(model.reasons()[2..], [MoveReason::PusherGone]);
+    assert_eq!(model.loads(), [1, 0]);
+}
+
+#[test]
+fn reconnecting_pod_keeps_its_leases() {
+    let mut model = Model::new(2, 2);
+    let pod = model.pods.remove(&1).unwrap();
+    model.pods.insert(3, pod);
+    model.table.take_over("1", 3, model.now);
+    model.table.take_over("", 4, model.now);
+    model.run(10);
+    assert_eq!((model.loads(), model.reasons()), (vec![1, 1], vec![]));
+}
+
+fn random_event(model: &mut Model, rng: &mut StdRng) {
+    let ids: Vec<_> = model.pods.keys().copied().collect();
+    let id = ids[rng.random_range(0..ids.len())];
+    let health = [Healthy, Healthy, Recovering, Unspecified, Down][rng.random_range(0..5_usize)];
+    let is_last = ids.len() == 1;
+    match rng.random_range(0..8_u8) {
+        0 | 1 => {
+            model.add(health);
+        }
+        2 if !is_last => model.leave(id),
+        3 if !is_last => drop(model.pods.remove(&id)),
+        4 => model.pod(id).is_busy = model.pods[&id].health != Down,
+        5 => {
+            model.pods.values_mut().for_each(|pod| pod.is_busy = false);
+            model.change_leader();
+        }
+        _ => {
+            model.pod(id).is_busy = false;
+            model.pod(id).health = health;
+        }
+    }
+}
+
+#[test]
+fn random_histories_converge_and_then_stand_still() {
+    for seed in 0..50 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let streams = rng.random_range(1..30_usize);
+        let mut model = Model::new(streams, 1);
+        for _ in 0..30 {
+            random_event(&mut model, &mut rng);
+            for _ in 0..rng.random_range(0..8_u8) {
+                model.step();
+            }
+        }
+        for pod in model.pods.values_mut() {
+            pod.is_busy = false;
+            pod.health = if pod.health == Down { Down } else { Healthy };
+        }
+        model.add(Healthy);
+        model.run(30);
+        assert_eq!(model.loads().iter().sum::<usize>(), streams, "seed {seed}");
+        let mut loads = BTreeSet::new();
+        for (id, pod) in &model.pods {
+            let held = model.streams_of(*id);
+            if pod.health == Healthy {
+                loads.insert(held.len());
+                continue;
+            }
+            for (_, grant) in held {
+                assert_eq!(grant.failovers.map(|it| it.count), Some(FAILOVERS_MAX), "seed {seed}");
+            }
+        }
+        assert!(loads.last().unwrap() - loads.first().unwrap() <= 1, "seed {seed}: {loads:?}");
+        model.moves.clear();
+        model.change_leader();
+        model.run(10);
+        assert_eq!(model.moves, [], "seed {seed}");
+    }
+}
