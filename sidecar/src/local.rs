@@ -448,6 +448,13 @@ impl Writer for LocalService {
     ) -> Result<Response<pb::CheckLeaderResponse>, Status> {
         Err(unsupported_call())
     }
+
+    async fn get_members(
+        &self,
+        _request: Request<pb::GetMembersRequest>,
+    ) -> Result<Response<pb::GetMembersResponse>, Status> {
+        Err(unsupported_call())
+    }
 }
 
 fn unsupported_call() -> Status {

@@ -24,7 +24,7 @@ pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 #[derive(Clone)]
 pub struct Options {
     /// The `host:port` of at least one replica. They are tried in turn until the leader is found.
-    /// List all replicas: the client learns further ones only from redirects.
+    /// The client learns the other members from them, but needs one that works when it starts.
     pub addresses: Vec<String>,
     /// The transport, for example plain TCP or TLS.
     pub connect: Arc<dyn Connect>,
@@ -140,11 +140,13 @@ impl Client {
         let replicas = Arc::new(replicas?);
         let mut monitor = JoinSet::new();
         monitor.spawn(Arc::clone(&replicas).monitor());
+        monitor.spawn(Arc::clone(&replicas).track_members());
         Ok(Self { shared: Arc::new(ClientInner { options, replicas, _monitor: monitor }) })
     }
 
-    /// Replaces the replica addresses. The current replica remains the target if it is still
-    /// listed. Calls in flight are not affected.
+    /// Replaces the configured addresses. If one of them is a member's, the client keeps the other
+    /// members too. The current replica remains the target if it is still known. Calls in flight are
+    /// not affected.
     ///
     /// # Errors
     ///
@@ -153,10 +155,15 @@ impl Client {
         Ok(self.shared.replicas.set_addresses(addresses)?)
     }
 
-    /// Returns the number of known replicas, including those from redirects.
+    /// Returns the number of known replicas, including the discovered ones.
     #[must_use]
     pub fn replica_count(&self) -> usize {
         self.shared.replicas.count()
+    }
+
+    /// Returns the number of replicas that a search for the leader tries in turn.
+    pub(crate) fn candidate_count(&self) -> usize {
+        self.shared.replicas.candidate_count()
     }
 
     /// Returns a handle for the current target replica.

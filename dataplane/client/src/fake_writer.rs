@@ -123,6 +123,8 @@ pub struct FakeWriterState {
     pub application_health: pb::ApplicationHealth,
     /// If set, all calls are refused with `NOT_LEADER` and this address.
     pub leader: Option<String>,
+    /// The addresses that `GetMembers` returns.
+    pub members: Vec<String>,
     /// The refusals for the next appends.
     pub refuse_appends: VecDeque<Refusal>,
     /// The refusals for the next `Append` calls, sent after the client's first request.

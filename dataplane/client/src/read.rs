@@ -228,7 +228,7 @@ impl ReadDriver {
                 ReadCallOutcome::FallbackToWriter => continue,
                 ReadCallOutcome::Moved(_) if self.progress.position() != before => continue,
                 // Back off if the Writer redirects the reader without progress.
-                ReadCallOutcome::Moved(cause) => Refusal::unknown(Reason::Unavailable, cause),
+                ReadCallOutcome::Moved(cause) => Refusal::new(Reason::Unavailable, cause),
                 ReadCallOutcome::ConnectionLost(refusal) => refusal,
                 // A Writer has served this epoch, so this replica belongs to the Writer that a
                 // recovery replaced.

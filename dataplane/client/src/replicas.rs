@@ -5,6 +5,11 @@
 //! the monitor queries the other replicas for the leader. A failed health check alone never cancels
 //! a call, because the leader may only be slow, and the outcome of its appends would become
 //! unknown.
+//!
+//! The client also fetches the members every few seconds, even while it is idle. Only the leader's
+//! list removes an address, and configured addresses are never removed. Either kind can be useless:
+//! a configured address may be that of a removed replica, and a member may be reachable only through
+//! a configured proxy. Such addresses are probed in the background, so calls do not wait for them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +17,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
+use pyramid_protocol::limits::{MEMBERS_MAX, MESSAGE_BYTES_MAX};
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
@@ -21,8 +26,13 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
-/// The maximum number of replicas that are remembered from redirects.
-const DISCOVERED_REPLICAS_MAX: usize = 8;
+/// The maximum number of replicas that are remembered besides the configured ones: the members,
+/// and as many from redirects and from the lists of other replicas.
+const DISCOVERED_REPLICAS_MAX: usize = 2 * MEMBERS_MAX;
+/// The interval at which the members are fetched.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(5);
+/// The shortest such interval, which applies after a failover.
+const MEMBERS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The interval between health checks of a replica that has open calls.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a health check, after which the client queries the other replicas.
@@ -46,6 +56,16 @@ pub(crate) struct Replica {
     pub(crate) read_client: WriterClient<Channel>,
     /// Cancels the open calls to this replica. Each call holds a receiver.
     cancel_calls: watch::Sender<()>,
+    probe: Mutex<ProbeResult>,
+}
+
+/// What the `GetMembers` calls to an address have shown.
+#[derive(Debug, Default)]
+struct ProbeResult {
+    /// Whether the last call reached a replica that is neither fenced nor removed.
+    is_usable: bool,
+    /// The address under which the other replicas know it. It differs behind a proxy.
+    advertised_address: String,
 }
 
 impl Replica {
@@ -62,7 +82,28 @@ impl Replica {
             grpc_client: client()?,
             read_client: client()?,
             cancel_calls: watch::Sender::new(()),
+            probe: Mutex::default(),
         }))
+    }
+
+    /// Returns whether `address` is this replica's, as this client or the other replicas know it.
+    fn has_address(&self, address: &str) -> bool {
+        !address.is_empty()
+            && (address == self.address || address == self.probe.lock().advertised_address)
+    }
+
+    /// Fetches the members, and records whether the replica has responded within `time_limit`.
+    async fn fetch_members(&self, time_limit: Duration) -> Option<pb::GetMembersResponse> {
+        let mut calls = self.grpc_client.clone();
+        let response = timeout(time_limit, calls.get_members(pb::GetMembersRequest {})).await;
+        let mut members = response.ok().and_then(Result::ok).map(tonic::Response::into_inner);
+        let mut probe = self.probe.lock();
+        probe.is_usable = members.as_ref().is_some_and(|members| !members.fenced);
+        if let Some(members) = &mut members {
+            members.addresses.truncate(MEMBERS_MAX);
+            probe.advertised_address.clone_from(&members.own_address);
+        }
+        members
     }
 
     /// Returns whether the replica confirms in time that it is the leader.
@@ -95,12 +136,18 @@ pub(crate) struct ReplicaSet {
     routing: Mutex<RoutingTable>,
     /// Wakes the monitor when it may have a replica to check.
     wake: Notify,
+    /// Is notified by every call. The client does not connect before the first one.
+    called: Notify,
+    /// Is notified when the members should be fetched early.
+    members_outdated: Notify,
 }
 
 struct RoutingTable {
-    /// The configured replicas, followed by those from redirects.
+    /// The configured replicas, followed by the discovered ones, oldest first.
     replicas: Vec<Arc<Replica>>,
     configured_len: usize,
+    /// The addresses that the leader has listed last.
+    members: Vec<String>,
     /// The replica that new calls are sent to.
     current: Arc<Replica>,
     /// A counter that increases whenever `current` is set.
@@ -125,19 +172,49 @@ impl RoutingTable {
     ) -> Option<Arc<Replica>> {
         self.find(address).or_else(|| {
             let replica = Replica::new(connect, address)?;
-            if self.replicas.len() == self.configured_len + DISCOVERED_REPLICAS_MAX {
-                self.replicas.remove(self.configured_len);
+            if self.replicas.len() >= self.configured_len + DISCOVERED_REPLICAS_MAX {
+                let mut discovered = self.replicas.iter().skip(self.configured_len);
+                let oldest = discovered.position(|it| !self.members.contains(&it.address))?;
+                self.replicas.remove(self.configured_len + oldest);
             }
             self.replicas.push(Arc::clone(&replica));
             Some(replica)
         })
     }
 
-    /// Returns the replica that follows the current one.
+    /// Adopts the list of `leader`, and forgets the discovered replicas that it lacks.
+    fn set_members(&mut self, connect: &Arc<dyn Connect>, leader: &Replica, members: &[String]) {
+        let discovered = self.replicas.split_off(self.configured_len);
+        let is_kept =
+            |it: &Arc<Replica>| it.address == leader.address || members.contains(&it.address);
+        self.replicas.extend(discovered.into_iter().filter(is_kept));
+        self.members = members.to_vec();
+        for address in members {
+            self.find_or_insert(connect, address);
+        }
+    }
+
+    /// Returns whether the replica is configured or a member, but not both.
+    fn needs_probe(&self, replica: &Replica) -> bool {
+        let mut configured = self.replicas.iter().take(self.configured_len);
+        let is_both = self.members.contains(&replica.address)
+            && configured.any(|it| it.address == replica.address);
+        !self.members.is_empty() && !is_both
+    }
+
+    /// Returns the replicas that calls try in turn. If none seems usable, they try all.
+    fn candidates(&self) -> Vec<&Arc<Replica>> {
+        let is_usable = |it: &&Arc<Replica>| !self.needs_probe(it) || it.probe.lock().is_usable;
+        let usable: Vec<_> = self.replicas.iter().filter(is_usable).collect();
+        if usable.is_empty() { self.replicas.iter().collect() } else { usable }
+    }
+
+    /// Returns the candidate that follows the current replica.
     fn next(&self) -> Arc<Replica> {
-        let from_current =
-            self.replicas.iter().skip_while(|known| !Arc::ptr_eq(known, &self.current));
-        Arc::clone(from_current.skip(1).chain(&self.replicas).next().unwrap_or(&self.current))
+        let candidates = self.candidates();
+        let from_current = candidates.iter().skip_while(|it| !Arc::ptr_eq(it, &self.current));
+        let next = from_current.skip(1).chain(&candidates).next();
+        Arc::clone(next.copied().unwrap_or(&self.current))
     }
 }
 
@@ -155,25 +232,52 @@ impl ReplicaSet {
     ) -> Result<Self, AddressError> {
         let known = resolve_replicas(addresses, |address| Replica::new(&connect, address))?;
         let current = known.first().cloned().ok_or(AddressError::Empty)?;
-        let routing =
-            RoutingTable { configured_len: known.len(), replicas: known, current, generation: 0 };
-        Ok(Self { connect, routing: Mutex::new(routing), wake: Notify::new() })
+        let routing = RoutingTable {
+            configured_len: known.len(),
+            replicas: known,
+            members: Vec::new(),
+            current,
+            generation: 0,
+        };
+        Ok(Self {
+            connect,
+            routing: Mutex::new(routing),
+            wake: Notify::new(),
+            called: Notify::new(),
+            members_outdated: Notify::new(),
+        })
     }
 
-    /// Replaces the known replicas and keeps their connections.
+    /// Replaces the configured replicas and keeps their connections. The members are forgotten if
+    /// the addresses may be those of another Writer.
     pub(crate) fn set_addresses(&self, addresses: &[String]) -> Result<(), AddressError> {
         let mut routing = self.routing.lock();
-        let known = resolve_replicas(addresses, |address| {
+        let mut known = resolve_replicas(addresses, |address| {
             routing.find(address).or_else(|| Replica::new(&self.connect, address))
         })?;
         let first = known.first().cloned().ok_or(AddressError::Empty)?;
-        if !addresses.contains(&routing.current.address) {
-            routing.select(first);
+        let configured = routing.replicas.iter().take(routing.configured_len);
+        if configured.map(|it| &it.address).eq(known.iter().map(|it| &it.address)) {
+            return Ok(());
+        }
+        if !addresses.iter().any(|address| routing.members.contains(address)) {
+            routing.members.clear();
         }
         routing.configured_len = known.len();
+        let unlisted = routing.members.iter().filter(|address| !addresses.contains(address));
+        known.extend(unlisted.filter_map(|address| routing.find(address)));
         routing.replicas = known;
+        if routing.find(&routing.current.address).is_none() {
+            routing.select(first);
+        }
         self.wake.notify_one();
+        self.members_outdated.notify_one();
         Ok(())
+    }
+
+    /// Returns the number of replicas that calls try in turn.
+    pub(crate) fn candidate_count(&self) -> usize {
+        self.routing.lock().candidates().len()
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -197,6 +301,7 @@ impl ReplicaSet {
         let leader = address.and_then(|address| routing.find_or_insert(&self.connect, address));
         let replica = leader.unwrap_or_else(|| routing.next());
         routing.select(replica);
+        self.members_outdated.notify_one();
     }
 
     /// Queries all replicas at once, and returns the first leader that one of them names.
@@ -219,7 +324,72 @@ impl ReplicaSet {
     pub(crate) fn register_call(&self, replica: &Replica) -> watch::Receiver<()> {
         let abandoned = replica.cancel_calls.subscribe();
         self.wake.notify_one();
+        self.called.notify_one();
         abandoned
+    }
+
+    /// Keeps the members up to date from the first call on. It never returns.
+    pub(crate) async fn track_members(self: Arc<Self>) {
+        self.called.notified().await;
+        loop {
+            self.refresh_members().await;
+            sleep(MEMBERS_INTERVAL_MIN).await;
+            tokio::select! {
+                biased;
+                () = self.members_outdated.notified() => {}
+                () = sleep(MEMBERS_INTERVAL - MEMBERS_INTERVAL_MIN) => {}
+            }
+        }
+    }
+
+    /// Fetches the members from the current replica, or from all replicas if it does not lead, and
+    /// probes the addresses that need it.
+    async fn refresh_members(&self) {
+        let (current, _) = self.current();
+        let response = current.fetch_members(HEALTH_CHECK_TIMEOUT).await;
+        let mut has_leader = response.is_some_and(|it| self.learn(&current, &it));
+        let mut others = Vec::new();
+        {
+            let routing = self.routing.lock();
+            for replica in &routing.replicas {
+                let needs_probe = routing.needs_probe(replica) && !Arc::ptr_eq(replica, &current);
+                if needs_probe || !has_leader {
+                    others.push(query_members(Arc::clone(replica)));
+                }
+            }
+        }
+        let mut queries: stream::FuturesUnordered<_> = others.into_iter().collect();
+        while let Some((replica, response)) = queries.next().await {
+            // Once the leader has responded, other lists could only bring removed members back.
+            if !has_leader && response.is_some_and(|it| self.learn(&replica, &it)) {
+                has_leader = true;
+                let mut routing = self.routing.lock();
+                if !Arc::ptr_eq(&replica, &routing.current) {
+                    routing.select(replica);
+                }
+            }
+        }
+    }
+
+    /// Merges the list of `replica` into the known replicas. Returns whether it is the leader's.
+    fn learn(&self, replica: &Replica, response: &pb::GetMembersResponse) -> bool {
+        let mut routing = self.routing.lock();
+        if routing.find(&replica.address).is_none() {
+            // The addresses were replaced during the call, possibly with another Writer's.
+            return false;
+        }
+        if response.addresses.iter().any(|address| routing.find(address).is_none()) {
+            self.wake.notify_one();
+            self.members_outdated.notify_one();
+        }
+        if response.leader {
+            routing.set_members(&self.connect, replica, &response.addresses);
+        } else {
+            for address in &response.addresses {
+                routing.find_or_insert(&self.connect, address);
+            }
+        }
+        response.leader
     }
 
     /// Checks the replicas that have open calls. It is idle while only one replica is known, and
@@ -279,7 +449,7 @@ async fn find_successor(silent: &Replica, known: &[Arc<Replica>]) -> String {
     let mut confirmed_at = Instant::now();
     while let Some((other, leader)) = asking.next().await {
         match leader {
-            Some(leader) if leader == silent.address => confirmed_at = Instant::now(),
+            Some(leader) if silent.has_address(&leader) => confirmed_at = Instant::now(),
             Some(leader) if !leader.is_empty() => return leader,
             Some(_) if confirmed_at.elapsed() >= LEADERLESS_TIMEOUT => {
                 return other.address.clone();
@@ -294,4 +464,9 @@ async fn find_successor(silent: &Replica, known: &[Arc<Replica>]) -> String {
 async fn query_leader_after(delay: Duration, replica: &Replica) -> (&Replica, Option<String>) {
     sleep(delay).await;
     (replica, replica.query_leader().await)
+}
+
+async fn query_members(replica: Arc<Replica>) -> (Arc<Replica>, Option<pb::GetMembersResponse>) {
+    let response = replica.fetch_members(LEADER_SEARCH_TIMEOUT).await;
+    (replica, response)
 }

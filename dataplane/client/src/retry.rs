@@ -1,8 +1,9 @@
 //! [`Retry`] decides when a failed call is retried, and on which replica.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pyramid_protocol::pb::v1::{Reason, Refusal};
+use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
 use pyramid_runtime::Backoff;
 use tokio::time::Instant;
 
@@ -18,7 +19,7 @@ const REPORT_TTL: Duration = Duration::from_secs(30);
 
 /// The retry state of one call.
 ///
-/// The search for the leader runs in rounds of one attempt per known replica, and backs off only
+/// The search for the leader runs in rounds of one attempt per usable replica, and backs off only
 /// between rounds. A dead replica therefore delays nothing, and replicas that redirect to each
 /// other cause no busy loop. The duration of a round counts towards its backoff, because a replica
 /// holds calls during an election.
@@ -30,6 +31,8 @@ pub struct Retry {
     /// The address in the last redirect.
     leader: Option<String>,
     report: Option<FailureReport>,
+    /// The addresses that the search has tried, and whether the last connection to each one failed.
+    tried: BTreeMap<String, bool>,
 }
 
 /// The last refusal that explains why a round fails. It is from the leader, or from a replica that
@@ -51,13 +54,14 @@ impl Retry {
     /// Creates the state of a call that has not failed yet.
     #[must_use]
     pub fn new(backoff: Backoff) -> Self {
-        Self { backoff, round: None, leader: None, report: None }
+        Self { backoff, round: None, leader: None, report: None, tried: BTreeMap::new() }
     }
 
     /// Starts over after a success.
     pub fn reset(&mut self) {
         self.backoff.reset();
         (self.round, self.leader, self.report) = (None, None, None);
+        self.tried.clear();
     }
 
     /// Returns whether the call has backed off since its last success.
@@ -77,9 +81,16 @@ impl Retry {
         writer.report_failure(refusal);
         let leader = leader_address(refusal);
         self.update_report(writer.address(), refusal);
+        if ReplicaHandle::should_fail_over(refusal) {
+            let is_lost =
+                refusal.reason() == Reason::Unavailable && refusal.effect() == Effect::Unknown;
+            self.tried.insert(writer.address().to_owned(), is_lost);
+        } else {
+            self.tried.clear();
+        }
         let advised = Duration::from_millis(refusal.retry_after_ms.into());
         let (started, attempts) = self.round.take().unwrap_or((writer.created_at(), 0));
-        let replicas = writer.client().replica_count();
+        let replicas = writer.client().candidate_count();
         let is_search =
             replicas > 1 && ReplicaHandle::should_fail_over(refusal) && advised.is_zero();
         // A redirect is followed even at the end of a round.
@@ -110,13 +121,17 @@ impl Retry {
 
     /// Returns the refusal to show to the user. Most attempts end in a redirect or fail to connect,
     /// so this prefers the leader's own message, or a "no leader" message, which lists the
-    /// unreachable replicas.
+    /// unreachable replicas. After a connection error, it adds the addresses that were tried.
     #[must_use]
-    pub fn final_error(&self, refusal: Refusal) -> Refusal {
-        match self.recent_report() {
-            Some(report) => Refusal { message: report.message.clone(), ..refusal },
-            None => refusal,
+    pub fn final_error(&self, mut refusal: Refusal) -> Refusal {
+        if let Some(report) = self.recent_report() {
+            refusal.message.clone_from(&report.message);
         }
+        if self.tried.values().any(|is_lost| *is_lost) {
+            let tried: Vec<_> = self.tried.keys().map(String::as_str).collect();
+            refusal.message = format!("{}; tried {}", refusal.message, tried.join(", "));
+        }
+        refusal
     }
 
     /// Returns the address of the replica whose message [`Retry::final_error`] substitutes, if any.

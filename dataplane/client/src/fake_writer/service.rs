@@ -230,6 +230,19 @@ impl Writer for FakeWriterService {
         ensure_leader(&state)?;
         Ok(Response::new(pb::CheckLeaderResponse {}))
     }
+
+    async fn get_members(
+        &self,
+        _request: Request<pb::GetMembersRequest>,
+    ) -> Result<Response<pb::GetMembersResponse>, Status> {
+        let state = self.0.lock();
+        Ok(Response::new(pb::GetMembersResponse {
+            addresses: state.members.clone(),
+            own_address: String::new(),
+            leader: state.leader.is_none(),
+            fenced: false,
+        }))
+    }
 }
 
 struct FakeAppendSession {

@@ -115,7 +115,7 @@ async fn error_names_the_replica_that_has_no_leader() {
     let error = client.get_stream(get("a")).await.unwrap_err();
     let Error::NoAnswer { address, last } = error else { panic!("{error}") };
     assert_eq!(address, writer.address.to_string());
-    assert_eq!(last.message, refusal(Reason::NotLeader).message);
+    assert_eq!(last.message, format!("injected: NOT_LEADER; tried {address}, down:1"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,6 +6,7 @@ mod abandoned_call;
 mod age;
 mod append;
 mod connection;
+mod members;
 mod producer;
 mod read;
 

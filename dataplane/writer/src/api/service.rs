@@ -160,4 +160,20 @@ impl Writer for WriterService {
         }
         Ok(Response::new(pb::CheckLeaderResponse {}))
     }
+
+    async fn get_members(
+        &self,
+        request: Request<pb::GetMembersRequest>,
+    ) -> Result<Response<pb::GetMembersResponse>, Status> {
+        let (member, _) = self.authenticate(&request)?;
+        let members = member.consensus.members();
+        let addresses = members.nodes.values().map(|node| node.writer_address.clone());
+        let own = members.nodes.get(&member.node_id);
+        Ok(Response::new(pb::GetMembersResponse {
+            addresses: addresses.filter(|address| !address.is_empty()).collect(),
+            own_address: own.map(|node| node.writer_address.clone()).unwrap_or_default(),
+            leader: member.check_serving().is_ok(),
+            fenced: member.consensus.fence().is_some(),
+        }))
+    }
 }

@@ -559,3 +559,15 @@ async fn returning_leader_waits_for_the_leases_of_its_successor() {
     Pusher::attach(&mut cluster[one], "first").await.unwrap().acquire().await;
     assert!(expiry <= Instant::now(), "two pushers held the lease");
 }
+
+#[tokio::test(start_paused = true)]
+async fn idle_client_outlives_the_only_replica_that_it_was_given() {
+    let mut cluster = Cluster::single(BASE_TASKS, &[]).await;
+    let client = client_of(&cluster, &[0]);
+    client.get_stream(get("a")).await.unwrap();
+    assert_eq!(cluster.change(&ALL_REPLICAS, &[]).await.unwrap(), [1, 2, 3]);
+    sleep(10 * SECOND).await;
+    assert_eq!(cluster.change(&[], &[1]).await.unwrap(), [2, 3]);
+    cluster.power_off(0).await;
+    assert_eq!(client.get_stream(get("a")).await.unwrap().next_offset, 1);
+}
