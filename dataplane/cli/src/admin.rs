@@ -105,7 +105,7 @@ impl AdminConnection {
         refusal: Option<&Refusal>,
         deadline: Instant,
     ) -> anyhow::Result<bool> {
-        if self.replicas.len() == 1
+        if self.replicas.is_single()
             || !refusal.is_some_and(is_failover)
             || Instant::now() > deadline
         {
@@ -228,7 +228,7 @@ impl AdminConnection {
             let exists = outcome.refusal().is_some_and(|it| it.reason() == Reason::AlreadyExists);
             if is_create
                 && exists
-                && self.replicas.len() > 1
+                && !self.replicas.is_single()
                 && let Some(config) = self.stream_config(&put.name.parse()?).await?
                 && let Some(info) = config.stream.filter(|_| config.object == put.object)
             {

@@ -378,7 +378,7 @@ impl WriterTarget {
             (Some(user), None) => CallerIdentity::Certificate { user },
             (None, _) => CallerIdentity::Anonymous,
         };
-        Ok((ReplicaClients::new(&connect, admin)?, caller))
+        Ok((ReplicaClients::new(&connect, admin)?.with_plaintext(self.tls.is_none()), caller))
     }
 
     /// Returns a fetcher for the chunk locations that the Writer sends. Fails if the configured CA
@@ -532,8 +532,8 @@ struct NotListeningError {
     cause: io::Error,
 }
 
-/// Probes the replicas and returns the index of the first one that responds, or the last error. The
-/// probes overlap, so that a replica that hangs does not hold up the command.
+/// Probes the replicas and returns the index of the first one that responds, or the last error with
+/// all addresses. The probes overlap, so that a replica that hangs does not hold up the command.
 async fn probe_any(
     connect: &dyn Connect,
     addresses: &[String],
@@ -548,7 +548,16 @@ async fn probe_any(
             probe(connect, address, is_secure).await.map(|()| index)
         })
     });
-    Ok(futures::future::select_ok(probes).await?.0)
+    let error = match futures::future::select_ok(probes).await {
+        Ok((index, _)) => return Ok(index),
+        Err(error) => error,
+    };
+    let address = addresses.join(", ");
+    Err(match error.downcast::<NotListeningError>() {
+        Ok(error) => NotListeningError { address, ..error }.into(),
+        Err(error) if addresses.len() > 1 => anyhow!("{error:#}; tried {address}"),
+        Err(error) => error,
+    })
 }
 
 /// Checks before the first RPC that the server accepts the caller, to produce a helpful error.

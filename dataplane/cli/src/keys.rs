@@ -114,12 +114,6 @@ async fn rotate(
     let mut admin = connection.target()?.admin().await?;
     let replica = admin.leader_info().await?;
     let is_replicated = !replica.peers.is_empty();
-    // A follower never reports a key as unused, so the command would wait forever.
-    ensure!(
-        replica.leader || !is_replicated,
-        "replica {} is not the leader; list the Admin addresses of all replicas in --admin",
-        replica.node_id
-    );
     check_file(&kek_file, &mut admin).await?;
     let id = add_key(&kek_file)?;
     let path = kek_file.display();

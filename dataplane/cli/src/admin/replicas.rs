@@ -1,17 +1,27 @@
 //! The Admin clients of all replicas of a Writer, which find the leader and change the members.
+//!
+//! The membership has no Admin addresses, so those of unlisted members are derived from their Writer
+//! addresses. A derived address counts only once a member of the same cluster has responded there.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use futures::future::{join_all, select_all};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use pyramid_membership::{MemberChange, NewReplica};
+use pyramid_protocol::limits::MEMBERS_MAX;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, DataState, Refusal};
 use pyramid_runtime::net::{self, Connect};
 use pyramid_runtime::{Entropy, SystemEntropy};
 use pyramid_storage::ClusterId;
 use tokio::time::{sleep, timeout};
+use tonic::Status;
 use tonic::transport::Channel;
 
 use super::status_error;
@@ -21,6 +31,10 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A replica that does not report its status within this time counts as unreachable.
 const INFO_TIMEOUT: Duration = Duration::from_secs(3);
+/// How far the conventional Admin port is above the Writer port.
+pub(crate) const ADMIN_PORT_OFFSET: u16 = 2;
+/// The maximum number of derived addresses: two each for the members and as many former ones.
+const DERIVED_ADDRESSES_MAX: usize = 4 * MEMBERS_MAX;
 
 /// The addresses of a replica's services, as `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +49,36 @@ pub(crate) struct ReplicaAddresses {
 pub(crate) struct ReplicaClients {
     connect: Arc<dyn Connect>,
     clients: Vec<(String, AdminClient<Channel>)>,
+    /// Whether `connect` has no TLS, so that it must only be used on this machine.
+    is_plaintext: bool,
+    /// The addresses at which unlisted members may respond.
+    derived: Arc<Mutex<BTreeMap<String, Candidate>>>,
+}
+
+/// An address at which a replica may respond.
+#[derive(Clone)]
+struct Candidate {
+    address: String,
+    rpc: AdminClient<Channel>,
+    /// The cluster that the replica must belong to, or `None` if the user has listed the address.
+    cluster_id: Option<Bytes>,
+}
+
+impl Candidate {
+    fn accepts(&self, info: &pb::GetInfoResponse) -> bool {
+        self.cluster_id.as_ref().is_none_or(|id| *id == info.cluster_id)
+    }
+
+    async fn poll_after(mut self, delay: Duration) -> (Self, Result<pb::GetInfoResponse, Status>) {
+        sleep(delay).await;
+        let info = self.rpc.get_info(pb::GetInfoRequest {}).await;
+        (self, info.map(tonic::Response::into_inner))
+    }
+
+    async fn with_status(self) -> (Self, anyhow::Result<pb::GetInfoResponse>) {
+        let info = fetch_status(self.rpc.clone()).await;
+        (self, info)
+    }
 }
 
 /// A client of the leader, and the status that it reported.
@@ -45,7 +89,17 @@ impl ReplicaClients {
     pub(crate) fn new(connect: &Arc<dyn Connect>, addresses: &[String]) -> anyhow::Result<Self> {
         anyhow::ensure!(!addresses.is_empty(), "--admin requires at least one address");
         let clients = addresses.iter().map(|it| Ok((it.clone(), admin_client(connect, it)?)));
-        Ok(Self { connect: Arc::clone(connect), clients: clients.collect::<anyhow::Result<_>>()? })
+        Ok(Self {
+            connect: Arc::clone(connect),
+            clients: clients.collect::<anyhow::Result<_>>()?,
+            is_plaintext: false,
+            derived: Arc::default(),
+        })
+    }
+
+    /// Sets whether the connections have no TLS. Members are then only searched on this machine.
+    pub(crate) fn with_plaintext(self, is_plaintext: bool) -> Self {
+        Self { is_plaintext, ..self }
     }
 
     /// Returns a client of the replica at `address`, which need not be listed.
@@ -57,6 +111,11 @@ impl ReplicaClients {
         self.clients.len()
     }
 
+    /// Returns whether there is no other address to try if a call fails.
+    pub(crate) fn is_single(&self) -> bool {
+        self.clients.len() == 1 && self.derived.lock().is_empty()
+    }
+
     pub(crate) fn addresses(&self) -> impl Iterator<Item = &str> {
         self.clients.iter().map(|(address, _)| address.as_str())
     }
@@ -66,17 +125,111 @@ impl ReplicaClients {
         join_all(self.clients.iter().map(|(_, rpc)| fetch_status(rpc.clone()))).await
     }
 
-    /// Waits until a leader is elected. If there is only one address, its replica is returned in
+    /// Returns clients of the listed replicas and of all other members that respond, and their
+    /// statuses in the same order.
+    pub(crate) async fn with_members(&self) -> (Self, Vec<anyhow::Result<pb::GetInfoResponse>>) {
+        let mut queries: FuturesUnordered<_> =
+            self.candidates().into_iter().map(Candidate::with_status).collect();
+        let mut responses = Vec::new();
+        while let Some((candidate, info)) = queries.next().await {
+            if let Some(info) = info.as_ref().ok().filter(|info| candidate.accepts(info)) {
+                for derived in self.derive(&candidate.address, info) {
+                    queries.push(derived.with_status());
+                }
+            }
+            responses.push((candidate, info));
+        }
+        let rank = |address: &str| self.addresses().take_while(|it| *it != address).count();
+        responses.sort_by_key(|(it, _)| (rank(&it.address), it.address.clone()));
+        let mut clients = Vec::new();
+        let mut infos: Vec<anyhow::Result<pb::GetInfoResponse>> = Vec::new();
+        for (candidate, info) in responses {
+            // A listed replica may also respond at a derived address.
+            let is_new_member = info.as_ref().is_ok_and(|info| {
+                candidate.accepts(info)
+                    && info.data_state() == DataState::Member
+                    && infos.iter().flatten().all(|other| other.disk_id != info.disk_id)
+            });
+            if candidate.cluster_id.is_none() || is_new_member {
+                clients.push((candidate.address, candidate.rpc));
+                infos.push(info);
+            }
+        }
+        (Self { clients, derived: Arc::default(), ..self.clone() }, infos)
+    }
+
+    /// Returns the listed addresses and those derived so far.
+    fn candidates(&self) -> Vec<Candidate> {
+        let listed = self.clients.iter().cloned();
+        let listed = listed.map(|(address, rpc)| Candidate { address, rpc, cluster_id: None });
+        let derived: Vec<_> = self.derived.lock().values().cloned().collect();
+        listed.chain(derived).collect()
+    }
+
+    /// Remembers where the peers of the replica at `address` may respond. Returns the new addresses.
+    fn derive(&self, address: &str, info: &pb::GetInfoResponse) -> Vec<Candidate> {
+        let (mut derived, mut new) = (self.derived.lock(), Vec::new());
+        for peer in &info.peers {
+            let addresses = admin_addresses(&peer.writer_address, &info.writer_address, address);
+            if self.addresses().any(|listed| addresses.iter().any(|it| it == listed)) {
+                continue;
+            }
+            for address in addresses {
+                if (!self.is_plaintext || net::is_loopback(&address))
+                    && derived.len() < DERIVED_ADDRESSES_MAX
+                    && !derived.contains_key(&address)
+                    && let Ok(rpc) = self.client(&address)
+                {
+                    let cluster_id = Some(info.cluster_id.clone());
+                    let candidate = Candidate { address: address.clone(), rpc, cluster_id };
+                    derived.insert(address, candidate.clone());
+                    new.push(candidate);
+                }
+            }
+        }
+        new
+    }
+
+    /// Polls each address separately, so that a hung replica does not delay the others.
+    async fn wait_for_leader(&self) -> anyhow::Result<LeaderConnection> {
+        let mut polls: FuturesUnordered<_> =
+            self.candidates().into_iter().map(|it| it.poll_after(Duration::ZERO)).collect();
+        loop {
+            let (candidate, result) = polls.next().await.context("no replica is listed")?;
+            let is_listed = candidate.cluster_id.is_none();
+            match result {
+                Ok(info) if candidate.accepts(&info) => {
+                    for derived in self.derive(&candidate.address, &info) {
+                        polls.push(derived.poll_after(Duration::ZERO));
+                    }
+                    if info.leader {
+                        return Ok((candidate.rpc, info));
+                    }
+                }
+                Err(status)
+                    if is_listed && Refusal::from_trailer(&status).is_some_and(|it| !it.retry) =>
+                {
+                    return Err(status_error(status));
+                }
+                Ok(_) | Err(_) => {}
+            }
+            polls.push(candidate.poll_after(POLL_INTERVAL));
+        }
+    }
+
+    /// Waits until a leader is elected. If the only listed replica has no peers, it is returned in
     /// any state, because no other one can be called.
     pub(crate) async fn leader(&self) -> anyhow::Result<LeaderConnection> {
-        if let [(_, rpc)] = &self.clients[..] {
+        if self.is_single()
+            && let Some((_, rpc)) = self.clients.first()
+        {
             let mut rpc = rpc.clone();
             let info = rpc.get_info(pb::GetInfoRequest {}).await.map_err(status_error)?;
-            return Ok((rpc, info.into_inner()));
+            if info.get_ref().peers.is_empty() {
+                return Ok((rpc, info.into_inner()));
+            }
         }
-        // Each replica is polled separately, so that a hung one does not delay the others.
-        let polls = self.clients.iter().map(|(_, rpc)| Box::pin(wait_until_leader(rpc.clone())));
-        if let Ok((leader, ..)) = timeout(LEADER_TIMEOUT, select_all(polls)).await {
+        if let Ok(leader) = timeout(LEADER_TIMEOUT, self.wait_for_leader()).await {
             return leader;
         }
         let state = |(address, info): (&str, anyhow::Result<pb::GetInfoResponse>)| match info {
@@ -84,12 +237,21 @@ impl ReplicaClients {
             Ok(info) if !info.fence.is_empty() => {
                 format!("{address} serves nothing ({})", info.fence)
             }
+            Ok(info) if info.leader_id != 0 => format!(
+                "{address} follows replica {}, whose Admin address may be missing from --admin",
+                info.leader_id
+            ),
             Ok(_) => format!("{address} is running"),
             Err(_) => format!("{address} is unreachable"),
         };
-        let infos = self.fetch_statuses().await;
+        let (members, infos) = self.with_members().await;
         let advice = no_leader_advice(&infos).map(|it| format!("; {it}")).unwrap_or_default();
-        let states: Vec<_> = self.addresses().zip(infos).map(state).collect();
+        let mut states: Vec<_> = members.addresses().zip(infos).map(state).collect();
+        let mut others: Vec<_> = self.derived.lock().keys().cloned().collect();
+        others.retain(|other| members.addresses().all(|address| address != other));
+        if !others.is_empty() {
+            states.push(format!("also tried {}", others.join(", ")));
+        }
         bail!(
             "no replica became the leader within {} s, which needs a majority of bootstrapped \
              replicas: {}{advice}",
@@ -125,9 +287,16 @@ impl ReplicaClients {
         remove: Vec<u64>,
         progress: impl FnMut(&str),
     ) -> anyhow::Result<pb::GetInfoResponse> {
-        let members = self.clients.iter().map(|(_, rpc)| rpc.clone()).collect();
+        // Any member may become the leader during the change.
+        let (members, _) = self.with_members().await;
+        let members = members.clients.into_iter().map(|(_, rpc)| rpc).collect();
         let change = MemberChange { members, add: self.new_replicas(add)?, remove };
-        change.run(progress).await.map_err(status_error)
+        let changed = change.run(progress).await;
+        if changed.as_ref().is_err_and(|status| Refusal::from_status(status).retry) {
+            // If no leader can be found, this error names the addresses.
+            self.leader().await?;
+        }
+        changed.map_err(status_error)
     }
 
     fn new_replicas(&self, addresses: &[ReplicaAddresses]) -> anyhow::Result<Vec<NewReplica>> {
@@ -178,21 +347,46 @@ pub(crate) async fn fetch_status(
     Ok(response?.map_err(status_error)?.into_inner())
 }
 
-async fn wait_until_leader(mut rpc: AdminClient<Channel>) -> anyhow::Result<LeaderConnection> {
-    loop {
-        match rpc.get_info(pb::GetInfoRequest {}).await {
-            Ok(info) if info.get_ref().leader => return Ok((rpc, info.into_inner())),
-            Err(status) if Refusal::from_trailer(&status).is_some_and(|it| !it.retry) => {
-                return Err(status_error(status));
-            }
-            Ok(_) | Err(_) => sleep(POLL_INTERVAL).await,
-        }
-    }
+/// Returns where the Admin service of the member at `writer` may listen: at the conventional port,
+/// or as far from its Writer port as that of another replica, which has the `other` addresses.
+fn admin_addresses(writer: &str, other_writer: &str, other_admin: &str) -> Vec<String> {
+    let port = |address: &str| address.rsplit_once(':')?.1.parse::<u16>().ok().map(i32::from);
+    let Some(((host, _), base)) = writer.rsplit_once(':').zip(port(writer)) else {
+        return Vec::new();
+    };
+    let distance = port(other_admin).zip(port(other_writer)).map(|(admin, writer)| admin - writer);
+    let conventional = i32::from(ADMIN_PORT_OFFSET);
+    let offsets = distance.filter(|it| *it != conventional).into_iter().chain([conventional]);
+    let ports = offsets.filter_map(|offset| u16::try_from(base + offset).ok());
+    ports.map(|port| format!("{host}:{port}")).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn admin_port_is_conventional_or_like_that_of_another_replica() {
+        assert_eq!(admin_addresses("d:7400", "a:7400", "a:7402"), ["d:7402"]);
+        assert_eq!(admin_addresses("[::1]:90", "a:80", "a:70"), ["[::1]:80", "[::1]:92"]);
+        assert_eq!(admin_addresses("d:7400", "", "a:9"), ["d:7402"]);
+        assert!(admin_addresses("d:65535", "a:1", "a:3").is_empty());
+        assert!(admin_addresses("", "a:1", "a:3").is_empty());
+    }
+
+    #[tokio::test]
+    async fn plaintext_is_never_sent_to_a_remote_member() {
+        let peer = |address: &str| pb::PeerInfo {
+            writer_address: address.to_owned(),
+            ..Default::default()
+        };
+        let peers = vec![peer("remote:7400"), peer("127.0.0.2:7400")];
+        let info = pb::GetInfoResponse { peers, ..Default::default() };
+        let connect: Arc<dyn Connect> = Arc::new(net::TcpConnect);
+        let clients = ReplicaClients::new(&connect, &["127.0.0.1:7402".to_owned()]).unwrap();
+        let derived = clients.with_plaintext(true).derive("127.0.0.1:7402", &info);
+        assert_eq!(derived.iter().map(|it| &*it.address).collect::<Vec<_>>(), ["127.0.0.2:7402"]);
+    }
 
     #[test]
     fn advice_without_a_leader_depends_on_the_data_that_is_left() {

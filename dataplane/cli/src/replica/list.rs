@@ -78,7 +78,7 @@ async fn fetch(
     target: &WriterTarget,
 ) -> anyhow::Result<(Vec<ReplicaStatus>, Vec<String>, Option<pb::GetInfoResponse>)> {
     let (clients, _) = target.replica_clients().await?;
-    let infos = clients.fetch_statuses().await;
+    let (clients, infos) = clients.with_members().await;
     let newest = infos.iter().flatten().max_by_key(|it| (it.leader, it.config_index)).cloned();
     let (advice, has_failures) = (no_leader_advice(&infos), infos.iter().any(Result::is_err));
     let (mut members, mut notes) = (Vec::new(), Vec::new());

@@ -12,14 +12,13 @@ use pyramid_storage::ClusterId;
 use serde_json::json;
 use tonic::transport::Channel;
 
-use crate::admin::replicas::{ReplicaAddresses, ReplicaClients, fetch_status};
+use crate::admin::replicas::{ADMIN_PORT_OFFSET, ReplicaAddresses, ReplicaClients, fetch_status};
 use crate::admin::status_error;
 use crate::connection::WriterTarget;
 use crate::output::{Output, pluralize, print_notice};
 
-/// How far the conventional Raft and Admin ports are above the Writer port.
+/// How far the conventional Raft port is above the Writer port.
 const RAFT_PORT_OFFSET: u16 = 1;
-const ADMIN_PORT_OFFSET: u16 = 2;
 
 /// What to say about a replica for which [`has_lost_its_id`] holds.
 pub(super) const LOST_ID: &str = "did not finish joining, and its id went to another replica; stop \

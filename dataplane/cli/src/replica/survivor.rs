@@ -49,6 +49,7 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let (clients, _) = target.replica_clients().await?;
+    let (clients, _) = clients.with_members().await;
     let survivors = fetch_survivors(&clients).await;
     let best = survivors.iter().map(|(_, info)| info).max_by_key(|info| advancement(info));
     let best =

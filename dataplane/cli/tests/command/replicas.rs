@@ -24,6 +24,12 @@ fn wait_until_caught_up(dev: &DevProcess, count: usize) -> Vec<Value> {
     })
 }
 
+fn admin_address(dev: &DevProcess, replica: &Value) -> String {
+    let mut started = dev.startup_info["replicas"].as_array().unwrap().iter();
+    let found = started.find(|it| it["writer"] == replica["address"]).unwrap();
+    found["admin"].as_str().unwrap().to_owned()
+}
+
 fn pid(replica: &Value) -> Pid {
     Pid::from_raw(replica["pid"].as_i64().unwrap().try_into().unwrap())
 }
@@ -80,18 +86,26 @@ fn commands_continue_after_the_leader_is_killed() {
 #[test]
 fn rotation_completes_only_after_all_streams() {
     let dev = start().with_orders(&["tea"]);
-    wait_until_caught_up(&dev, 3);
-    let errors = dev.startup_info["replicas"].as_array().unwrap().iter().map(|replica| {
-        let admin = replica["admin"].as_str().unwrap();
-        dev.run(["keys", "rotate", "--admin", admin, "--kek-file", "missing"]).expect_failure(1)
-    });
-    let errors = errors.collect::<String>();
-    assert!(errors.contains("is not the leader; list the Admin addresses"), "{errors}");
-
-    let rotated = dev.run(["keys", "rotate"]);
+    let admin = admin_address(&dev, &wait_until_caught_up(&dev, 3)[1]);
+    // A follower never reports a key as unused, so the command must find the leader.
+    let rotated = dev.run(["keys", "rotate", "--admin", &admin]);
     assert_eq!(rotated.code, Some(0), "{rotated:?}");
     let keys = dev.run(["keys", "status", "--output", "json"]).json();
     assert_eq!(keys.iter().map(|key| &key["stream_count"]).collect::<Vec<_>>(), [0, 1]);
+}
+
+#[test]
+fn one_admin_address_is_enough_to_remove_its_replica() {
+    let dev = start();
+    let leader = wait_until_caught_up(&dev, 3).remove(0);
+    let admin = admin_address(&dev, &leader);
+    let listed = dev.run(["replica", "list", "--admin", &admin, "--output", "json"]).json();
+    assert_eq!(listed.iter().filter(|it| it["role"] != "unknown").count(), 3, "{listed:?}");
+
+    let removed = dev.run(["replica", "remove", &leader["id"].to_string(), "--admin", &admin]);
+    assert_eq!(removed.code, Some(0), "{removed:?}");
+    let created = dev.run(["stream", "create", "refunds", "--admin", &admin]);
+    assert_eq!(created.ok(), "created stream refunds\n");
 }
 
 #[test]
