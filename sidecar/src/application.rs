@@ -10,16 +10,18 @@ use std::time::Duration;
 
 use axum::http::Uri;
 use bytes::Bytes;
+use parking_lot::Mutex;
 pub use pyramid_protocol::bootstrap::PushLimits;
 use pyramid_protocol::limits::{APPEND_RECORDS_MAX, PUSH_BYTES_MAX};
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::Connect;
-use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, timeout};
 
 use self::grpc::GrpcClient;
 use self::http::HttpClient;
-use crate::push_size::InFlightBytes;
+use crate::push_size::{InFlightBytes, RequestLimit, records_that_fit};
 
 /// The default size limit of a push over HTTP, before it is converted to JSON.
 const HTTP_PUSH_BYTES: usize = 1 << 20;
@@ -112,6 +114,32 @@ pub enum Error {
 
 /// The advice for an error of the application itself.
 const SEE_LOG: &str = "see the application's log";
+/// The advice for a request that the application refused because of its size.
+const TOO_LARGE: &str = "raise the application's limit on the size of a request, or run `pyramid \
+    sub skip` for a record that is too large by itself";
+
+/// A push of several records exceeds what the application accepts, and had no effect.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Oversized {
+    /// The number of records to try instead, which is smaller.
+    pub(crate) records_max: u64,
+}
+
+/// A push that is ready to be sent with its transport.
+enum EncodedPush<'a> {
+    Grpc(&'a GrpcClient, pb::PushRequest),
+    Http(&'a HttpClient, Bytes),
+}
+
+impl EncodedPush<'_> {
+    /// Returns the size that the application compares with its limit.
+    fn len(&self) -> usize {
+        match self {
+            Self::Grpc(_, request) => prost::Message::encoded_len(request),
+            Self::Http(_, body) => body.len(),
+        }
+    }
+}
 
 /// A client for one application. Clones share the connections.
 #[derive(Clone, Debug)]
@@ -120,6 +148,9 @@ pub struct ApplicationClient {
     target: Arc<Target>,
     disconnects: watch::Receiver<u64>,
     in_flight: InFlightBytes,
+    request_limit: Arc<Mutex<RequestLimit>>,
+    /// The only permit for a trial of the request limit.
+    trial: Arc<Semaphore>,
 }
 
 #[derive(Clone, Debug)]
@@ -152,7 +183,9 @@ impl ApplicationClient {
             None => Transport::Grpc(GrpcClient::new(connect, &target.address, counter)?),
         };
         let (target, in_flight) = (Arc::new(target.clone()), InFlightBytes::default());
-        Ok(Self { transport, target, disconnects, in_flight })
+        let request_limit = Arc::new(Mutex::new(RequestLimit::new()));
+        let trial = Arc::new(Semaphore::new(1));
+        Ok(Self { transport, target, disconnects, in_flight, request_limit, trial })
     }
 
     /// Makes the pushes count against a limit that is shared with other applications.
@@ -191,16 +224,75 @@ impl ApplicationClient {
         request: pb::PushRequest,
         deadline: Duration,
     ) -> Result<pb::PushResponse, Error> {
-        let result = match &self.transport {
-            Transport::Grpc(client) => {
-                let _sent = self.in_flight.send(request.batches.iter().map(Bytes::len).sum());
-                timeout(deadline, client.push(request)).await
+        self.send(self.encode(request)?, deadline).await
+    }
+
+    /// Sends a push of `records` records, and learns the application's [`RequestLimit`] from the
+    /// result. A single record is always sent, because it cannot be split.
+    pub(crate) async fn push_within_limit(
+        &self,
+        request: pb::PushRequest,
+        records: u64,
+        deadline: Duration,
+    ) -> Result<Result<pb::PushResponse, Error>, Oversized> {
+        let push = match self.encode(request) {
+            Ok(push) => push,
+            Err(error) => return Ok(Err(error)),
+        };
+        let bytes = push.len();
+        let oversized =
+            |bytes_max| Oversized { records_max: records_that_fit(records, bytes, bytes_max) };
+        let limit = self.request_limit.lock().clone();
+        let _trial = if records <= 1 || bytes <= limit.safe_bytes() {
+            None
+        } else {
+            let trial = self.trial.try_acquire().map_err(|_| oversized(limit.safe_bytes()))?;
+            let bytes_max = limit.trial_bytes(Instant::now());
+            if bytes > bytes_max {
+                return Err(oversized(bytes_max));
             }
-            Transport::Http(client) => {
-                let body = http::encode(&request)?;
-                let _sent = self.in_flight.send(body.len());
-                timeout(deadline, client.push(body)).await
+            Some(trial)
+        };
+        let result = self.send(push, deadline).await;
+        let (mut limit, now) = (self.request_limit.lock(), Instant::now());
+        match &result {
+            Ok(pb::PushResponse { result: Some(PushResult::Accepted(_)) }) => {
+                limit.record_accepted(bytes);
             }
+            Err(Error::Failed { advice, .. }) if records > 1 && *advice == TOO_LARGE => {
+                limit.record_refusal(bytes, now);
+                let bytes_max = limit.trial_bytes(now);
+                tracing::info!(
+                    "the application at {} refused a push of {bytes} bytes as too large; sending \
+                     at most {bytes_max} bytes",
+                    self.target
+                );
+                return Err(oversized(bytes_max));
+            }
+            Err(Error::Failed { .. } | Error::Unreachable { .. }) if records > 1 => {
+                limit.record_failure(bytes, now);
+            }
+            Ok(_) | Err(_) => {}
+        }
+        Ok(result)
+    }
+
+    fn encode(&self, request: pb::PushRequest) -> Result<EncodedPush<'_>, Error> {
+        Ok(match &self.transport {
+            Transport::Grpc(client) => EncodedPush::Grpc(client, request),
+            Transport::Http(client) => EncodedPush::Http(client, http::encode(&request)?),
+        })
+    }
+
+    async fn send(
+        &self,
+        push: EncodedPush<'_>,
+        deadline: Duration,
+    ) -> Result<pb::PushResponse, Error> {
+        let _sent = self.in_flight.send(push.len());
+        let result = match push {
+            EncodedPush::Grpc(client, request) => timeout(deadline, client.push(request)).await,
+            EncodedPush::Http(client, body) => timeout(deadline, client.push(body)).await,
         };
         result.map_err(|_| Error::Timeout { address: self.target.to_string(), deadline })?
     }

@@ -1,5 +1,6 @@
-//! Adaptive push sizing: [`PushSize`] limits the records and time of a stream's next push, and
-//! [`InFlightBytes`] limits the bytes of all pushes together.
+//! Adaptive push sizing: [`PushSize`] limits the records and time of a stream's next push,
+//! [`RequestLimit`] the bytes of each push to an application, and [`InFlightBytes`] the bytes of all
+//! pushes together.
 //!
 //! The size starts small and doubles with each accepted push, like TCP's slow start. A failed push
 //! is never repeated unchanged: the next one has half as many records, down to one. An application
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use pyramid_protocol::Offset;
 use pyramid_protocol::limits::PUSH_BYTES_MAX;
+use tokio::time::Instant;
 
 /// The record limit of a stream's first push. An application that needs 100 ms per record accepts
 /// it within the default timeout, and a fast one gets 32,768 records with its eighth push.
@@ -23,6 +25,11 @@ const SINGLE_RECORD_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// The number of slow pushes after which a size that timed out is tried again. An application that
 /// is too slow for that size pays one timeout per seventeen pushes.
 const SLOW_PUSHES_MAX: u32 = 16;
+
+/// The number of accepted pushes for which the size stays the same after a larger one has failed. It
+/// grows fourfold each time that happens again.
+const STEADY_PUSHES_MIN: u32 = 16;
+const STEADY_PUSHES_MAX: u32 = 4096;
 
 /// The push size of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +44,11 @@ pub(crate) struct PushSize {
     slow_pushes: u32,
     /// The last rejected record that was not the first in its push.
     rejected_offset: Option<Offset>,
+    /// The most records that a push has delivered since the last failure.
+    accepted_max: u64,
+    /// The length of the last period without growth, in accepted pushes, and the rest of it.
+    steady_pushes: u32,
+    steady_pushes_left: u32,
 }
 
 impl PushSize {
@@ -48,6 +60,9 @@ impl PushSize {
             timed_out_size: u64::MAX,
             slow_pushes: 0,
             rejected_offset: None,
+            accepted_max: 0,
+            steady_pushes: 0,
+            steady_pushes_left: 0,
         }
     }
 
@@ -96,17 +111,30 @@ impl PushSize {
             (self.timed_out_size, self.slow_pushes) = (u64::MAX, 0);
         }
         let doubled = records.saturating_mul(2);
-        if is_quick || doubled < self.timed_out_size {
+        self.accepted_max = self.accepted_max.max(records);
+        self.steady_pushes_left = self.steady_pushes_left.saturating_sub(1);
+        if self.steady_pushes_left == 0 && (is_quick || doubled < self.timed_out_size) {
             self.records_max = self.records_max.max(doubled);
         }
     }
 
     /// Records a failed push. A push without records has no effect.
+    ///
+    /// If only smaller pushes were accepted since the last failure, the size may be the cause, so it
+    /// stops growing for a while. An outage or a poison record soon fails a smaller push too, which
+    /// ends that.
     pub(crate) fn record_failure(&mut self, records: u64, is_timeout: bool) {
         if records == 0 {
             return;
         }
         self.records_max = (records / 2).max(1);
+        let has_grown = (1..records).contains(&std::mem::take(&mut self.accepted_max));
+        self.steady_pushes = if has_grown && !is_timeout {
+            (self.steady_pushes * 4).clamp(STEADY_PUSHES_MIN, STEADY_PUSHES_MAX)
+        } else {
+            0
+        };
+        self.steady_pushes_left = self.steady_pushes;
         if is_timeout {
             (self.timed_out_size, self.slow_pushes) = (records, 0);
             if records == 1 {
@@ -123,6 +151,12 @@ impl PushSize {
     pub(crate) fn record_rejection(&mut self, records: u64, offset: Offset) {
         self.record_failure(records, false);
         self.rejected_offset = Some(offset);
+        (self.steady_pushes, self.steady_pushes_left) = (0, 0);
+    }
+
+    /// Records that a push exceeded the [`RequestLimit`], and that about `records_max` would fit.
+    pub(crate) fn record_oversized(&mut self, records_max: u64) {
+        self.records_max = records_max.max(1);
     }
 
     /// Records that the application has moved past a skipped or parked record.
@@ -133,9 +167,93 @@ impl PushSize {
         if self.timed_out_size == 1 {
             self.timed_out_size = u64::MAX;
         }
-        self.timeouts = 0;
+        (self.timeouts, self.steady_pushes, self.steady_pushes_left) = (0, 0, 0);
         self.records_max = self.records_max.max(INITIAL_RECORDS_MAX.min(self.timed_out_size / 2));
     }
+}
+
+/// The size that an application is assumed to accept until it refuses it. The smallest default of
+/// common frameworks is Express's 100 kB.
+const ASSUMED_REQUEST_BYTES: usize = 64 << 10;
+/// The time after which a larger request is tried again. It grows eightfold with each refusal.
+const TRIAL_DELAY_MIN: Duration = Duration::from_secs(60);
+const TRIAL_DELAY_MAX: Duration = Duration::from_secs(4 * 3600);
+
+/// What is known about the largest request that an application accepts, in encoded bytes. All
+/// streams of a subscription share it.
+///
+/// A request above [`RequestLimit::safe_bytes`] is a trial. Only one may be in flight, so that a
+/// limit costs a few refusals however many streams there are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RequestLimit {
+    /// The largest accepted request, at most `bytes_max`.
+    accepted_bytes: usize,
+    /// The limit for trials before `expires_at`.
+    bytes_max: usize,
+    expires_at: Option<Instant>,
+    next_delay: Duration,
+}
+
+impl RequestLimit {
+    pub(crate) const fn new() -> Self {
+        Self {
+            accepted_bytes: 0,
+            bytes_max: usize::MAX,
+            expires_at: None,
+            next_delay: TRIAL_DELAY_MIN,
+        }
+    }
+
+    /// Returns the size that any number of requests may have.
+    pub(crate) fn safe_bytes(&self) -> usize {
+        self.accepted_bytes.max(ASSUMED_REQUEST_BYTES.min(self.bytes_max))
+    }
+
+    /// Returns the size that a trial may have.
+    pub(crate) fn trial_bytes(&self, now: Instant) -> usize {
+        if self.is_expired(now) { usize::MAX } else { self.bytes_max }
+    }
+
+    pub(crate) fn record_accepted(&mut self, bytes: usize) {
+        self.accepted_bytes = self.accepted_bytes.max(bytes);
+        self.bytes_max = self.bytes_max.max(bytes);
+    }
+
+    /// Records that the application refused a request because of its size.
+    pub(crate) fn record_refusal(&mut self, bytes: usize, now: Instant) {
+        if bytes <= self.accepted_bytes {
+            // The application has lowered its limit.
+            *self = Self::new();
+        }
+        self.lower(self.accepted_bytes.max(bytes / 2), now);
+    }
+
+    /// Records an error or a lost connection, which is how some applications refuse a size. The
+    /// cause may be any other, so the safe size stays.
+    pub(crate) fn record_failure(&mut self, bytes: usize, now: Instant) {
+        if bytes > self.safe_bytes() {
+            self.lower(self.safe_bytes().max(bytes / 2), now);
+        }
+    }
+
+    fn lower(&mut self, bytes_max: usize, now: Instant) {
+        self.bytes_max = self.bytes_max.min(bytes_max);
+        if self.is_expired(now) {
+            self.expires_at = Some(now + self.next_delay);
+            self.next_delay = (self.next_delay * 8).min(TRIAL_DELAY_MAX);
+        }
+    }
+
+    fn is_expired(&self, now: Instant) -> bool {
+        self.expires_at.is_none_or(|at| now >= at)
+    }
+}
+
+/// Returns how many of `records` records, which have `bytes` together, probably fit into
+/// `bytes_max`. It leaves a margin for records of different sizes, and is at least 1.
+pub(crate) fn records_that_fit(records: u64, bytes: usize, bytes_max: usize) -> u64 {
+    let fitting = records.saturating_mul(bytes_max.min(bytes) as u64) / bytes.max(1) as u64;
+    (fitting * 7 / 8).max(1)
 }
 
 /// The limit on the total size of in-flight pushes. Each push may exceed it by one record.
@@ -345,6 +463,72 @@ mod tests {
             assert_eq!(at, first_bad);
             assert!(pushes < 50, "{pushes} pushes");
         }
+    }
+
+    #[test]
+    fn application_that_fails_above_a_record_count_fails_rarely() {
+        let failures = std::cell::Cell::new(0);
+        let limited = |_first: u64, records: u64| {
+            failures.set(failures.get() + u32::from(records > 100));
+            (Duration::ZERO, records <= 100)
+        };
+        let (_size, at, _spent) = simulate_delivery(PushSize::new(), limited, 400);
+        // It fails at 256 and 128 records, and then after 1, 16 and 64 pushes of 64.
+        assert_eq!((at, failures.get()), (20_000, 5));
+    }
+
+    /// Sends a request of up to 1 MiB every second for `hours`. Returns the number of refusals and
+    /// the size of the last request.
+    fn simulate_requests(
+        limit: &mut RequestLimit,
+        now: &mut Instant,
+        hours: u32,
+        application_max: usize,
+        record: fn(&mut RequestLimit, usize, Instant),
+    ) -> (u32, usize) {
+        let (mut refusals, mut bytes) = (0, 0);
+        for _ in 0..hours * 3600 {
+            *now += Duration::from_secs(1);
+            bytes = limit.trial_bytes(*now).min(1 << 20);
+            if bytes <= application_max {
+                limit.record_accepted(bytes);
+            } else {
+                refusals += 1;
+                record(limit, bytes, *now);
+            }
+        }
+        (refusals, bytes)
+    }
+
+    #[test]
+    fn request_limit_is_tried_rarely_and_follows_a_raise() {
+        for record in [RequestLimit::record_refusal, RequestLimit::record_failure] {
+            let (mut limit, mut now) = (RequestLimit::new(), Instant::now());
+            // Halving takes 4 refusals, and trials follow after 1, 9 and 73 minutes.
+            assert_eq!(simulate_requests(&mut limit, &mut now, 5, 100_000, record), (7, 64 << 10));
+            assert_eq!(simulate_requests(&mut limit, &mut now, 24, 100_000, record), (6, 64 << 10));
+            assert_eq!(simulate_requests(&mut limit, &mut now, 4, 1 << 20, record), (0, 1 << 20));
+            assert_eq!(limit.safe_bytes(), 1 << 20);
+        }
+    }
+
+    #[test]
+    fn only_a_refusal_lowers_the_safe_size() {
+        let (mut limit, now) = (RequestLimit::new(), Instant::now());
+        limit.record_failure(ASSUMED_REQUEST_BYTES, now);
+        assert_eq!(limit, RequestLimit::new());
+        limit.record_failure(ASSUMED_REQUEST_BYTES + 1, now);
+        assert_eq!([limit.safe_bytes(), limit.trial_bytes(now)], [ASSUMED_REQUEST_BYTES; 2]);
+        limit.record_accepted(1000);
+        limit.record_refusal(1000, now);
+        assert_eq!([limit.safe_bytes(), limit.trial_bytes(now)], [500; 2]);
+    }
+
+    #[test]
+    fn oversized_push_always_gets_fewer_records() {
+        assert_eq!(records_that_fit(800, 2000, 1000), 350);
+        assert_eq!(records_that_fit(2, 1001, 1000), 1);
+        assert_eq!(records_that_fit(4096, 1 << 20, 0), 1);
     }
 
     #[test]

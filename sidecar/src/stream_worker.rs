@@ -374,7 +374,7 @@ impl StreamWorker {
         // The connection may have been lost while this push waited for a slot.
         self.handle_events();
         let result = {
-            let result = self.application.push(request, deadline);
+            let result = self.application.push_within_limit(request, pushed.records, deadline);
             let skipped = wait_until_skipped(self.settings.clone(), pushed);
             let wanted = self.shared.wait_until_memory_is_wanted(started_at);
             tokio::pin!(result, skipped, wanted);
@@ -403,7 +403,14 @@ impl StreamWorker {
         drop(slot);
         self.retry_slot = RetrySlot::NotNeeded;
         self.last_push = Instant::now();
-        let Some(result) = result else { return Err(WorkerStopped) };
+        let result = match result.ok_or(WorkerStopped)? {
+            Ok(result) => result,
+            Err(oversized) => {
+                // The application works, so the smaller push needs no backoff.
+                self.size.record_oversized(oversized.records_max);
+                return Ok(PushResult::Failed);
+            }
+        };
         self.shared.application_health.record_push(&result);
         self.shared.read_context.metrics.record_push(pushed.records, bytes);
         match result {
@@ -411,21 +418,25 @@ impl StreamWorker {
                 self.handle_response(&pushed, first_batch, started_at.elapsed(), response.result)
                     .await
             }
-            Err(error) => {
-                let reason = PushFailure::from(&error);
-                self.shared.read_context.metrics.push_failures.inc(reason);
-                let is_timeout = matches!(error, application::Error::Timeout { .. });
-                if is_timeout || error == application::Error::Corrupt {
-                    // Retries may take a long time, so release the memory for other streams.
-                    self.source = None;
-                }
-                if is_timeout {
-                    self.retry_slot = RetrySlot::Needed;
-                }
-                self.size.record_failure(pushed.records, is_timeout);
-                self.handle_push_failure(&pushed, reason.text(), &error.to_string()).await
-            }
+            Err(error) => self.handle_push_error(&pushed, &error).await,
         }
+    }
+
+    /// Acts on a push that got no valid response.
+    async fn handle_push_error(
+        &mut self,
+        pushed: &PushSummary,
+        error: &application::Error,
+    ) -> Result<PushResult, WorkerStopped> {
+        let reason = PushFailure::from(error);
+        self.shared.read_context.metrics.push_failures.inc(reason);
+        let is_timeout = matches!(error, application::Error::Timeout { .. });
+        if is_timeout || *error == application::Error::Corrupt {
+            // Retries may take a long time, so release the memory for other streams.
+            self.source = None;
+        }
+        self.size.record_failure(pushed.records, is_timeout);
+        self.handle_push_failure(pushed, reason.text(), &error.to_string()).await
     }
 
     /// Publishes that a push is about to be sent, unless it only concerns the position.

@@ -10,10 +10,10 @@ use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
 use pyramid_runtime::net::{Connect, Connection};
-use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
 
-use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, root_cause};
+use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, TOO_LARGE, root_cause};
 use crate::negotiation::truncate_reason;
 
 /// Connecting to localhost either succeeds immediately or not at all.
@@ -62,8 +62,9 @@ impl GrpcClient {
         // Only a status that was generated locally, for a transport failure, has a source.
         if std::error::Error::source(status).is_none() {
             let message = truncate_reason(status.message().to_owned());
+            let advice = if is_too_large(status) { TOO_LARGE } else { SEE_LOG };
             let status = format!("{:?}", status.code());
-            return Error::Failed { address, status, message, advice: SEE_LOG };
+            return Error::Failed { address, status, message, advice };
         }
         match root_cause(status) {
             cause if cause.contains(NOT_HTTP2) => {
@@ -74,11 +75,40 @@ impl GrpcClient {
     }
 }
 
+/// Returns whether a gRPC library refused a message because of its size. Applications use the same
+/// codes for quotas, so only the text can tell.
+fn is_too_large(status: &Status) -> bool {
+    let texts = ["larger than max", "exceeds maximum size", "exceeds the maximum", "too large"];
+    matches!(status.code(), Code::ResourceExhausted | Code::OutOfRange)
+        && status.message().contains("message")
+        && texts.iter().any(|text| status.message().contains(text))
+}
+
 /// Counts a disconnect when the connection that it is attached to is dropped.
 struct DisconnectGuard(DisconnectCounter);
 
 impl Drop for DisconnectGuard {
     fn drop(&mut self) {
         self.0.increment();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_limits_of_grpc_libraries_are_recognised() {
+        for status in [
+            Status::resource_exhausted("grpc: received message larger than max (9 vs. 8)"),
+            Status::resource_exhausted("Received message larger than max (9 vs 8)"),
+            Status::resource_exhausted("gRPC message exceeds maximum size 8: 9"),
+            Status::resource_exhausted("Received message exceeds the maximum configured size."),
+            Status::out_of_range("Error, decoded message length too large: found 9 bytes"),
+        ] {
+            assert!(is_too_large(&status), "{status}");
+        }
+        assert!(!is_too_large(&Status::resource_exhausted("too many messages")));
+        assert!(!is_too_large(&Status::internal("message too large")));
     }
 }

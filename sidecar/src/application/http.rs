@@ -22,7 +22,7 @@ use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::{Connect, Connection};
 use serde::Deserialize;
 
-use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, Target, root_cause};
+use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, TOO_LARGE, Target, root_cause};
 use crate::negotiation::truncate_reason;
 
 /// The rest of a longer response is not read.
@@ -128,7 +128,7 @@ pub(crate) fn interpret(
         (409, Some(stored)) => Ok(PushResult::WrongOffset(pb::WrongOffset { stored })),
         (409, None) => Err("return 409 with {\"position\": the unchanged stored string, or null}"),
         (404 | 405, _) => Err("configure the path of the handler, which must accept POST"),
-        (413, _) => Err("raise the application's limit, or set delivery.maxPushBytes"),
+        (413, _) => Err(TOO_LARGE),
         (422, _) => serde_json::from_slice(body)
             .map(|Rejection { offset, reason }| {
                 PushResult::Rejected(pb::Rejected { offset, reason })

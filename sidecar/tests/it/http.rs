@@ -53,7 +53,7 @@ impl Database {
 }
 
 /// Lets axum serve on the fake network.
-struct PipeListener(PipeAccept);
+pub(crate) struct PipeListener(pub(crate) PipeAccept);
 
 impl axum::serve::Listener for PipeListener {
     type Io = AcceptedConnection;
@@ -105,7 +105,7 @@ fn config_for(writer: &FakeWriter, application: Target) -> Config {
     config
 }
 
-async fn start_pusher(writer: &FakeWriter, application: Target) -> TestPusher {
+pub(crate) async fn start_pusher(writer: &FakeWriter, application: Target) -> TestPusher {
     TestPusher::start_with(writer, config_for(writer, application)).await
 }
 

@@ -14,6 +14,7 @@ mod many_streams;
 mod ops;
 mod parking;
 mod pod;
+mod request_limit;
 mod skips;
 mod stalls;
 
