@@ -40,7 +40,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// client can fill it and leave it full.
 pub const SERVER_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// A server's HTTP/2 connection window.
-const SERVER_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+pub const SERVER_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// The idle time after which a keep-alive ping is sent.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The time to wait for a ping response, so a dead peer is detected after 10 s in total. Most of

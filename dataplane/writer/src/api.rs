@@ -7,5 +7,6 @@ mod limits;
 pub mod ports;
 mod read;
 pub mod service;
+mod stalls;
 mod streams;
 mod watch;

@@ -29,7 +29,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
-use pyramid_runtime::net::{AcceptedConnection, Peer};
+use pyramid_runtime::net::{
+    AcceptedConnection, Peer, SERVER_CONNECTION_WINDOW_BYTES, SERVER_STREAM_WINDOW_BYTES,
+};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
@@ -212,6 +215,11 @@ fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<
 /// The memory of an idle connection, mostly TLS and HTTP/2 buffers.
 const CONNECTION_BYTES: usize = 64 << 10;
 
+/// The number of sessions per connection whose requests may stay unread. They leave a quarter of
+/// its receive window to the other calls.
+pub(crate) const STALLED_SESSIONS_MAX: usize =
+    (SERVER_CONNECTION_WINDOW_BYTES / SERVER_STREAM_WINDOW_BYTES * 3 / 4) as usize;
+
 /// How long a refused client should wait before it retries.
 const RETRY_AFTER_MS: u32 = 1_000;
 
@@ -272,6 +280,7 @@ struct ConnectionUsage {
     used: ShareBytes,
     is_authorized: bool,
     closed: CancellationToken,
+    stall_slots: Arc<Semaphore>,
 }
 
 /// The memory account of one connection. Clones share the account.
@@ -282,6 +291,7 @@ pub struct MemoryAccount {
     address: Arc<str>,
     /// The token that is cancelled when the connection is evicted.
     closed: CancellationToken,
+    stall_slots: Arc<Semaphore>,
 }
 
 /// A reservation of client memory, which is released on drop.
@@ -385,11 +395,16 @@ impl ClientMemory {
         let state = self.state.lock();
         let connections = state.clients.get(&ip).map(|client| &client.connections);
         let known = connections.and_then(|all| all.get_key_value(peer.address.as_str()));
-        let (address, closed) = match known {
-            Some((address, connection)) => (Arc::clone(address), connection.closed.clone()),
-            None => (peer.address.as_str().into(), CancellationToken::new()),
+        let (address, closed, stall_slots) = match known {
+            Some((address, ConnectionUsage { closed, stall_slots, .. })) => {
+                (Arc::clone(address), closed.clone(), Arc::clone(stall_slots))
+            }
+            None => {
+                let stall_slots = Arc::new(Semaphore::new(STALLED_SESSIONS_MAX));
+                (peer.address.as_str().into(), CancellationToken::new(), stall_slots)
+            }
         };
-        MemoryAccount { memory: Arc::clone(self), ip, address, closed }
+        MemoryAccount { memory: Arc::clone(self), ip, address, closed, stall_slots }
     }
 }
 
@@ -443,6 +458,11 @@ impl MemoryAccount {
             state.evict(ip, &address, MemoryShare::Responses);
         }
         reservation
+    }
+
+    /// Returns the connection's [`STALLED_SESSIONS_MAX`] slots for stalled sessions.
+    pub(crate) fn stall_slots(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.stall_slots)
     }
 
     /// Returns the bytes of responses that the client has not consumed.
@@ -510,6 +530,7 @@ impl MemoryLedger {
             used: ShareBytes::default(),
             is_authorized: false,
             closed: account.closed.clone(),
+            stall_slots: account.stall_slots(),
         });
         *connection.used.share_mut(share) += bytes;
         if !connection.is_authorized {

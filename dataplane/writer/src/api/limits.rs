@@ -33,6 +33,7 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 
+use crate::api::stalls::SessionBody;
 use crate::memory::{ClientMemory, MemoryAccount, MemoryExhausted, MemoryReservation, MemoryShare};
 
 /// The memory of an open call: its HTTP/2 state, its service state and its tasks.
@@ -103,6 +104,11 @@ where
                 let status = Refusal::from(exhausted).into_status();
                 return Box::pin(ready(Ok(status.into_http())));
             }
+        };
+        let body = if is_session {
+            Body::new(SessionBody::new(body, account.stall_slots()))
+        } else {
+            body
         };
         let requests = RequestReader::new(body, is_session, account.clone()).into_stream();
         let body = if is_session {

@@ -121,6 +121,46 @@ async fn overload_waits_without_refusals_and_a_quiet_tenant_goes_first() {
     writer.stop().await;
 }
 
+/// The unread requests of 16 sessions would fill the receive window of the connection.
+#[tokio::test(start_paused = true)]
+async fn waiting_sessions_do_not_block_their_connection() {
+    const SESSIONS: usize = 20;
+    const APPENDS: usize = 20;
+    let machine = Machine::new(&[]);
+    let (mut writer, _) = start_with_limit(&machine, 16_000_000).await;
+    let large = append("a", &[&"x".repeat(100_000)]);
+    let mut sessions = Vec::new();
+    for _ in 0..SESSIONS {
+        sessions.push(writer.session().await);
+    }
+    machine.disk.set_stalled(true);
+    for session in &mut sessions {
+        for _ in 0..APPENDS {
+            session.send(large.clone()).await;
+        }
+    }
+    sleep(Duration::from_millis(100)).await;
+    let unary = writer.calls.check_leader(pb::CheckLeaderRequest {});
+    assert!(timeout(Duration::from_secs(3), unary).await.is_ok(), "the call is blocked");
+    machine.disk.set_stalled(false);
+
+    let (mut written, mut refused) = (0, 0);
+    for session in &mut sessions {
+        for _ in 0..APPENDS {
+            let Err(refusal) = session.response().await else {
+                written += 1;
+                continue;
+            };
+            assert_eq!(kind_of(&refusal), (Reason::ResourceExhausted, Effect::NoEffect, true));
+            refused += 1;
+            break;
+        }
+    }
+    assert!((1..=SESSIONS - 12).contains(&refused), "{refused} sessions were refused");
+    assert_eq!(writer.info("a").await.next_offset, written);
+    writer.stop().await;
+}
+
 const BACKLOG_APPENDS: usize = 24;
 
 /// Queues appends to stream `a` for many entries, while the disk stalls.
