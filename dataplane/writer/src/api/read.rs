@@ -11,9 +11,12 @@
 //! it exists. In place of any such claim, it responds with `NOT_LEADER`.
 
 use std::collections::VecDeque;
+use std::mem::take;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{Stream, stream};
+use parking_lot::Mutex;
 use pyramid_protocol::limits::LOCATIONS_PER_READ_MAX;
 use pyramid_protocol::pb::stored::v1::{ChunkRef, PageRef};
 use pyramid_protocol::pb::v1::read_request::Start;
@@ -29,6 +32,7 @@ use pyramid_storage::chunk::{
 };
 use pyramid_storage::object_store;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tonic::Status;
 
 use crate::api::streams::{existing_stream, parse_name, resolve, wait_for_offset};
@@ -61,6 +65,10 @@ const OPEN_CHUNKS_BYTES_MAX: usize = 2 << 20;
 /// The memory of an open chunk apart from its content. It limits a read to 32 requests at a time.
 const OPEN_CHUNK_BYTES_MIN: usize = 63 << 10;
 
+/// A read whose client takes no item for this long closes its chunks, which frees their memory and
+/// their connections to the object store. It opens them again at its position.
+const IDLE_CHUNKS_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Returns the response stream of one `Read` call.
 pub(super) fn items(
     member: Arc<Member>,
@@ -88,7 +96,7 @@ pub(super) fn items(
 
 enum ReadState {
     Starting(Arc<Member>, Caller, MemoryAccount, pb::ReadRequest),
-    Reading(Box<ReadSession>),
+    Reading(Box<ReadSession>, Option<IdleChunks>),
     Finished,
 }
 
@@ -98,19 +106,53 @@ impl ReadState {
             Self::Starting(member, caller, account, request) => {
                 match start_read(member, caller, account, request).await {
                     Ok((start, reader)) => {
-                        Some((Item::Start(start), Self::Reading(Box::new(reader))))
+                        Some((Item::Start(start), Self::Reading(Box::new(reader), None)))
                     }
                     Err(refusal) => Some((Item::Refused(refusal), Self::Finished)),
                 }
             }
-            Self::Reading(mut reader) => match reader.next_item().await {
-                Ok(Some(item @ Item::Moved(_))) => Some((item, Self::Finished)),
-                Ok(Some(item)) => Some((item, Self::Reading(reader))),
-                Ok(None) => None,
-                Err(refusal) => Some((Item::Refused(refusal), Self::Finished)),
-            },
+            Self::Reading(mut reader, idle) => {
+                if let Some(idle) = idle {
+                    idle.return_to(&mut reader);
+                }
+                match reader.next_item().await {
+                    Ok(Some(item @ Item::Moved(_))) => Some((item, Self::Finished)),
+                    Ok(Some(item)) => {
+                        let idle = IdleChunks::take_from(&mut reader);
+                        Some((item, Self::Reading(reader, idle)))
+                    }
+                    Ok(None) => None,
+                    Err(refusal) => Some((Item::Refused(refusal), Self::Finished)),
+                }
+            }
             Self::Finished => None,
         }
+    }
+}
+
+/// The open chunks of a read that waits for its client. Such a read is not polled, so a task closes
+/// them after [`IDLE_CHUNKS_TIMEOUT`].
+struct IdleChunks {
+    chunks: Arc<Mutex<(Option<OpenChunk>, VecDeque<OpenChunk>)>>,
+    _timer: JoinSet<()>,
+}
+
+impl IdleChunks {
+    fn take_from(reader: &mut ReadSession) -> Option<Self> {
+        if reader.chunk.is_none() && reader.ahead.is_empty() {
+            return None;
+        }
+        let chunks = Arc::new(Mutex::new((reader.chunk.take(), take(&mut reader.ahead))));
+        let (expiring, mut timer) = (Arc::clone(&chunks), JoinSet::new());
+        timer.spawn(async move {
+            tokio::time::sleep(IDLE_CHUNKS_TIMEOUT).await;
+            *expiring.lock() = (None, VecDeque::new());
+        });
+        Some(Self { chunks, _timer: timer })
+    }
+
+    fn return_to(self, reader: &mut ReadSession) {
+        (reader.chunk, reader.ahead) = take(&mut *self.chunks.lock());
     }
 }
 

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::authorization::{TENANT_A, TENANT_B, permissions};
 use crate::harness::{
     BINARY_SEGMENT_FLAGS, CLUSTER, DEADLINE, Session, TenantConnector, TestDir, Writer, append,
-    declaration, kind_of, read, refusal, subscription, wait_until,
+    declaration, kind_of, read, refusal, subscription, values, wait_until,
 };
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
@@ -254,6 +254,36 @@ async fn thousands_of_reads_do_not_starve_appends() {
         session.append(append("s0", &["x"])).await.unwrap();
     }
     drop(reads);
+    writer.stop().await;
+}
+
+/// The share for reads has room for one large chunk, which exceeds the client's window.
+#[tokio::test(start_paused = true)]
+async fn stalled_read_gives_up_its_chunk_and_continues() {
+    let machine = Machine::new(&[Shipper]);
+    let config = machine.dir.config(&[]);
+    let config = Config { memory: MemoryShares { reads: 3 << 20, ..config.memory }, ..config };
+    let (mut writer, tenants) = machine.bootstrap_with_tenants(config).await;
+    writer.put_stream("a").await;
+    let large = "x".repeat(250_000);
+    for _ in 0..30 {
+        writer.append("a", &[&large]).await;
+    }
+    writer.seal("a").await;
+    let mut pod = tenants.local();
+    let mut stalled = pod.calls.read(read("a", 0)).await.unwrap().into_inner();
+    sleep(Duration::from_secs(9)).await;
+    let items = writer.read(read("a", 0)).await;
+    let Some(Item::Refused(refusal)) = items.last() else { panic!("the share is not in use") };
+    assert_throttled(refusal);
+
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(writer.values("a", 0).await.len(), 30);
+    let mut offsets = Vec::new();
+    while let Some(response) = stalled.message().await.unwrap() {
+        offsets.extend(values(&response.item.unwrap()).into_iter().map(|(offset, _)| offset));
+    }
+    assert_eq!(offsets, Vec::from_iter(0..30));
     writer.stop().await;
 }
 
