@@ -1,11 +1,16 @@
 //! [`watch`]: follows the next offset of several streams across reconnects.
 
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::pin::pin;
 use std::time::Duration;
 
-use futures::Stream;
-use futures::stream::unfold;
+use futures::stream::{once, unfold};
+use futures::{Stream, StreamExt as _};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
@@ -20,8 +25,9 @@ struct Watch {
     request: pb::WatchRequest,
     open: Option<(ReplicaHandle, Streaming<pb::WatchResponse>)>,
     retry: Retry,
-    ended: bool,
 }
+
+type WatchResult = Result<Vec<pb::WatchedStream>, Error>;
 
 /// Streams the latest next offsets: those of all streams after connecting, then those that changed.
 /// Intermediate values may be skipped. The stream only ends on a permanent refusal.
@@ -31,19 +37,46 @@ pub fn watch(
 ) -> impl Stream<Item = Result<Vec<pb::WatchedStream>, Error>> + Send + use<> {
     let streams = streams.iter().map(StreamName::to_string).collect();
     let request = pb::WatchRequest { streams };
-    let watch = Watch { client, request, open: None, retry: Retry::default(), ended: false };
-    unfold(watch, |mut watch| async move {
-        if watch.ended {
-            return None;
-        }
-        let result = watch.next().await;
-        watch.ended = result.is_err();
-        Some((result, watch))
-    })
+    let watch = Watch { client, request, open: None, retry: Retry::default() };
+    let started = async move {
+        let (sender, updates) = mpsc::channel(1);
+        let mut task = JoinSet::new();
+        task.spawn(watch.run(sender));
+        unfold((updates, task), |(mut updates, task)| async move {
+            let update = updates.recv().await?;
+            Some((update, (updates, task)))
+        })
+    };
+    once(started).flatten()
 }
 
 impl Watch {
-    async fn next(&mut self) -> Result<Vec<pb::WatchedStream>, Error> {
+    /// Receives responses even while the caller takes none, and keeps the latest offset of each
+    /// stream. Unread responses would occupy the window that all calls of the connection share.
+    async fn run(self, updates: mpsc::Sender<WatchResult>) {
+        // Unlike `next`, the stream is cancel safe.
+        let mut responses =
+            pin!(unfold(self, |mut watch| async move { Some((watch.next().await, watch)) }));
+        let mut latest = BTreeMap::<String, pb::WatchedStream>::new();
+        let error = loop {
+            tokio::select! {
+                biased;
+                Ok(slot) = updates.reserve(), if !latest.is_empty() => {
+                    slot.send(Ok(take(&mut latest).into_values().collect()));
+                }
+                Some(response) = responses.next() => match response {
+                    Ok(streams) => {
+                        latest.extend(streams.into_iter().map(|it| (it.stream.clone(), it)));
+                    }
+                    Err(error) => break error,
+                },
+            }
+        };
+        // The caller may have dropped the stream.
+        drop(updates.send(Err(error)).await);
+    }
+
+    async fn next(&mut self) -> WatchResult {
         loop {
             let (writer, messages) = self.open.take().unzip();
             let writer = writer.unwrap_or_else(|| self.client.writer());

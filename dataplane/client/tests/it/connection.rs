@@ -165,3 +165,18 @@ async fn watch_reports_the_latest_offset_across_reconnects() {
         writer.append("a", &["x"]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn unpolled_watch_leaves_no_responses_unread() {
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    let mut watch = Box::pin(watch(client(&writer), &[stream("a")]));
+    let mut next_offset = async || watch.next().await.unwrap().unwrap()[0].next.unwrap().offset;
+    assert_eq!(next_offset().await, 0);
+    for _ in 0..100 {
+        writer.append("a", &["x"]);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    // The first update was already waiting for the caller.
+    next_offset().await;
+    assert_eq!(next_offset().await, 100);
+}
