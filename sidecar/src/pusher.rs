@@ -264,6 +264,7 @@ pub(crate) async fn serve(
     ));
     let registry = metrics.registry(board.clone(), parts.certificate);
     let (mut watching, ops) = serve_ops(ops, &vitals, registry);
+    watching.spawn(board.clone().log_stalls());
     let budget = ByteBudget::new(saturating_u32(READ_AHEAD_BYTES));
     let memory = partition_factory(&budget, subscriptions.len());
     let in_flight = InFlightBytes::default();

@@ -11,7 +11,16 @@ use pyramid_protocol::{Offset, Position, StreamName};
 use pyramid_runtime::millis;
 use pyramid_telemetry::health::OutageTimer;
 use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+
+use crate::fault_log::FaultLog;
+
+/// A stream that has work but makes no progress for this long is reported as `RETRYING`. This is
+/// the default push timeout, so a slow application that meets it is not reported.
+const STALL_TIME: Duration = Duration::from_secs(30);
+
+/// The interval at which stalls are looked for, in order to log them.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Identifies a stream within a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,8 +48,38 @@ pub(crate) struct PushStatus {
     pub(crate) parked_in_a_row: u32,
     /// The time at which the stream entered `RETRYING`, while it is in that state.
     retrying_since: Option<Instant>,
+    /// The start of the time in which the stream has had work, but `accepted` has not changed.
+    busy_since: Option<Instant>,
+    wait: WaitCause,
     /// The board's version at the last change.
     version: u64,
+}
+
+impl PushStatus {
+    /// Returns the time without progress if the stream is stalled, and has no error to report.
+    fn stalled_for(&self) -> Option<Duration> {
+        let busy_for = self.busy_since?.elapsed();
+        (busy_for >= STALL_TIME && self.state != PushState::Retrying).then_some(busy_for)
+    }
+}
+
+/// What a stream's worker is waiting for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum WaitCause {
+    #[default]
+    Writer,
+    PushSlot,
+    Application,
+}
+
+impl WaitCause {
+    fn stall_message(self) -> &'static str {
+        match self {
+            Self::Writer => "no progress: waiting for the Writer or the object store",
+            Self::PushSlot => "no progress: waiting for slow pushes of other streams",
+            Self::Application => "no progress: waiting for the application to respond to a push",
+        }
+    }
 }
 
 /// A push that failed, other than a position check.
@@ -107,6 +146,10 @@ impl StatusBoard {
         change(status);
         status.retrying_since = (status.state == PushState::Retrying)
             .then(|| before.retrying_since.unwrap_or_else(Instant::now));
+        let is_busy =
+            matches!(status.state, PushState::Asking | PushState::Pushing | PushState::Retrying);
+        let busy_since = before.busy_since.filter(|_| status.accepted == before.accepted);
+        status.busy_since = is_busy.then(|| busy_since.unwrap_or_else(Instant::now));
         if *status == before {
             return false;
         }
@@ -116,6 +159,39 @@ impl StatusBoard {
             status.version = *version;
         });
         true
+    }
+
+    /// Records the cause to report if the stream stalls. This is not a change of its status.
+    pub(crate) fn set_wait(&self, key: &SubscribedStream, wait: WaitCause) {
+        if let Some(status) = self.0.statuses.lock().get_mut(key) {
+            status.wait = wait;
+        }
+    }
+
+    /// Logs stalls, which no event announces. Never returns.
+    pub(crate) async fn log_stalls(self) {
+        let faults = FaultLog::default();
+        loop {
+            sleep(STALL_CHECK_INTERVAL).await;
+            for ((subscription, message), stream) in self.stalls() {
+                if faults.admit(&format!("{subscription} {message}"), Instant::now()) {
+                    tracing::warn!(%stream, subscription = &*subscription, "{message}");
+                }
+            }
+        }
+    }
+
+    /// Returns one stalled stream for each subscription and cause.
+    fn stalls(&self) -> BTreeMap<(Arc<str>, &'static str), StreamName> {
+        self.0
+            .statuses
+            .lock()
+            .iter()
+            .filter(|(_, status)| status.stalled_for().is_some())
+            .map(|(key, status)| {
+                ((Arc::clone(&key.subscription), status.wait.stall_message()), key.stream.clone())
+            })
+            .collect()
     }
 
     pub(crate) fn remove(&self, key: &SubscribedStream) {
@@ -314,7 +390,7 @@ impl Drop for AttachGuard {
 
 fn report(key: &SubscribedStream, status: &PushStatus) -> pb::StreamReport {
     let retrying = status.retrying_since.map(|since| since.elapsed());
-    pb::StreamReport {
+    let report = pb::StreamReport {
         stream: key.stream.to_string(),
         accepted: status.accepted.map(pb::Position::from),
         state: status.state.into(),
@@ -323,6 +399,13 @@ fn report(key: &SubscribedStream, status: &PushStatus) -> pb::StreamReport {
         retrying_ms: retrying.map_or(0, millis),
         unaccepted_time_ms: status.accepted.map_or(0, |_| status.unaccepted_time_ms),
         parked_in_a_row: status.accepted.map_or(0, |_| status.parked_in_a_row),
+    };
+    let Some(stalled_for) = status.stalled_for() else { return report };
+    pb::StreamReport {
+        state: PushState::Retrying.into(),
+        message: status.wait.stall_message().to_owned(),
+        retrying_ms: millis(stalled_for),
+        ..report
     }
 }
 
@@ -351,6 +434,30 @@ mod tests {
             retrying.push((report.retrying_ms, report.push_records));
         }
         assert_eq!(retrying, [(0, 0), (3_000, 8), (6_000, 4), (0, 0), (3_000, 1)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_progress_or_idleness_ends_a_stall() {
+        let subscription: Arc<str> = "s".into();
+        let board = StatusBoard::new([Arc::clone(&subscription)]);
+        let key = SubscribedStream { subscription, stream: "a".parse().unwrap() };
+        let (tick, stalled) = (Duration::from_millis(1), PushState::Retrying);
+        for (state, offset, wait, expected) in [
+            (PushState::Waiting, 0, STALL_TIME, PushState::Waiting),
+            (PushState::Pushing, 0, STALL_TIME - tick, PushState::Pushing),
+            // Neither a position check nor an error restarts the time.
+            (PushState::Asking, 0, tick, stalled),
+            (PushState::Retrying, 0, tick, PushState::Retrying),
+            (PushState::Pushing, 0, tick, stalled),
+            (PushState::Pushing, 1, STALL_TIME - tick, PushState::Pushing),
+            (PushState::Standby, 1, STALL_TIME, PushState::Standby),
+        ] {
+            let accepted = pb::Position { stream_id: 1, epoch: 1, offset }.try_into().ok();
+            board.update(&key, |status| (status.state, status.accepted) = (state, accepted));
+            tokio::time::advance(wait).await;
+            assert_eq!(board.all().remove(0).report.unwrap().state(), expected, "{state:?}");
+            assert_eq!(board.stalls().len(), usize::from(state != expected), "{state:?}");
+        }
     }
 
     #[test]

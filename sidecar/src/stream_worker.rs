@@ -34,7 +34,7 @@ use crate::push_size::PushSize;
 use crate::retry_delays::RetryDelays;
 use crate::settings::StreamSettings;
 use crate::source::{PushContent, ReadContext, STALL_TIMEOUT, StreamSource};
-use crate::status::{FailedPush, StatusBoard, SubscribedStream};
+use crate::status::{FailedPush, StatusBoard, SubscribedStream, WaitCause};
 
 /// The number of consecutive failures after which the read-ahead buffer is released for other
 /// streams. It is refilled when the application recovers.
@@ -167,6 +167,7 @@ impl StreamWorker {
 
     /// Performs the next action for the current state.
     async fn step(&mut self) -> Result<(), WorkerStopped> {
+        self.shared.board.set_wait(&self.key, WaitCause::Writer);
         self.apply_settings();
         if self.applied.paused {
             self.source = None;
@@ -351,6 +352,8 @@ impl StreamWorker {
         base: Option<Position>,
         load: PushContent,
     ) -> Result<PushResult, WorkerStopped> {
+        self.report_push(&load);
+        self.shared.board.set_wait(&self.key, WaitCause::PushSlot);
         let push_slots = Arc::clone(&self.shared.push_slots);
         let mut slot = tokio::select! {
             biased;
@@ -362,7 +365,7 @@ impl StreamWorker {
             // The lease was lost, or a record may have been skipped, while waiting for a slot.
             return Ok(PushResult::Failed);
         }
-        self.report_push(&load);
+        self.shared.board.set_wait(&self.key, WaitCause::Application);
         let PushContent { next, records, is_move, .. } = load;
         let pushed = PushSummary { base, next, records, is_move };
         let bytes = load.batches.iter().map(Bytes::len).sum();
@@ -434,6 +437,9 @@ impl StreamWorker {
         if is_timeout || *error == application::Error::Corrupt {
             // Retries may take a long time, so release the memory for other streams.
             self.source = None;
+        }
+        if is_timeout {
+            self.retry_slot = RetrySlot::Needed;
         }
         self.size.record_failure(pushed.records, is_timeout);
         self.handle_push_failure(pushed, reason.text(), &error.to_string()).await

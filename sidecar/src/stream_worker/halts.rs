@@ -12,7 +12,7 @@ use crate::halt_message::{HaltContext, halt_message};
 use crate::negotiation::{HaltReason, StreamView, check_against_leader};
 use crate::parking::{NotParked, Omission, RejectedRecord, is_permanent};
 use crate::source::{PushContent, first_record};
-use crate::status::FailedPush;
+use crate::status::{FailedPush, WaitCause};
 
 /// The metric label of a record whose copy could not be appended.
 const PARKING_FAILED: &str = "parking";
@@ -40,6 +40,7 @@ impl StreamWorker {
         reason: String,
     ) -> Result<(), WorkerStopped> {
         let offset = at.offset;
+        self.shared.board.set_wait(&self.key, WaitCause::Writer);
         let park_slots = Arc::clone(&self.shared.park_slots);
         let slot = tokio::select! {
             biased;

@@ -7,6 +7,7 @@ use pyramid_protocol::pb::v1::PushState;
 use pyramid_pusher::health::Readiness;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::{
@@ -197,6 +198,33 @@ async fn failing_record_is_exported_with_offset_and_reason() {
     application.wait_for_values("a", &writer.values("a")).await;
     // The application stores the records before the pusher receives its response.
     wait_for_series(&pusher, series, |value| value.is_none()).await;
+    pusher.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn hanging_push_and_its_waiters_are_reported() {
+    let (writer, application) =
+        (FakeWriter::with_streams(&["a", "b"]).await, FakeApplication::start().await);
+    writer.assign("s", &["a", "b"]);
+    let config =
+        pyramid_pusher::Config { pushes_max: 1, ..config(&writer, &[("s", &application)]) };
+    let pusher = TestPusher::start_with(&writer, config).await;
+    let gate = CancellationToken::new();
+    application.set_fault("a", Some(ApplicationFault::Gate(gate.clone())));
+    writer.append("a", &["hangs"]);
+    wait_for_state(&writer, "a", PushState::Pushing).await;
+    sleep(POLL_INTERVAL).await;
+    writer.append("b", &["waits"]);
+    for (stream, cause) in [("a", "for the application"), ("b", "for slow pushes")] {
+        let message = wait_for_state(&writer, stream, PushState::Retrying).await;
+        assert!(message.contains(cause), "{message}");
+    }
+    wait_for_value(&pusher, "streams{state=\"RETRYING\"}", 2.0).await;
+    gate.cancel();
+    for stream in ["a", "b"] {
+        application.wait_for_values(stream, &writer.values(stream)).await;
+        wait_for_state(&writer, stream, PushState::Waiting).await;
+    }
     pusher.stop().await;
 }
 

@@ -31,7 +31,7 @@ States, of which the first that applies is shown:
   HALTED      A stream needs manual intervention; see `pyramid sub status NAME`
   NOT_READY   The operator has not applied the Subscription
   PAUSED      Delivery is paused
-  RETRYING    Pushes are failing
+  RETRYING    Delivery is failing, or has made no progress for 30 s
   NO_PUSHER   No pusher is attached
   UNKNOWN     A position has not been reported recently, or the lag is unknown
   CAUGHT_UP   The application has accepted all records
@@ -65,7 +65,7 @@ States of a stream:
   WAITING    The application has accepted all records
   PAUSED     The subscription is paused
   STANDBY    Another Pod holds the stream
-  RETRYING   Pushes are failing; the next line shows the last error
+  RETRYING   Delivery is failing, or has made no progress for 30 s; the next line shows the cause
   HALTED_*   Delivery has stopped; the next line shows the cause and the command that ends it")]
 pub(super) struct StatusArgs {
     /// Show only this subscription.

@@ -33,6 +33,9 @@ const LISTED_STREAMS_MAX: usize = 1_000;
 /// An upper bound on the size of the tag and length of a nested message, or of a small field.
 const FIELD_OVERHEAD_BYTES: usize = 8;
 
+/// A report of `WAITING` is wrong if an unaccepted record is older than this.
+const WAITING_LAG_MS_MAX: u64 = 30_000;
+
 /// The reports and the State at one point in time.
 pub(crate) struct LagSnapshot {
     state: State,
@@ -66,6 +69,8 @@ struct Progress<'a> {
     lag: Option<Lag>,
     /// Whether another pusher is responsible for the stream, so that this one does not count.
     is_standby: bool,
+    /// The reason why the state in `report` cannot be trusted.
+    doubt: Option<&'static str>,
 }
 
 impl LagSnapshot {
@@ -186,6 +191,7 @@ impl<'a> SubscriptionLag<'a> {
             next_offset: stream.map(|stream| stream.next.get()),
             lag: None,
             is_standby: false,
+            doubt: None,
         };
         let at = |position: RememberedPosition, source| Progress {
             accepted: position.accepted,
@@ -207,13 +213,11 @@ impl<'a> SubscriptionLag<'a> {
             let is_standby = self.is_standby(report);
             let progress = match stream.and_then(|stream| self.reported(pusher, stream)) {
                 _ if is_standby => unknown,
-                Some(position) if pusher.is_silent(self.snapshot.now) => {
-                    at(position, PositionSource::Remembered)
-                }
                 Some(position) => at(position, PositionSource::Reported),
                 None => fallback,
             };
             Progress { pusher: report.and(Some(*pusher)), report, is_standby, ..progress }
+                .verified(pusher.is_silent(self.snapshot.now))
         };
         let mut all: Vec<_> = self.pushers.iter().map(of_pusher).collect();
         all.retain(|it| it.report.is_some() || !it.is_standby);
@@ -341,6 +345,21 @@ fn keep_worst(all: &mut Vec<Progress<'_>>, len: usize) {
 }
 
 impl Progress<'_> {
+    /// Marks the report as outdated if its pusher is silent, or if the stream contradicts it.
+    fn verified(mut self, is_silent: bool) -> Self {
+        let is_waiting = self.report.is_some_and(|it| it.state() == PushState::Waiting);
+        let age_ms = self.lag.and_then(|lag| lag.age_ms);
+        if is_silent {
+            self.doubt = Some("the pusher has stopped reporting; see its log");
+        } else if is_waiting && age_ms > Some(WAITING_LAG_MS_MAX) {
+            self.doubt = Some("the pusher is not receiving the stream's records; see its log");
+        }
+        if self.doubt.is_some() && self.source == PositionSource::Reported {
+            self.source = PositionSource::Remembered;
+        }
+        self
+    }
+
     fn is_retrying(&self) -> bool {
         self.report.is_some_and(|it| it.state() == PushState::Retrying)
     }
@@ -359,7 +378,12 @@ impl Progress<'_> {
     }
 
     fn message(&self) -> pb::StreamProgress {
-        let report = self.report.cloned().unwrap_or_default();
+        let mut report = self.report.cloned().unwrap_or_default();
+        // The last known failure is more useful than no state.
+        if let Some(doubt) = self.doubt.filter(|_| !is_failure(&report)) {
+            report.set_state(PushState::Unspecified);
+            doubt.clone_into(&mut report.message);
+        }
         let (stream, accepted) = (self.stream.to_owned(), self.accepted);
         let hello = self.pusher.map(|pusher| &pusher.hello);
         pb::StreamProgress {

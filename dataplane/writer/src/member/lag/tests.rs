@@ -398,3 +398,23 @@ async fn subscriptions_take_turns_when_an_entry_is_full() {
         assert_eq!(recorded.iter().map(|name| &name[..1]).collect::<String>(), expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn outdated_report_is_shown_without_its_state() {
+    let shown = |log: &TestLog, silence| {
+        let mut snapshot =
+            snapshot(log, &[pusher("s", "p", [in_state(PushState::Waiting, at(9))])]);
+        snapshot.now += silence;
+        let mut stats = stats(&snapshot, "s");
+        let report = stats.streams.remove(0).report.unwrap();
+        (stats.stale_streams, report.state(), report.message)
+    };
+    let outdated = |cause| (1, PushState::Unspecified, format!("the pusher {cause}; see its log"));
+    let mut log = ten_records();
+    wait(&mut log, WAITING_LAG_MS_MAX - 1_000);
+    assert_eq!(shown(&log, SILENCE_MAX), (0, PushState::Waiting, String::new()));
+    let silence = SILENCE_MAX + Duration::from_millis(1);
+    assert_eq!(shown(&log, silence), outdated("has stopped reporting"));
+    wait(&mut log, 1);
+    assert_eq!(shown(&log, Duration::ZERO), outdated("is not receiving the stream's records"));
+}
