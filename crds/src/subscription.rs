@@ -417,6 +417,9 @@ pub struct SubscriptionStatus {
     /// The number of Pods with a connected pusher.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connected_pushers: Option<i32>,
+    /// A Pod whose appends are failing, and why.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub append_error: Option<String>,
     /// The number of records that the application has not accepted yet, summed over all Streams.
     /// For each Stream, the Pod with the largest lag counts. Without a pusher, the last reported
     /// position counts. Absent if it is unknown.

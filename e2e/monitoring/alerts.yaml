@@ -223,6 +223,16 @@ tests:
           - exp_labels: {severity: warning, namespace: a, pod: bad}
   - interval: 1m
     input_series:
+      - {series: 'pyramid_pusher_appends_failing{namespace="a",pod="good"}', values: 1x5 0x15}
+      - {series: 'pyramid_pusher_appends_failing{namespace="a",pod="bad"}', values: 1x20}
+    alert_rule_test:
+      - {alertname: PyramidAppendsFailingInPod, eval_time: 9m}
+      - alertname: PyramidAppendsFailingInPod
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, pod: bad}
+  - interval: 1m
+    input_series:
       - {series: 'pyramid_writer_certificate_not_after_timestamp_seconds{pod="writer"}', values: 648000x90}
       - {series: 'pyramid_operator_certificate_not_after_timestamp_seconds{pod="operator"}', values: 21600x90}
       - {series: 'pyramid_pusher_certificate_not_after_timestamp_seconds{pod="pusher"}', values: 21600x90}

@@ -259,7 +259,9 @@ impl AttachmentTask {
     fn report(&self, requests: &mpsc::Sender<pb::AttachRequest>, version: u64) -> Option<u64> {
         let (streams, version) = self.board.reports(&self.subscription, version);
         let health = self.application_health.health().into();
-        send(requests, Request::Report(pb::AttachReport { streams, health })).then_some(version)
+        let append_error = self.board.appends().error().unwrap_or_default();
+        let report = pb::AttachReport { streams, health, append_error };
+        send(requests, Request::Report(report)).then_some(version)
     }
 }
 

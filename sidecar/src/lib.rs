@@ -20,6 +20,7 @@
 //!
 //! The pusher deliberately stores no state. After a restart, it queries the application.
 
+mod append_health;
 pub mod application;
 mod application_health;
 mod attachment;

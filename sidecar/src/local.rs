@@ -63,6 +63,12 @@ impl LocalService {
         let upstream = Arc::clone(routes.upstream(&name)?);
         Ok((name, upstream))
     }
+
+    /// Records an append that is refused before it reaches a session.
+    fn record_refusal(&self, stream: &str, refusal: &Refusal) {
+        let name = self.routes.borrow().qualified_name(stream);
+        self.board.appends().record_refusal(&name, refusal);
+    }
 }
 
 /// Serves the application until `stop` is cancelled. HTTP requests may name `hosts` as well as
@@ -340,11 +346,13 @@ impl AppendSessions {
             let client = upstream.client.clone();
             Arc::new(AppendSession::new(client, append::Options::default()))
         });
-        let pending = session.append(request).await;
+        let observer = self.service.board.appends().track(&request.stream);
+        let pending = session.append_observed(request, observer).await;
         Ok(PendingAppend::Sent { pending, _session: Arc::clone(session) })
     }
 
     fn refuse(&mut self, stream: String, refusal: Refusal) -> Result<PendingAppend, Status> {
+        self.service.record_refusal(&stream, &refusal);
         if self.refused_streams.len() >= UNKNOWN_STREAMS_MAX
             && !self.refused_streams.contains(&stream)
         {

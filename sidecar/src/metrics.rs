@@ -266,6 +266,12 @@ impl Collector for StatusCollector {
             "Number of this pusher's subscriptions that are attached to the Writer",
             attached.count(),
         )?;
+        scrape.gauge(
+            "appends_failing",
+            None,
+            "1 if the application's appends through this pusher fail or wait for over 10 s",
+            u64::from(self.0.appends().error().is_some()),
+        )?;
         self.encode_streams(scrape)
     }
 }

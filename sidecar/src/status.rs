@@ -13,6 +13,7 @@ use pyramid_telemetry::health::OutageTimer;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
+use crate::append_health::AppendHealth;
 use crate::fault_log::FaultLog;
 
 /// A stream that has work but makes no progress for this long is reported as `RETRYING`. This is
@@ -119,6 +120,7 @@ struct BoardInner {
     links: BTreeMap<Arc<str>, AttachmentState>,
     /// The streams that have caught up at least once.
     caught_up: Mutex<BTreeSet<SubscribedStream>>,
+    appends: AppendHealth,
 }
 
 impl StatusBoard {
@@ -131,7 +133,13 @@ impl StatusBoard {
             version: watch::Sender::new(0),
             links,
             caught_up: Mutex::default(),
+            appends: AppendHealth::default(),
         }))
+    }
+
+    /// Returns the state of the application's appends.
+    pub(crate) fn appends(&self) -> &AppendHealth {
+        &self.0.appends
     }
 
     /// Updates the status of a stream, adding it if necessary. Returns whether the status changed.
@@ -168,11 +176,12 @@ impl StatusBoard {
         }
     }
 
-    /// Logs stalls, which no event announces. Never returns.
+    /// Logs stalled streams and appends, which no event announces. Never returns.
     pub(crate) async fn log_stalls(self) {
         let faults = FaultLog::default();
         loop {
             sleep(STALL_CHECK_INTERVAL).await;
+            self.appends().log();
             for ((subscription, message), stream) in self.stalls() {
                 if faults.admit(&format!("{subscription} {message}"), Instant::now()) {
                     tracing::warn!(%stream, subscription = &*subscription, "{message}");

@@ -35,7 +35,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
 
-pub use crate::append::queue::AppendResult;
+pub use crate::append::queue::{AppendObserver, AppendResult};
 use crate::append::queue::{AppendQueue, UnackedAppend};
 use crate::connection::{Client, ReplicaHandle, TIMEOUT_MAX};
 use crate::retry::Retry;
@@ -136,6 +136,16 @@ impl AppendSession {
         self.reserve(request.records.len()).await.append(request)
     }
 
+    /// Works like [`AppendSession::append`], and reports the course of the append to `observer`.
+    pub async fn append_observed(
+        &self,
+        request: pb::AppendRequest,
+        observer: Box<dyn AppendObserver>,
+    ) -> PendingAppend {
+        let reservation = self.reserve(request.records.len()).await;
+        AppendReservation { observer: Some(observer), ..reservation }.append(request)
+    }
+
     /// Reserves capacity for an append of `records_len` bytes. This method is cancel safe.
     pub(crate) async fn reserve(&self, records_len: usize) -> AppendReservation<'_> {
         let bytes = u32::try_from(records_len.min(APPEND_BYTES_MAX)).unwrap_or(u32::MAX);
@@ -146,7 +156,7 @@ impl AppendSession {
             slot.expect("the session's semaphores are never closed"),
             bytes.expect("the session's semaphores are never closed"),
         ];
-        AppendReservation { session: self, permits }
+        AppendReservation { session: self, permits, observer: None }
     }
 }
 
@@ -155,6 +165,7 @@ impl AppendSession {
 pub(crate) struct AppendReservation<'a> {
     session: &'a AppendSession,
     permits: [tokio::sync::OwnedSemaphorePermit; 2],
+    observer: Option<Box<dyn AppendObserver>>,
 }
 
 impl AppendReservation<'_> {
@@ -163,7 +174,7 @@ impl AppendReservation<'_> {
         let (result, pending) = oneshot::channel();
         let has_producer = request.producer.is_some();
         let deadline = Instant::now() + self.session.options.timeout;
-        let entry = UnackedAppend::new(request, result, deadline, self.permits);
+        let entry = UnackedAppend::new(request, result, deadline, self.permits, self.observer);
         // The channel has one slot per permit, so sending only fails if the driver has exited. The
         // entry is then dropped, and its `PendingAppend` reports the error.
         drop(self.session.queue.try_send(entry));

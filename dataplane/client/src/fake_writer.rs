@@ -117,6 +117,8 @@ pub struct FakeWriterState {
     pub assignments: BTreeMap<String, pb::Assignment>,
     /// The latest report for each subscription and stream.
     pub reports: BTreeMap<(String, String), pb::StreamReport>,
+    /// The append error in the latest report.
+    pub append_error: String,
     /// The number of report messages received, including empty ones.
     pub report_messages: u64,
     /// The application's health in the latest report message.

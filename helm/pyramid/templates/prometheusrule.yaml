@@ -209,6 +209,14 @@ spec:
           annotations:
             summary: A pusher cannot reach its Writer.
             runbook_url: {{ $runbooks }}#pyramidpushernotattached
+        - alert: PyramidAppendsFailingInPod
+          expr: pyramid_pusher_appends_failing == 1
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: An application cannot append through its pusher.
+            runbook_url: {{ $runbooks }}#pyramidappendsfailinginpod
         - alert: PyramidCertificateExpiring
           # Every certificate is normally renewed before its last quarter.
           expr: >-

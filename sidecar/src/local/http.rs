@@ -239,7 +239,9 @@ async fn append(
     let (stream, (head, body)) = (stream?.0, request.into_parts());
     let AppendQuery {} = parse_query(&head.uri)?;
     let options = append_options(&head.headers)?;
-    let (body, _memory) = receive(body, &api.bodies).await?;
+    let (body, _memory) = receive(body, &api.bodies)
+        .await
+        .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
     let records = body::parse(&head.headers, body)?;
     let (records_crc32c, records) = (Some(records.crc32c()), records.bytes().clone());
     let request = pb::AppendRequest { stream, records, records_crc32c, ..options };

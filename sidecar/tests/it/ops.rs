@@ -3,17 +3,18 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use pyramid_protocol::pb::v1::PushState;
+use pyramid_protocol::pb::v1::{PushState, Reason, Refusal};
 use pyramid_pusher::health::Readiness;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::fake_application::{ApplicationFault, FakeApplication};
+use crate::local::{append, local_client};
 use crate::{
     POLL_INTERVAL, TestPusher, config, connect, start_all, wait_for_state, writer_with_stream,
 };
-use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
+use pyramid_client::fake_writer::{DEADLINE, FakeWriter, request};
 
 pub(crate) async fn get(address: SocketAddr, path: &str) -> (u16, String) {
     let polled = async {
@@ -225,6 +226,25 @@ async fn hanging_push_and_its_waiters_are_reported() {
         application.wait_for_values(stream, &writer.values(stream)).await;
         wait_for_state(&writer, stream, PushState::Waiting).await;
     }
+    pusher.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn retried_append_is_reported_until_it_succeeds() {
+    let (writer, _application, pusher) = start_all().await;
+    let full = Refusal::new(Reason::WalFull, "the log is full").with_retry_after_ms(1_000);
+    writer.change(|state| state.refuse_appends = vec![full; 100].into());
+    let mut local = local_client(&pusher);
+    let observed = async {
+        let expected = "appends to a are failing: the log is full";
+        writer.wait_for("the error", |state| state.append_error == expected).await;
+        wait_for_value(&pusher, "appends_failing", 1.0).await;
+        writer.change(|state| state.refuse_appends.clear());
+    };
+    let (results, ()) = tokio::join!(append(&mut local, vec![request("a", "x")]), observed);
+    assert_eq!(results, [Ok(40)]);
+    writer.wait_for("no error", |state| state.append_error.is_empty()).await;
+    wait_for_value(&pusher, "appends_failing", 0.0).await;
     pusher.stop().await;
 }
 

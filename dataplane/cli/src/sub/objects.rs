@@ -275,7 +275,7 @@ fn to_progress(stream: &StreamLag) -> StreamProgress {
     progress
 }
 
-/// Returns the problem of the subscription as a whole, unless a stream's row already shows it.
+/// Returns the problems of the subscription as a whole that no stream's row shows.
 fn message(status: &SubscriptionStatus) -> String {
     let with = |kind, wanted: &str| find(&status.conditions, kind).filter(|it| it.status == wanted);
     let is_decided = |kind| with(kind, "True").or(with(kind, "False")).is_some();
@@ -292,7 +292,8 @@ fn message(status: &SubscriptionStatus) -> String {
         let mut rows = status.streams.iter().filter_map(|stream| stream.message.as_deref());
         rows.any(|row| !row.is_empty() && message.ends_with(row))
     };
-    problem.filter(|it| !is_in_a_row(&it.message)).map(format_condition).unwrap_or_default()
+    let problem = problem.filter(|it| !is_in_a_row(&it.message)).map(format_condition);
+    problem.into_iter().chain(status.append_error.clone()).collect::<Vec<_>>().join("; ")
 }
 
 #[cfg(test)]
@@ -344,6 +345,13 @@ mod tests {
         ] {
             assert_eq!(describe(streams, conditions), (state, message.to_owned()));
         }
+    }
+
+    #[test]
+    fn append_error_is_in_the_message() {
+        let status = json!({"streamCount": 1, "appendError": "Pod p: cause"});
+        let summary = to_subscription(&object(&json!({}), &status), 0).unwrap().summary;
+        assert_eq!(summary.message, "Pod p: cause");
     }
 
     #[test]

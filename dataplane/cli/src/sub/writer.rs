@@ -150,7 +150,8 @@ fn to_seconds(ms: u64) -> u64 {
 }
 
 fn to_summary(stats: &pb::SubscriptionStats) -> Summary {
-    let message = if stats.pusher_count == 0 { "no pusher is attached" } else { "" };
+    let message =
+        if stats.pusher_count == 0 { "no pusher is attached" } else { stats.append_error.as_str() };
     Summary {
         name: name_of(&stats.name),
         paused: stats.paused,

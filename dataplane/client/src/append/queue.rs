@@ -2,6 +2,7 @@
 //! when a connection ends, and performs no I/O.
 
 use std::collections::{HashSet, VecDeque};
+use std::fmt;
 
 use pyramid_protocol::limits::PRODUCER_BATCHES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
@@ -12,6 +13,16 @@ use tokio::time::Instant;
 /// The outcome of an append: its offsets, or a refusal with the reason and the effect.
 pub type AppendResult = Result<pb::Appended, Refusal>;
 
+/// Follows one append, whether or not its caller polls the result. It is dropped without a result
+/// if the append is abandoned.
+pub trait AppendObserver: fmt::Debug + Send + Sync {
+    /// Called when the append has to be sent on a new call because of `cause`.
+    fn on_retry(&self, cause: &Refusal);
+
+    /// Called when the append completes.
+    fn on_result(&self, result: &AppendResult);
+}
+
 /// An unacknowledged append.
 #[derive(Debug)]
 pub(crate) struct UnackedAppend {
@@ -20,6 +31,7 @@ pub(crate) struct UnackedAppend {
     deadline: Instant,
     /// Whether it was in flight when an earlier connection ended, and so may have been written.
     may_be_written: bool,
+    observer: Option<Box<dyn AppendObserver>>,
     // The permits hold the session's capacity until the append completes.
     _permits: [OwnedSemaphorePermit; 2],
 }
@@ -30,8 +42,9 @@ impl UnackedAppend {
         result: oneshot::Sender<AppendResult>,
         deadline: Instant,
         permits: [OwnedSemaphorePermit; 2],
+        observer: Option<Box<dyn AppendObserver>>,
     ) -> Self {
-        Self { request, result, deadline, may_be_written: false, _permits: permits }
+        Self { request, result, deadline, may_be_written: false, observer, _permits: permits }
     }
 
     /// Completes the append. `NO_EFFECT` only describes the last attempt, so the effect becomes
@@ -42,6 +55,9 @@ impl UnackedAppend {
             let refusal = Refusal { effect: effect.into(), ..refusal };
             refusal.for_append(self.request.producer.is_some())
         });
+        if let Some(observer) = &self.observer {
+            observer.on_result(&result);
+        }
         // The caller may have dropped its `PendingAppend`.
         drop(self.result.send(result));
     }
@@ -191,6 +207,9 @@ impl AppendQueue {
                 let message = format!("append timed out: {}", cause.message);
                 entry.complete(Err(Refusal::new(cause.reason(), message)));
             } else {
+                if let Some(observer) = &entry.observer {
+                    observer.on_retry(cause);
+                }
                 kept.push_back(entry);
             }
         }
@@ -245,7 +264,7 @@ mod tests {
         let slots = Arc::new(Semaphore::new(2));
         let permit = || Arc::clone(&slots).try_acquire_owned().unwrap();
         let deadline = Instant::now() + Duration::from_secs(9);
-        queue.push(UnackedAppend::new(request, result, deadline, [permit(), permit()]));
+        queue.push(UnackedAppend::new(request, result, deadline, [permit(), permit()], None));
         callers
     }
 

@@ -543,6 +543,7 @@ impl AttachCall {
                     self.shared.change(|state| {
                         state.report_messages += 1;
                         state.application_health = report.health();
+                        state.append_error = report.append_error;
                         for report in report.streams {
                             remember_parked(state, &self.subscription, &report);
                             let key = (self.subscription.clone(), report.stream.clone());

@@ -13,6 +13,7 @@ use prost::Message as _;
 use pyramid_protocol::limits::{NAME_BYTES_MAX, STREAM_NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth, PushState};
+use pyramid_runtime::text::truncate;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -128,6 +129,8 @@ pub struct Pusher {
     pub reports: Arc<BTreeMap<String, pb::StreamReport>>,
     /// Whether the pusher's application responds.
     pub health: ApplicationHealth,
+    /// The reason why appends through the pusher are failing, or an empty string.
+    pub append_error: String,
     /// When the pusher last sent a message.
     pub last_message_at: Instant,
 }
@@ -217,7 +220,8 @@ impl Attachments {
         group.leases.take_over(&hello.pod, id, now);
         let (subscription, health) = (hello.subscription.clone(), ApplicationHealth::Unspecified);
         let (uid, reports) = (String::new(), Arc::default());
-        let pusher = Pusher { caller, hello, uid, reports, health, last_message_at: now };
+        let append_error = String::new();
+        let pusher = Pusher { caller, hello, uid, reports, health, append_error, last_message_at: now };
         pushers.insert(id, pusher);
         Ok(AttachGuard { attachments: self.clone(), subscription, id, changes })
     }
@@ -280,6 +284,7 @@ impl AttachGuard {
         let Some(pusher) = registry.pushers.get_mut(&self.id) else { return };
         pusher.last_message_at = Instant::now();
         pusher.health = report.health();
+        truncate(&report.append_error, MESSAGE_BYTES_MAX).clone_into(&mut pusher.append_error);
         for mut stream in report.streams {
             stream.message.truncate(stream.message.floor_char_boundary(MESSAGE_BYTES_MAX));
             if stream.stream.len() > STREAM_NAME_BYTES_MAX {
@@ -454,9 +459,11 @@ mod tests {
         let attachments = Attachments::default();
         let attached = attachments.attach(pb::AttachHello::default(), Caller::Local).unwrap();
         let message = format!("x{}", "ä".repeat(MESSAGE_BYTES_MAX));
+        let append_error = message.clone();
         let report = pb::StreamReport { stream: "s".into(), message, ..Default::default() };
-        attached.report(pb::AttachReport { streams: vec![report], ..Default::default() });
+        attached.report(pb::AttachReport { streams: vec![report], append_error, ..Default::default() });
         let kept = &attachments.pushers()[0].reports["s"].message;
+        assert_eq!(attachments.pushers()[0].append_error, *kept);
         assert_eq!(*kept, format!("x{}", "ä".repeat((MESSAGE_BYTES_MAX - 1) / 2)));
     }
 
@@ -469,8 +476,8 @@ mod tests {
         attached.report(pb::AttachReport { streams: vec![report.clone()], ..Default::default() });
         let (uid, reports) = (String::new(), Arc::new([("orders".to_owned(), report)].into()));
         let last_message_at = attachments.pushers()[0].last_message_at;
-        let (caller, health) = (Caller::Local, ApplicationHealth::Unspecified);
-        let pusher = Pusher { caller, hello, uid, reports, health, last_message_at };
+        let (caller, health, append_error) = (Caller::Local, ApplicationHealth::Unspecified, String::new());
+        let pusher = Pusher { caller, hello, uid, reports, health, append_error, last_message_at };
         assert_eq!(attachments.pushers(), [pusher]);
         drop(attached);
         assert_eq!(attachments.pushers(), []);

@@ -151,6 +151,7 @@ impl<'a> SubscriptionLag<'a> {
             pusher_count: count(self.pushers.len()),
             lag_records: Some(0),
             lag_ms: Some(0),
+            append_error: self.append_error().unwrap_or_default(),
             ..Default::default()
         };
         let (mut worst, mut entries) = (Vec::new(), 0);
@@ -176,6 +177,11 @@ impl<'a> SubscriptionLag<'a> {
         stats.streams = listed.collect();
         stats.streams_omitted = count(entries - stats.streams.len());
         stats
+    }
+
+    fn append_error(&self) -> Option<String> {
+        let pusher = self.pushers.iter().find(|it| !it.append_error.is_empty())?;
+        Some(format!("Pod {}: {}", pusher.hello.pod, pusher.append_error))
     }
 
     /// Returns the progress of each pusher in a stream. At least one entry is not on standby.

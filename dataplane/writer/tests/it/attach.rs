@@ -351,7 +351,8 @@ impl Pusher {
             ..Default::default()
         };
         let streams = received.streams.iter().map(report).collect();
-        self.send(ToWriter::Report(pb::AttachReport { streams, health: self.health.into() })).await;
+        let health = self.health.into();
+        self.send(ToWriter::Report(pb::AttachReport { streams, health, ..Default::default() })).await;
         let leased = received.streams.into_iter().filter(|stream| stream.leased);
         leased.map(|stream| (stream.stream, stream.lease_ms)).collect()
     }

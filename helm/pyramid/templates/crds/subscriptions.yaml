@@ -450,6 +450,9 @@ spec:
                 type: Ready
             description: The observed state of the Subscription.
             properties:
+              appendError:
+                description: A Pod whose appends are failing, and why.
+                type: string
               conditions:
                 description: >-
                   The current conditions of the Subscription. Known types are Ready,

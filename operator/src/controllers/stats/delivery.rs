@@ -27,6 +27,7 @@ type Verdict = (ConditionStatus, &'static str, String);
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct DeliverySummary {
     connected_pushers: Option<i32>,
+    append_error: Option<String>,
     lag_records: Option<i64>,
     lag_seconds: Option<i64>,
     /// Up to ten streams, the worst first.
@@ -47,6 +48,8 @@ impl DeliverySummary {
         }
         Self {
             connected_pushers: Some(stats.pusher_count.try_into().unwrap_or(i32::MAX)),
+            append_error: (!stats.append_error.is_empty())
+                .then(|| truncate(&stats.append_error, REMOTE_TEXT_BYTES_MAX).to_owned()),
             lag_records: stats.lag_records.map(to_i64),
             lag_seconds: stats.lag_ms.map(to_seconds),
             streams,
@@ -68,6 +71,7 @@ impl DeliverySummary {
     fn unknown(reason: &'static str, text: &str) -> Self {
         Self {
             connected_pushers: None,
+            append_error: None,
             lag_records: None,
             lag_seconds: None,
             streams: Vec::new(),
@@ -114,6 +118,7 @@ impl DeliverySummary {
     pub(super) fn fields(&self) -> Vec<(&'static str, Value)> {
         vec![
             ("connectedPushers", json!(self.connected_pushers)),
+            ("appendError", json!(self.append_error)),
             ("lagRecords", json!(self.lag_records)),
             ("lagSeconds", json!(self.lag_seconds)),
             ("streams", json!(Some(&self.streams).filter(|streams| !streams.is_empty()))),
@@ -308,9 +313,17 @@ pub(super) mod tests {
         stats.streams[0].pod.clear();
         stats.streams[0].report.as_mut().unwrap().message.clear();
         let expected = json!({"connectedPushers": 0, "lagRecords": 10, "lagSeconds": 61,
+            "appendError": null,
             "streams": [{"name": "orders", "namespace": "shop", "streamId": 7, "epoch": 1,
                 "acceptedOffset": 90, "lagRecords": 10, "lagSeconds": 61}]});
         assert_eq!(Value::from_iter(DeliverySummary::new(&stats).fields()), expected);
+    }
+
+    #[test]
+    fn append_error_is_shown_within_its_limit() {
+        let stats = Stats { append_error: "x".repeat(REMOTE_TEXT_BYTES_MAX + 1), ..idle() };
+        let expected = ("appendError", json!("x".repeat(REMOTE_TEXT_BYTES_MAX)));
+        assert!(DeliverySummary::new(&stats).fields().contains(&expected));
     }
 
     #[test]

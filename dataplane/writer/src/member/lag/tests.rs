@@ -102,6 +102,7 @@ fn pusher(name: &str, pod: &str, reports: impl IntoIterator<Item = pb::StreamRep
         uid: "uid".into(),
         reports: Arc::new(reports.into_iter().map(|it| (it.stream.clone(), it)).collect()),
         health: pb::ApplicationHealth::Unspecified,
+        append_error: String::new(),
         last_message_at: Instant::now(),
     }
 }
@@ -417,4 +418,13 @@ async fn outdated_report_is_shown_without_its_state() {
     assert_eq!(shown(&log, silence), outdated("has stopped reporting"));
     wait(&mut log, 1);
     assert_eq!(shown(&log, Duration::ZERO), outdated("is not receiving the stream's records"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn append_error_of_any_pod_is_shown() {
+    let (log, healthy) = (ten_records(), pusher("s", "p", [at(10)]));
+    let failing = Pusher { append_error: "cause".into(), ..pusher("s", "q", []) };
+    let error = |pushers: &[Pusher]| stats(&snapshot(&log, pushers), "s").append_error;
+    assert_eq!(error(&[failing, healthy.clone()]), "Pod q: cause");
+    assert_eq!(error(&[healthy]), "");
 }
