@@ -21,7 +21,8 @@ use pyramid_e2e::process::log_line;
 use pyramid_telemetry::logs::{self, LogFormat};
 
 use self::simulation::{
-    Fault, RunReport, Scenario, churn, cold_stream, idle_hour, simulate, simulate_with,
+    Fault, RunReport, Scenario, churn, cold_stream, handovers, idle_hour, simulate, simulate_with,
+    stalls,
 };
 
 /// The default number of seeds with a single replica.
@@ -55,6 +56,8 @@ struct RunTotals {
     merged_chunks: usize,
     installs: usize,
     takeovers: u64,
+    dead_applications: u64,
+    reader_stalls: usize,
     leader_changes: usize,
     protected_chunks: usize,
     disasters: usize,
@@ -78,6 +81,8 @@ impl RunTotals {
         (self.pages, self.merged_chunks) = (self.pages + pages, self.merged_chunks + merged_chunks);
         self.installs += run.trace.installs();
         self.takeovers += run.takeovers;
+        self.dead_applications += u64::from(run.has_dead_application);
+        self.reader_stalls += run.reader_stalls;
         self.leader_changes += run.leader_changes;
         self.protected_chunks += run.protected_chunks;
         self.disasters += run.disasters;
@@ -149,6 +154,7 @@ fn assert_coverage(total: &RunTotals, faults: &[Fault]) {
     let minimum = usize::try_from(seeds / 2).unwrap();
     assert!(total.checkpoints >= minimum, "too quiet: {total:?}");
     assert!(total.pages.min(total.merged_chunks) >= minimum, "too quiet: {total:?}");
+    assert!(total.reader_stalls >= minimum / 2, "too quiet: {total:?}");
     assert!(total.freed_files > 0, "too quiet: {total:?}");
     assert!(total.snapshots >= minimum, "too quiet: {total:?}");
 }
@@ -166,6 +172,7 @@ fn every_seed_upholds_all_guarantees() {
             assert!(count >= total.runs / 20, "too quiet: {scenario:?} occurred {count} times");
         }
         assert!(total.takeovers >= total.runs / 5, "too quiet: {total:?}");
+        assert!(total.dead_applications >= total.runs / 20, "too quiet: {total:?}");
     }
 }
 
@@ -227,6 +234,31 @@ fn leaked_keys_open_nothing_after_rotations_under_load() {
     }
     log_line(&format!("rotations: {total:?}"));
     assert!(total.protected_chunks as u64 >= 10 * total.runs, "too quiet: {total:?}");
+}
+
+/// `STALLS` sets the number of seeds.
+#[test]
+fn stalled_consumers_and_readers_delay_nothing_else() {
+    let from = env_number("FROM").unwrap_or(1);
+    for seed in from..from + env_number("STALLS").unwrap_or(1) {
+        let stats = stalls(seed).unwrap().stats;
+        log_line(&format!("stalls, seed {seed}: {stats:?}"));
+        // The backlog exceeds the pusher's read-ahead by more than a connection's window.
+        assert!(stats.unshipped_bytes > 48 << 20, "too quiet");
+        assert!(stats.stopped_readers >= 20 && stats.unread_bytes > 64 << 20, "too quiet");
+        assert!(stats.handler_appends >= 20 && stats.probes >= 10, "too quiet");
+    }
+}
+
+/// `HANDOVERS` sets the number of seeds. Odd ones kill a pod, and even ones stop it gracefully.
+#[test]
+fn leases_follow_health_and_load() {
+    let from = env_number("FROM").unwrap_or(1);
+    for seed in from..from + env_number("HANDOVERS").unwrap_or(2) {
+        let report = handovers(seed).unwrap();
+        log_line(&format!("handovers, seed {seed}: the longest pauses are {:.1?}", report.pauses));
+        assert!(report.moves >= 8, "too quiet: {} moves", report.moves);
+    }
 }
 
 /// Returns the seeds of the tests that simulate hours. `HOURS` sets their number, 1 by default.
@@ -292,4 +324,6 @@ fn same_seed_gives_the_same_trace() {
         first
     });
     assert!(one != other, "different seeds give the same trace");
+    assert!(stalls(2).unwrap() == stalls(2).unwrap(), "the runs with stalls differ");
+    assert!(handovers(3).unwrap() == handovers(3).unwrap(), "the runs with handovers differ");
 }

@@ -13,12 +13,17 @@
 //! The Writer has one, three or five replicas (`replicas`), each on its own `machine`. With
 //! several, the `observer` checks Raft's invariants, and `scripted` runs sequences of faults that
 //! random seeds rarely produce.
+//!
+//! Two smaller simulations check the time limits of a healthy system: `stalls` has consumers and
+//! readers that stop with much unread data, and `handovers` has pods that come, go and fail.
 
 mod admin;
 mod application;
 mod churn;
+mod handovers;
 mod idle;
 mod leaks;
+mod local_reader;
 mod machine;
 mod network;
 mod objects;
@@ -30,6 +35,7 @@ mod replicas;
 mod retention;
 mod scripted;
 mod sim_env;
+mod stalls;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -48,8 +54,10 @@ use pyramid_wal::disk::sim::{Operation, OperationKind};
 use tokio::runtime::{Builder, RngSeed};
 
 pub(crate) use self::churn::ChurnStats;
+use self::handovers::HandoverReport;
 pub(crate) use self::plan::{Fault, Scenario};
 use self::sim_env::SimEnv;
+use self::stalls::StallReport;
 
 /// Everything that is observable about a run.
 #[derive(Debug, PartialEq, Eq)]
@@ -122,6 +130,10 @@ pub(crate) struct RunReport {
     pub(crate) scenario: Scenario,
     /// How often another pod took over an Exclusive stream.
     pub(crate) takeovers: u64,
+    /// Whether another pod took over from a dead application whose pusher was running.
+    pub(crate) has_dead_application: bool,
+    /// How often the local reader stopped reading.
+    pub(crate) reader_stalls: usize,
     /// How often another replica became the leader.
     pub(crate) leader_changes: usize,
     /// How often a leaked key was tried on a chunk from after its rotation.
@@ -155,6 +167,8 @@ pub(crate) fn simulate_with(
             faults,
             scenario: env.scenario(),
             takeovers,
+            has_dead_application: env.pod_faults.has_dead_application,
+            reader_stalls: env.pod_faults.reader_stalls(),
             leader_changes: env.leader_changes(),
             protected_chunks: env.leaked.protected_chunks,
             disasters: env.disasters.count(),
@@ -167,6 +181,16 @@ pub(crate) fn simulate_with(
 /// Runs the [`mod@churn`] simulation for this seed.
 pub(crate) fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
     run_simulated(seed, churn::churn(seed))
+}
+
+/// Runs the [`mod@stalls`] simulation for this seed.
+pub(crate) fn stalls(seed: u64) -> anyhow::Result<StallReport> {
+    run_simulated(seed, Box::pin(stalls::stalls(seed)))
+}
+
+/// Runs the [`mod@handovers`] simulation for this seed.
+pub(crate) fn handovers(seed: u64) -> anyhow::Result<HandoverReport> {
+    run_simulated(seed, Box::pin(handovers::handovers(seed)))
 }
 
 /// Returns how often an idle Writer calls the object store in 72 minutes.

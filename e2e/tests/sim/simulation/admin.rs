@@ -41,8 +41,18 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Bootstraps the cluster and declares its streams and subscription, retrying until all exist.
 pub(super) async fn bootstrap(network: &SimNetwork, mode: DeliveryMode) -> anyhow::Result<()> {
+    bootstrap_with(network, mode, &STREAMS, &[]).await
+}
+
+/// Works like [`bootstrap`], with these streams in the subscription and `others` outside of it.
+pub(super) async fn bootstrap_with(
+    network: &SimNetwork,
+    mode: DeliveryMode,
+    subscribed: &[&str],
+    others: &[&str],
+) -> anyhow::Result<()> {
     let mut admin = admin(network)?;
-    while !try_bootstrap(&mut admin, mode).await? {
+    while !try_bootstrap(&mut admin, mode, subscribed, others).await? {
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
@@ -52,6 +62,8 @@ pub(super) async fn bootstrap(network: &SimNetwork, mode: DeliveryMode) -> anyho
 async fn try_bootstrap(
     admin: &mut AdminClient<Channel>,
     mode: DeliveryMode,
+    subscribed: &[&str],
+    others: &[&str],
 ) -> anyhow::Result<bool> {
     let cluster_id = CLUSTER_ID.to_vec();
     let object = |name: &str| {
@@ -70,7 +82,8 @@ async fn try_bootstrap(
     };
     let retention_ms = u64::try_from(RETENTION_MAX_AGE.as_millis())?;
     let visits = StreamSettings { retention_ms, ..StreamSettings::default() };
-    let mut streams = Vec::from(STREAMS.map(|name| put(name, None)));
+    let mut streams: Vec<_> =
+        subscribed.iter().chain(others).map(|&name| put(name, None)).collect();
     streams.push(put(RETENTION_STREAM, Some(visits)));
     let streams = PutStreamsRequest { cluster_id: cluster_id.clone().into(), streams };
     let Ok(response) = admin.put_streams(streams).await else { return Ok(false) };
@@ -81,7 +94,7 @@ async fn try_bootstrap(
     let subscription = PutSubscription {
         object: object(SUBSCRIPTION),
         name: SUBSCRIPTION.to_owned(),
-        streams: STREAMS.map(str::to_owned).into(),
+        streams: subscribed.iter().map(|&name| name.to_owned()).collect(),
         start_from: StartFrom::Earliest.into(),
         mode: mode.into(),
         ..Default::default()
@@ -148,11 +161,21 @@ pub(super) async fn append(
     numbers: Range<u64>,
     value_bytes: usize,
 ) -> anyhow::Result<u64> {
+    append_through(writer(network)?, stream, numbers, value_bytes).await
+}
+
+/// Works like [`append`] with this client, which may be connected to a pusher.
+pub(super) async fn append_through(
+    mut client: WriterClient<Channel>,
+    stream: &str,
+    numbers: Range<u64>,
+    value_bytes: usize,
+) -> anyhow::Result<u64> {
     let record =
         |number| Record { value: record_body(number, value_bytes).into(), headers: vec![] };
     let records = Records::encode(&numbers.map(record).collect::<Vec<_>>())?.bytes().clone();
     let request = AppendRequest { stream: stream.to_owned(), records, ..AppendRequest::default() };
-    let responses = writer(network)?.append(tokio_stream::iter([request])).await?;
+    let responses = client.append(tokio_stream::iter([request])).await?;
     match responses.into_inner().message().await?.context("append has no response")?.result {
         Some(AppendResult::Appended(appended)) => {
             appended.next_offset.context("response has no next offset")

@@ -3,13 +3,14 @@
 //! A push is one transaction. Time passes before the commit and between the commit and the
 //! response, so the application can die at either point.
 //!
-//! The application may run in several pods, which share one database and die together.
+//! The application may run in several pods, which share one database.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use pyramid_e2e::history::{HistoryRecorder, Invocation, OperationResult};
 use pyramid_e2e::readers::decode_run;
@@ -26,7 +27,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Response, Status};
 
 use super::network::{Host, SimNetwork};
@@ -77,6 +78,11 @@ impl ApplicationDefect {
     }
 }
 
+/// The work that precedes the commit of a push with records. It gets the pod and the stream, and an
+/// error fails the run.
+pub(super) type Handler =
+    Arc<dyn Fn(usize, &str) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>;
+
 /// The stored state of one stream.
 #[derive(Clone, Debug, Default)]
 struct StreamTable {
@@ -93,9 +99,9 @@ pub(super) struct SimApplication {
     recorder: Arc<HistoryRecorder>,
     network: SimNetwork,
     rng: StdRng,
-    /// The server tasks of all pods.
-    running: JoinSet<()>,
-    cancellation: CancellationToken,
+    handler: Option<Handler>,
+    /// The process of each pod. Dropping it aborts its calls and its server.
+    running: BTreeMap<usize, (DropGuard, JoinSet<()>)>,
 }
 
 /// A shared handle to the database.
@@ -105,18 +111,14 @@ pub(super) struct SimDatabase(Arc<Mutex<DatabaseState>>);
 #[derive(Default)]
 struct DatabaseState {
     tables: BTreeMap<String, StreamTable>,
-    /// The error from an invalid push, which fails the run.
+    /// The error from an invalid push or from the [`Handler`], which fails the run.
     error: Option<String>,
 }
 
 impl SimDatabase {
     fn table(&self, stream: &str) -> anyhow::Result<StreamTable> {
         let inner = self.0.lock();
-        ensure!(
-            inner.error.is_none(),
-            "the application received an invalid push: {:?}",
-            inner.error
-        );
+        ensure!(inner.error.is_none(), "the application failed at a push: {:?}", inner.error);
         Ok(inner.tables.get(stream).cloned().unwrap_or_default())
     }
 
@@ -129,6 +131,11 @@ impl SimDatabase {
             rows.retain(|row, _| *row < offset);
             position.offset = position.offset.min(offset);
         }
+    }
+
+    /// Returns the stored record numbers of a stream, in the order of their offsets.
+    pub(super) fn records(&self, stream: &str) -> anyhow::Result<Vec<u64>> {
+        Ok(self.table(stream)?.rows.into_values().collect())
     }
 
     /// Returns the stored offset of a stream.
@@ -146,30 +153,40 @@ impl SimApplication {
             recorder: Arc::clone(recorder),
             network: network.clone(),
             rng: StdRng::seed_from_u64(seed),
-            running: JoinSet::new(),
-            cancellation: CancellationToken::new(),
+            handler: None,
+            running: BTreeMap::new(),
         }
     }
 
+    pub(super) fn with_handler(self, handler: Handler) -> Self {
+        Self { handler: Some(handler), ..self }
+    }
+
+    /// Starts the application in every pod that a plan can have.
     pub(super) fn start(&mut self) {
-        self.cancellation = CancellationToken::new();
-        for pod in 0..PODS_MAX {
-            let service = SimConsumerService {
-                pod,
-                cancellation: self.cancellation.clone(),
-                defect: self.defect.subscribe(),
-                database: self.database.clone(),
-                pushes: self.pushes.clone(),
-                recorder: Arc::clone(&self.recorder),
-                rng: Mutex::new(StdRng::seed_from_u64(self.rng.random())),
-            };
-            let accept = self.network.listen(Host::Application, &address(pod));
-            self.running.spawn(async move {
-                let serving = server().add_service(ConsumerServer::new(service));
-                // The server runs until the application is killed.
-                drop(serving.serve_with_incoming(incoming(accept)).await);
-            });
-        }
+        (0..PODS_MAX).for_each(|pod| self.start_pod(pod));
+    }
+
+    pub(super) fn start_pod(&mut self, pod: usize) {
+        let cancellation = CancellationToken::new();
+        let service = SimConsumerService {
+            pod,
+            cancellation: cancellation.clone(),
+            defect: self.defect.subscribe(),
+            handler: self.handler.clone(),
+            database: self.database.clone(),
+            pushes: self.pushes.clone(),
+            recorder: Arc::clone(&self.recorder),
+            rng: Mutex::new(StdRng::seed_from_u64(self.rng.random())),
+        };
+        let accept = self.network.listen(Host::Application(pod), &address(pod));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
+            let serving = server().add_service(ConsumerServer::new(service));
+            // The server runs until the application is killed.
+            drop(serving.serve_with_incoming(incoming(accept)).await);
+        });
+        self.running.insert(pod, (cancellation.drop_guard(), tasks));
     }
 
     pub(super) fn set_defect(&self, defect: ApplicationDefect) {
@@ -184,11 +201,15 @@ impl SimApplication {
         }
     }
 
-    /// Kills the processes, which rolls back their open transactions.
+    /// Kills the processes that [`Self::start`] has started.
     pub(super) fn kill(&mut self) {
-        self.cancellation.cancel();
-        self.running.abort_all();
-        self.network.close_host(Host::Application);
+        (0..PODS_MAX).for_each(|pod| self.kill_pod(pod));
+    }
+
+    /// Kills the process of one pod, which rolls back its open transactions.
+    pub(super) fn kill_pod(&mut self, pod: usize) {
+        self.running.remove(&pod);
+        self.network.close_host(Host::Application(pod));
     }
 
     /// Discards all stored data. The application must be down.
@@ -222,6 +243,7 @@ struct SimConsumerService {
     /// The token that is cancelled when the process dies, which aborts its calls on any task.
     cancellation: CancellationToken,
     defect: watch::Receiver<ApplicationDefect>,
+    handler: Option<Handler>,
     database: SimDatabase,
     pushes: PushTracker,
     recorder: Arc<HistoryRecorder>,
@@ -262,6 +284,11 @@ impl SimConsumerService {
         if let PushHandling::Defer = handling {
             self.recorder.fail(APPLICATION_NAME, op, "not ready");
             return Ok(PushResult::NotReady(NotReady { retry_after_ms: RETRY_AFTER_MS }));
+        }
+        if let Some(handler) = &self.handler
+            && !records.is_empty()
+        {
+            handler(self.pod, &stream).await?;
         }
         let work = self.defect.borrow().processing_time(records.len());
         sleep(before + work).await;

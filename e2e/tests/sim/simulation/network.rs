@@ -35,7 +35,8 @@ pub(super) enum Host {
     Writer(usize),
     /// The pusher of this pod.
     Pusher(usize),
-    Application,
+    /// The application of this pod.
+    Application(usize),
     /// The appenders, readers and final checks.
     Clients,
 }

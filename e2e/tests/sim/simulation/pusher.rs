@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use pyramid_pusher::application::Target;
-use pyramid_pusher::config::{Subscription, Timing};
+use pyramid_pusher::config::{DEFAULT_PUSHES_MAX, Subscription, Timing};
 use pyramid_pusher::health::Readiness;
 use pyramid_pusher::{Config, Environment, Error, Ports, run_with};
 use pyramid_runtime::{SeededEntropy, Threads};
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::application::address;
 use super::network::{Host, SimNetwork};
 
-/// The maximum number of pods.
+/// The maximum number of pods in a plan.
 pub(super) const PODS_MAX: usize = 2;
 
 /// Returns the address of a pod's local service. All pods share one network, so the ports differ.
@@ -38,6 +38,8 @@ pub(super) struct SimPusher {
     writers: Vec<String>,
     network: SimNetwork,
     fetcher: Fetcher,
+    pushes_max: usize,
+    timing: Timing,
     rng: StdRng,
     running: JoinSet<Result<(), Error>>,
     shutdown: CancellationToken,
@@ -56,10 +58,23 @@ impl SimPusher {
             writers,
             network: network.clone(),
             fetcher: fetcher(store),
+            pushes_max: 4,
+            timing: Timing {
+                push_timeout: Duration::from_secs(2),
+                idle_check: Duration::from_secs(1),
+                halt_check: Duration::from_millis(500),
+                check_gap: Duration::from_millis(50),
+                ..Timing::DEFAULT
+            },
             rng: StdRng::seed_from_u64(seed),
             running: JoinSet::new(),
             shutdown: CancellationToken::new(),
         }
+    }
+
+    /// Uses the production limits and timers, so that no short timeout hides a stall.
+    pub(super) fn with_defaults(self) -> Self {
+        Self { pushes_max: DEFAULT_PUSHES_MAX, timing: Timing::DEFAULT, ..self }
     }
 
     /// Starts the pusher. One that is still shutting down is killed first, as after a grace period.
@@ -77,14 +92,8 @@ impl SimPusher {
             tls: None,
             object_store_ca: None,
             object_store_http: false,
-            pushes_max: 4,
-            timing: Timing {
-                push_timeout: Duration::from_secs(2),
-                idle_check: Duration::from_secs(1),
-                halt_check: Duration::from_millis(500),
-                check_gap: Duration::from_millis(50),
-                ..Timing::DEFAULT
-            },
+            pushes_max: self.pushes_max,
+            timing: self.timing,
         };
         let environment = Environment {
             connect: self.network.connector(host),

@@ -5,6 +5,7 @@ mod defects;
 mod disasters;
 mod keys;
 mod members;
+mod pods;
 mod replication;
 
 use std::collections::BTreeMap;
@@ -32,6 +33,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::disasters::Disasters;
+use self::pods::PodFaults;
 use super::admin::{self, LEDGER, ORDERS, STREAMS};
 use super::application::{ApplicationDefect, SimApplication};
 use super::leaks::LeakedKeys;
@@ -140,6 +142,7 @@ pub(super) struct SimEnv {
     /// The chunks that were in the object store at the last check.
     chunks: BTreeMap<ObjectKey, Bytes>,
     pub(super) disasters: Disasters,
+    pub(super) pod_faults: PodFaults,
 }
 
 impl SimEnv {
@@ -199,6 +202,7 @@ impl SimEnv {
             faults: BTreeMap::new(),
             chunks: BTreeMap::new(),
             disasters: Disasters::default(),
+            pod_faults: PodFaults::new(seed),
         })
     }
 
@@ -282,6 +286,7 @@ impl SimEnv {
             self.readers.spawn(source.clone().follow());
             self.readers.spawn(source.read_chunks(self.rng.random()));
         }
+        self.start_local_reader();
     }
 
     fn endpoint(&self, service: TargetService, addresses: Vec<String>) -> Endpoint {
@@ -827,12 +832,14 @@ impl SimEnv {
 
     /// Checks liveness, performs the final reads and checks the history.
     async fn verify(&mut self) -> anyhow::Result<Report> {
+        self.check_dead_application().await?;
         self.check_takeover().await?;
         self.stop_load().await?;
         for stream in STREAMS {
             self.wait_delivered(stream).await?;
             self.application.record_effects(stream, true)?;
         }
+        self.check_local_reader().await?;
         self.read_all(&[ReadPath::Writer]).await?;
         // Acknowledged records must survive the loss of the page cache.
         let leader = self.writer.leader();
@@ -866,9 +873,15 @@ impl SimEnv {
         if !self.plan.is_exclusive || self.plan.pods < 2 {
             return Ok(());
         }
-        let pushes = self.application.pushes().clone();
-        let gone = pushes.last(ORDERS).unwrap_or(0);
+        let gone = self.application.pushes().last(ORDERS).unwrap_or(0);
         self.stop_pusher(gone);
+        self.wait_for_takeover(gone).await?;
+        self.pushers.get_mut(gone).map_or(Ok(()), SimPusher::start)
+    }
+
+    /// Waits until the pod other than `gone` pushes every stream.
+    async fn wait_for_takeover(&mut self, gone: usize) -> anyhow::Result<()> {
+        let pushes = self.application.pushes().clone();
         let other = usize::from(gone == 0);
         let before = STREAMS.map(|stream| pushes.accepted_count(stream, other));
         let taking_over = async {
@@ -882,8 +895,7 @@ impl SimEnv {
             Ok(())
         };
         self.run_until(HEALED_REQUEST_TIMEOUT, "another pod takes over", taking_over).await?;
-        self.check_leases()?;
-        self.pushers.get_mut(gone).map_or(Ok(()), SimPusher::start)
+        self.check_leases()
     }
 
     async fn stop_load(&mut self) -> anyhow::Result<()> {
