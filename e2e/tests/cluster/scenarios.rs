@@ -182,6 +182,8 @@ const SCENARIOS: &[Scenario] = scenarios! {
         webhook::ca_bundle_is_restored,
         // This scenario measures the latency of Pod creation.
         webhook::request_flood_delays_no_other_pod,
+        // This scenario measures the time without delivery.
+        delivery::leases_follow_health_and_load,
         upgrade::outage_blocks_only_annotated_pods,
         deletion::namespace_deletion_waits_for_the_operator,
         faults::appends_survive_writer_restarts,

@@ -1,12 +1,17 @@
 //! Tests delivery modes and stream selection.
 
+use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
-use pyramid_e2e::process::DEADLINE;
+use pyramid_e2e::process::{DEADLINE, log_line};
+use tokio::time::Instant;
 
-use super::shop::{Shop, TIMEOUT_FLAG, is_complete, orders};
+use super::metrics::PodMetrics;
+use super::shop::{CONSUMER_DEPLOYMENT, Shop, TIMEOUT_FLAG, is_complete, orders};
 
 /// The example consumer, which names the example Subscription.
 const CONSUMER_MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/consumer.yaml");
@@ -14,6 +19,11 @@ const SUBSCRIPTION_MANIFEST: &str =
     include_str!("../../../../docs/examples/kubernetes/subscription.yaml");
 /// The name of both the consumer and the Subscription.
 const CONSUMER_NAME: &str = "orders-projector";
+
+/// A Pod without a pusher that reads the consumers' shared database, whichever of them are running.
+const OBSERVER_DEPLOYMENT: &str = "deployment/observer";
+/// The number of streams that are spread, which is divisible by each number of Pods.
+const SPREAD_STREAMS: u8 = 6;
 
 /// Returns the names of a Deployment's Pods.
 async fn pods(shop: &Shop<'_>, app: &str) -> anyhow::Result<Vec<String>> {
@@ -83,6 +93,139 @@ pub(crate) async fn exclusive_subscription_fails_over(cluster: &Cluster) -> anyh
     shop.delete().await
 }
 
+/// The streams of an Exclusive Subscription spread over the Pods as they are scaled from 1 to 3 to 2,
+/// and leave a Pod whose application is in `CrashLoopBackOff`. All Pods share one database.
+pub(crate) async fn leases_follow_health_and_load(cluster: &Cluster) -> anyhow::Result<()> {
+    let shop = Shop::new(cluster, "leases").await?;
+    let streams: String = (0..SPREAD_STREAMS).map(labelled_stream).collect();
+    shop.apply(&streams).await?;
+    shop.apply(&format!("{}  delivery: {{mode: Exclusive}}\n", labelled_subscription()?)).await?;
+    shop.wait_ready(&["subscriptions.pyramid.dev/orders-projector"]).await?;
+    start_with_shared_database(&shop).await?;
+    // The producers run until their Job is deleted.
+    shop.apply(&multi_stream_job(0..SPREAD_STREAMS, 30, 1_000_000)?).await?;
+    let all_receive = async || {
+        let counts = orders_by_stream(&shop).await?;
+        Ok(counts.values().filter(|count| **count > 20).count() == usize::from(SPREAD_STREAMS))
+    };
+    cluster.wait_for("every stream is delivered", DEADLINE, all_receive).await?;
+
+    for replicas in [3, 2] {
+        let scale = async {
+            shop.kubectl(&["scale", CONSUMER_DEPLOYMENT, &format!("--replicas={replicas}")])
+                .await?;
+            let is_spread = async || {
+                let pods = pods(&shop, CONSUMER_NAME).await?;
+                Ok(pods.len() == replicas && is_spread_over(&shop, &pods).await?)
+            };
+            cluster.wait_for("the streams are spread evenly", DEADLINE, is_spread).await
+        };
+        measure_pause(&shop, &format!("scaling to {replicas} Pods"), scale).await?;
+    }
+    measure_pause(&shop, "CrashLoopBackOff", crash_one_application(&shop)).await?;
+
+    shop.kubectl(&["delete", "job", "appends-till-0", "--cascade=foreground"]).await?;
+    let streams = format!("stream=\"{}/till-", shop.namespace);
+    let writer = PodMetrics::for_default_writer(cluster);
+    let count = writer.sum("pyramid_writer_stream_next_offset", &[&streams]).await?;
+    shop.wait_complete(OBSERVER_DEPLOYMENT, "orders", count).await?;
+    shop.delete().await
+}
+
+/// Starts the observer and the consumer on one volume, which also keeps all their Pods on one node.
+async fn start_with_shared_database(shop: &Shop<'_>) -> anyhow::Result<()> {
+    let annotation = "      annotations:\n        pyramid.dev/subscriptions: orders-projector\n";
+    let consumer =
+        CONSUMER_MANIFEST.replace("emptyDir: {}", "persistentVolumeClaim: {claimName: database}");
+    ensure!(
+        consumer != CONSUMER_MANIFEST && consumer.contains(annotation),
+        "the example has changed"
+    );
+    shop.apply(
+        "apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {name: database}\n\
+         spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}\n",
+    )
+    .await?;
+    shop.apply(&consumer.replace(annotation, "").replace(CONSUMER_NAME, "observer")).await?;
+    shop.kubectl(&["rollout", "status", OBSERVER_DEPLOYMENT, TIMEOUT_FLAG]).await?;
+    shop.apply(&consumer).await
+}
+
+/// Makes the application in one of two Pods exit at every start, and waits until the other Pod has
+/// all streams.
+async fn crash_one_application(shop: &Shop<'_>) -> anyhow::Result<()> {
+    let pods = pods(shop, CONSUMER_NAME).await?;
+    let (crashing, others) = pods.split_first().context("the consumer has no Pod")?;
+    let pod = format!("pod/{crashing}");
+    // The image of a running Pod can change, and the pusher's program refuses these arguments.
+    let image = shop.get(&[&pod], "{.spec.initContainers[0].image}").await?;
+    shop.kubectl(&["set", "image", &pod, &format!("orders={image}")]).await?;
+    let reason = "{.status.containerStatuses[0].state.waiting.reason}";
+    let is_looping = async || Ok(shop.get(&[&pod], reason).await? == "CrashLoopBackOff");
+    shop.cluster.wait_for("the application is in CrashLoopBackOff", DEADLINE, is_looping).await?;
+    let has_moved = async || is_spread_over(shop, others).await;
+    shop.cluster.wait_for("the healthy Pod has all streams", DEADLINE, has_moved).await?;
+    let restarts = shop.get(&[&pod], "{.status.initContainerStatuses[0].restartCount}").await?;
+    ensure!(restarts == "0", "the pusher of {pod} has restarted {restarts} times");
+    Ok(())
+}
+
+/// Returns whether these Pods hold equal shares of all streams.
+async fn is_spread_over(shop: &Shop<'_>, pods: &[String]) -> anyhow::Result<bool> {
+    let streams = u64::from(SPREAD_STREAMS);
+    for pod in pods {
+        let pusher = PodMetrics::for_pusher(shop.cluster, shop.namespace, pod);
+        let assigned = pusher.sum("pyramid_pusher_streams", &[]).await?;
+        let standby = pusher.sum("pyramid_pusher_streams", &[r#"state="STANDBY""#]).await?;
+        if assigned != streams || standby != streams - streams / u64::try_from(pods.len())? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the number of orders of each stream in the shared database.
+async fn orders_by_stream(shop: &Shop<'_>) -> anyhow::Result<BTreeMap<String, u64>> {
+    let checked = shop.check(OBSERVER_DEPLOYMENT).await?;
+    let streams = checked["streams"].as_array().context("the report has no streams")?;
+    streams.iter().map(|stream| Ok((stream["stream"].to_string(), orders(stream)?))).collect()
+}
+
+/// Runs `step`, waits until every stream has been delivered after it, and prints the longest time
+/// without delivery in any stream. That includes the time between two polls, about a second.
+async fn measure_pause(
+    shop: &Shop<'_>,
+    what: &str,
+    step: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    let counts = orders_by_stream(shop).await?;
+    let started = Instant::now();
+    let mut deliveries: BTreeMap<_, _> =
+        counts.into_iter().map(|(stream, count)| (stream, (count, started))).collect();
+    let (ended, mut longest) = (Cell::new(None), Duration::ZERO);
+    let step = async {
+        step.await?;
+        ended.set(Some(Instant::now()));
+        anyhow::Ok(())
+    };
+    let is_delivered = async || {
+        let now = Instant::now();
+        for (stream, count) in orders_by_stream(shop).await? {
+            let (before, at) = deliveries.get_mut(&stream).context("a new stream has appeared")?;
+            if count > *before {
+                longest = longest.max(now.duration_since(*at));
+                (*before, *at) = (count, now);
+            }
+        }
+        Ok(ended.get().is_some_and(|ended: Instant| deliveries.values().all(|(_, at)| *at > ended)))
+    };
+    let polling = shop.cluster.wait_for("every stream is delivered again", DEADLINE, is_delivered);
+    tokio::try_join!(step, polling).with_context(|| what.to_owned())?;
+    let took = started.elapsed();
+    log_line(&format!("{what}: at most {longest:.1?} without delivery, settled after {took:.1?}"));
+    Ok(())
+}
+
 /// Each Pod receives the whole stream into its own table, however late it starts.
 pub(crate) async fn broadcast_reaches_every_pod(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open(cluster, "broadcast").await?;
@@ -147,13 +290,10 @@ pub(crate) async fn label_selector_follows_new_streams(cluster: &Cluster) -> any
     let create = async |numbers: Range<u8>| {
         let streams: String = numbers.clone().map(labelled_stream).collect();
         shop.apply(&streams).await?;
-        shop.apply(&multi_stream_job(numbers, ORDERS_PER_STREAM)?).await
+        shop.apply(&multi_stream_job(numbers, 50, ORDERS_PER_STREAM)?).await
     };
     create(0..10).await?;
-    let subscription =
-        SUBSCRIPTION_MANIFEST.split_once("spec:").context("the example has no spec")?.0;
-    let selector = "spec:\n  selector: {matchLabels: {kind: till}}\n";
-    shop.apply(&format!("{subscription}{selector}")).await?;
+    shop.apply(&labelled_subscription()?).await?;
     // This Stream does not match the selector.
     shop.apply("apiVersion: pyramid.dev/v1alpha1\nkind: Stream\nmetadata: {name: another}\n")
         .await?;
@@ -173,6 +313,12 @@ pub(crate) async fn label_selector_follows_new_streams(cluster: &Cluster) -> any
     shop.delete().await
 }
 
+/// Returns the example Subscription with a selector for every [`labelled_stream`].
+fn labelled_subscription() -> anyhow::Result<String> {
+    let head = SUBSCRIPTION_MANIFEST.split_once("spec:").context("the example has no spec")?.0;
+    Ok(format!("{head}spec:\n  selector: {{matchLabels: {{kind: till}}}}\n"))
+}
+
 fn labelled_stream(number: u8) -> String {
     format!(
         "apiVersion: pyramid.dev/v1alpha1\nkind: Stream\n\
@@ -180,8 +326,8 @@ fn labelled_stream(number: u8) -> String {
     )
 }
 
-/// Returns a Job whose single Pod runs one producer per stream.
-fn multi_stream_job(numbers: Range<u8>, count: u64) -> anyhow::Result<String> {
+/// Returns a Job whose single Pod runs one producer per stream, each with `rate` orders per second.
+fn multi_stream_job(numbers: Range<u8>, rate: u64, count: u64) -> anyhow::Result<String> {
     let names: Vec<String> = numbers.map(|number| format!("till-{number}")).collect();
     let first = names.first().context("no streams were given")?;
     let containers: String = names
@@ -189,7 +335,7 @@ fn multi_stream_job(numbers: Range<u8>, count: u64) -> anyhow::Result<String> {
         .map(|name| {
             format!(
                 "        - name: {name}\n          image: localhost/pyramid-orders:0.1.0\n          \
-                 args: [produce, --stream, {name}, --producer, {name}, --rate, '50', --count, \
+                 args: [produce, --stream, {name}, --producer, {name}, --rate, '{rate}', --count, \
                  '{count}']\n"
             )
         })
