@@ -17,6 +17,7 @@ use hyper_util::client::legacy::connect;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use pyramid_protocol::SpiffeId;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::mpsc;
@@ -41,6 +42,21 @@ const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 pub const SERVER_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// A server's HTTP/2 connection window.
 pub const SERVER_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+/// The HTTP/2 stream window of [`http_server`]. It is the protocol's default, because a client may
+/// send that much before it knows the server's settings.
+pub const LOCAL_STREAM_WINDOW_BYTES: u32 = (64 << 10) - 1;
+/// The kernel's receive buffer for a connection of [`TcpAccept::with_small_buffers`].
+pub const LOCAL_SOCKET_BUFFER_BYTES: usize = 128 << 10;
+/// The unsent data above which [`http_server`] and [`TcpAccept::with_small_buffers`] accept no more.
+const LOCAL_UNSENT_BYTES_MAX: u32 = 16 << 10;
+/// The size of the request line and headers of HTTP/1.1. It leaves room for syntax, so that a
+/// service can explain the refusal of headers that just exceed [`HEADER_LIST_BYTES_MAX`].
+const HTTP1_HEAD_BYTES_MAX: usize = 20 << 10;
+/// The idle time after which TCP probes a client, and the time between its probes.
+const TCP_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// The time after which Linux closes a connection whose client neither answers probes nor takes data.
+#[cfg(target_os = "linux")]
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(120);
 /// The idle time after which a keep-alive ping is sent.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The time to wait for a ping response, so a dead peer is detected after 10 s in total. Most of
@@ -330,6 +346,7 @@ impl Connect for TcpConnect {
 pub struct TcpAccept {
     listener: TcpListener,
     clients: ClientKind,
+    has_small_buffers: bool,
 }
 
 impl TcpAccept {
@@ -349,13 +366,40 @@ impl TcpAccept {
             }
             bound => bound,
         };
-        Ok(Self { listener: bound?, clients: ClientKind::Any })
+        Ok(Self { listener: bound?, clients: ClientKind::Any, has_small_buffers: false })
     }
 
     /// Reserves extra capacity for this listener, so probes still work when clients are refused.
     #[must_use]
     pub fn for_probes(self) -> Self {
         Self { clients: ClientKind::Probes, ..self }
+    }
+
+    /// Keeps the kernel's buffers from growing to megabytes per connection, because they count
+    /// towards the memory limit of a container. This suits only loopback, which has no latency.
+    #[must_use]
+    pub fn with_small_buffers(self) -> Self {
+        Self { has_small_buffers: true, ..self }
+    }
+
+    fn configure(&self, stream: &TcpStream) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let socket = SockRef::from(stream);
+        let keep_alive = TcpKeepalive::new().with_time(TCP_KEEP_ALIVE_INTERVAL);
+        socket.set_tcp_keepalive(&keep_alive.with_interval(TCP_KEEP_ALIVE_INTERVAL))?;
+        if self.has_small_buffers {
+            // Linux doubles the value.
+            socket.set_recv_buffer_size(LOCAL_SOCKET_BUFFER_BYTES / 2)?;
+        }
+        // Some sandboxes lack these options, and connections work without them.
+        #[cfg(target_os = "linux")]
+        {
+            drop(socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT)));
+            if self.has_small_buffers {
+                drop(socket.set_tcp_notsent_lowat(LOCAL_UNSENT_BYTES_MAX));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the bound address.
@@ -376,7 +420,7 @@ impl Accept for TcpAccept {
             Ok((stream, address))
         });
         let (stream, address) = accepted.inspect_err(open_files::log_refused)?;
-        stream.set_nodelay(true)?;
+        self.configure(&stream)?;
         // A dual-stack listener reports IPv4 peers as IPv4-mapped IPv6 addresses.
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let peer = Peer { address: address.to_string(), ..Peer::default() };
@@ -486,32 +530,38 @@ pub fn server_with_age(age: ConnectionAge) -> Server {
         .http2_max_local_error_reset_streams(Some(PROTOCOL_ERRORS_MAX))
 }
 
-/// Creates a server for HTTP/1.1 and HTTP/2 with the limits of [`server`]. Unlike tonic's server,
-/// it never closes an idle HTTP/1.1 connection.
+/// Creates a server for HTTP/1.1 and HTTP/2 with small buffers, for many clients on loopback. Unlike
+/// tonic's server, it never closes an idle HTTP/1.1 connection.
+///
+/// The connection window covers the windows of all calls, so stalled calls cannot block others. The
+/// service must therefore limit the number of calls whose bodies it does not read.
 #[must_use]
 pub fn http_server() -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().max_buf_size(HTTP1_HEAD_BYTES_MAX);
     builder
         .http2()
         .timer(TokioTimer::new())
-        .initial_stream_window_size(SERVER_STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(SERVER_CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(LOCAL_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CALLS_PER_CONNECTION_MAX * LOCAL_STREAM_WINDOW_BYTES)
+        .max_send_buf_size(LOCAL_UNSENT_BYTES_MAX as usize)
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
         .max_header_list_size(HEADER_LIST_BYTES_MAX)
         .max_pending_accept_reset_streams(RESETS_PENDING_MAX)
-        .max_local_error_reset_streams(PROTOCOL_ERRORS_MAX);
+        // Late data of a refused call counts as an error, which must not end the other calls.
+        .max_local_error_reset_streams(None);
     builder
 }
 
 /// Runs `serve` as a task for each connection. After `shutdown`, it accepts no more, and aborts the
 /// tasks that do not finish within `drain_timeout`.
-pub async fn serve_connections<F: Future<Output = ()> + Send + 'static>(
-    incoming: impl Stream<Item = io::Result<AcceptedConnection>>,
+pub async fn serve_connections<C, F: Future<Output = ()> + Send + 'static>(
+    incoming: impl Stream<Item = io::Result<C>>,
     shutdown: &CancellationToken,
     drain_timeout: Duration,
-    serve: impl Fn(AcceptedConnection) -> F,
+    serve: impl Fn(C) -> F,
 ) {
     let mut incoming = Box::pin(incoming);
     let mut connections = JoinSet::new();
@@ -655,6 +705,21 @@ mod tests {
         let accepted = listener.accept().await.unwrap();
         let expected = client.local_addr().unwrap().to_string();
         assert_eq!(accepted.peer().address, expected);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn accepted_socket_is_probed_and_has_small_buffers() {
+        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let accept = accept.with_small_buffers();
+        let _client = TcpStream::connect(accept.local_address().unwrap()).await.unwrap();
+        let stream = accept.listener.accept().await.unwrap().0;
+        accept.configure(&stream).unwrap();
+        let socket = SockRef::from(&stream);
+        assert!(socket.keepalive().unwrap());
+        assert_eq!(socket.tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
+        assert_eq!(socket.recv_buffer_size().unwrap(), LOCAL_SOCKET_BUFFER_BYTES);
+        assert_eq!(socket.tcp_notsent_lowat().unwrap(), LOCAL_UNSENT_BYTES_MAX);
     }
 
     #[test]
