@@ -119,10 +119,15 @@ impl Records {
     pub fn encode(records: &[pb::Record]) -> Result<Self, Error> {
         let mut bytes = Vec::new();
         for record in records {
-            // A Vec grows as needed, so this cannot fail.
-            prost::encoding::message::encode(5, record, &mut bytes);
+            Self::encode_into(record, &mut bytes);
         }
         Self::check(bytes.into())
+    }
+
+    /// Adds one record to `bytes`, in the encoding that [`Records::check`] accepts.
+    pub fn encode_into(record: &pb::Record, bytes: &mut Vec<u8>) {
+        // A Vec grows as needed, so this cannot fail.
+        prost::encoding::message::encode(5, record, bytes);
     }
 
     /// Encodes and validates one record without headers per value.

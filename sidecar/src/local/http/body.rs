@@ -10,7 +10,6 @@ use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
 use percent_encoding::percent_decode;
-use prost::Message as _;
 use pyramid_protocol::json::{self, JsonRecord};
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX};
 use pyramid_protocol::pb::v1 as pb;
@@ -110,26 +109,28 @@ fn lines(body: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
 }
 
 /// Adds the shared headers that a record lacks, and encodes the records. It stops at the first
-/// exceeded limit, because the shared headers can multiply the size of a small body.
+/// exceeded limit, because the shared headers can multiply the size of a small body. Each record is
+/// encoded at once, because short headers take twenty times as much memory before that.
 fn collect(
     noun: &str,
     parsed: impl IntoIterator<Item = (usize, ParsedRecord)>,
     shared: &[pb::Header],
 ) -> Result<Records, Problem> {
-    let (mut all, mut bytes) = (Vec::new(), 0);
+    let (mut bytes, mut count) = (Vec::new(), 0);
     for (number, record) in parsed {
         let mut record =
             record.map_err(|error| Problem::invalid(format!("{noun} {number}: {error}")))?;
         let is_missing = |it: &&pb::Header| record.headers.iter().all(|own| own.name != it.name);
         let missing: Vec<_> = shared.iter().filter(is_missing).cloned().collect();
         record.headers.extend(missing);
-        bytes += record.encoded_len();
-        all.push(record);
-        if bytes > APPEND_BYTES_MAX || all.len() > APPEND_RECORDS_MAX as usize {
+        Records::encode_into(&record, &mut bytes);
+        count += 1;
+        if bytes.len() > APPEND_BYTES_MAX || count > APPEND_RECORDS_MAX {
             break;
         }
     }
-    Records::encode(&all).map_err(|error| match error {
+    bytes.shrink_to_fit();
+    Records::check(bytes.into()).map_err(|error| match error {
         records::Error::TooLong { .. } => {
             Problem::too_large(format!("the records exceed {APPEND_BYTES_MAX} bytes; split them"))
         }
