@@ -30,7 +30,9 @@ paths:
         - {name: traceparent, in: header, schema: {type: string}, description: Stored with each record.}
         - {name: tracestate, in: header, schema: {type: string}, description: Stored with each record.}
       requestBody:
-        description: At most 4 MiB, for at most 4,096 records of 1 MiB each and 2 MiB in total.
+        description: >-
+          At most 4 MiB, for at most 4,096 records of 1 MiB each and 2 MiB in total. It must arrive within 30 s,
+          and at 256 KiB/s while other appends wait for memory; otherwise the status is 408.
         content:
           "*/*": {schema: {description: The value of one record.}}
           application/x-ndjson: {schema: {type: string, description: Each line is a JSON value.}}
@@ -121,7 +123,7 @@ components:
     Version: {name: Pyramid-Version, in: header, required: true, schema: {type: string, enum: ["1"]}}
   responses:
     Problem:
-      description: The request was refused.
+      description: The request was refused. If the pusher has no room for it, the status is 429, with `Retry-After`.
       content: {application/problem+json: {schema: {$ref: "#/components/schemas/Problem"}}}
   schemas:
     Position: {type: string, description: An opaque position. Store it unchanged and compare it for equality.}

@@ -3,27 +3,33 @@
 //! It listens on loopback only and needs no token, because the pod is the security boundary. The
 //! same port serves gRPC and [`http`].
 
+mod append_call;
+mod connection;
 mod grpc_read;
 pub(crate) mod http;
+mod limits;
+mod pool;
 pub(crate) mod read;
+mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::Body;
 use axum::http::Version;
 use axum::http::header::CONTENT_TYPE;
-use futures::{Stream, StreamExt, TryFutureExt as _, stream};
+use futures::{Stream, StreamExt, stream};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use pyramid_client::{AppendSession, append};
 use pyramid_protocol::Position;
-use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
+use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, STREAM_NAME_BYTES_MAX};
 use pyramid_protocol::pb::LOCAL_DESCRIPTORS;
-use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::local_server::{Local, LocalServer};
 use pyramid_protocol::pb::v1::writer_server::{Writer, WriterServer};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
@@ -36,6 +42,9 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_health::server::health_reporter;
 use tower::ServiceExt as _;
 
+use self::connection::{Activity, AppendBody, HeadTimeout};
+use self::limits::Limits;
+use self::pool::Share;
 use self::read::ReadResources;
 use crate::graceful_stop::GracefulStop;
 use crate::routes::{Routes, Upstream};
@@ -43,6 +52,8 @@ use crate::status::{PushStatus as StreamStatus, StatusBoard};
 
 /// The maximum timeout for `WaitApplied`.
 const WAIT_APPLIED_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// The maximum size of a gRPC request other than an append. Two names and a position fit.
+const REQUEST_BYTES_MAX: usize = 4 << 10;
 /// The time that in-flight calls get to finish at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -79,12 +90,13 @@ pub(crate) async fn serve(
     hosts: Vec<String>,
     stop: CancellationToken,
 ) {
-    let http = http::router(service.clone(), hosts);
+    let limits = Limits::new();
+    let http = http::router(service.clone(), hosts, Arc::clone(&limits));
     let as_writer = WriterServer::new(service.clone())
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let service = LocalServer::new(service)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let (health, health_service) = health_reporter();
     health.set_serving::<LocalServer<LocalService>>().await;
@@ -98,46 +110,85 @@ pub(crate) async fn serve(
     let valid = "the build generates valid descriptors";
     let grpc = GrpcRoutes::new(service)
         .add_service(as_writer)
-        .add_service(health_service)
-        .add_service(reflection().build_v1().expect(valid))
+        .add_service(health_service.max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(
+            reflection().build_v1().expect(valid).max_decoding_message_size(REQUEST_BYTES_MAX),
+        )
         // Python's client knows only this older version.
-        .add_service(reflection().build_v1alpha().expect(valid))
+        .add_service(
+            reflection().build_v1alpha().expect(valid).max_decoding_message_size(REQUEST_BYTES_MAX),
+        )
         .prepare()
         .into_axum_router();
-    // This port has no certificate to check again. HTTP/1.1 cannot announce that an idle connection
-    // closes, so an append that is sent at that moment would fail with an unknown outcome.
-    let incoming = net::incoming_with_age(accept, ConnectionAge::UNLIMITED);
-    let serve = |connection| serve_connection(connection, grpc.clone(), http.clone(), stop.clone());
+    // This port has no certificate to check again. While a connection waits for room, later ones
+    // wait in the backlog of the socket.
+    let incoming = net::incoming_with_age(accept, ConnectionAge::UNLIMITED).then({
+        let limits = Arc::clone(&limits);
+        move |accepted| {
+            let limits = Arc::clone(&limits);
+            async move {
+                match accepted {
+                    Ok(connection) => Ok((connection, limits.admit_connection().await)),
+                    Err(error) => Err(error),
+                }
+            }
+        }
+    });
+    let serve = |(connection, share): (AcceptedConnection, Share)| {
+        let activity = Activity::new(Arc::clone(&limits));
+        serve_connection(connection, share, activity, grpc.clone(), http.clone(), stop.clone())
+    };
     // A read with `follow` set would block the shutdown forever without the timeout.
     net::serve_connections(incoming, &stop, SHUTDOWN_TIMEOUT, serve).await;
 }
 
-/// Serves one connection. After `stop`, only the requests in flight are finished.
+/// Serves one connection. After `stop`, or if the connection loses its `share`, only the requests in
+/// flight are finished.
 async fn serve_connection(
     connection: AcceptedConnection,
+    mut share: Share,
+    activity: Activity,
     grpc: Router,
     http: Router,
     stop: CancellationToken,
 ) {
-    let peer = connection.peer().clone();
+    let (peer, calls) = (connection.peer().clone(), activity.clone());
     let service = service_fn(move |mut request: axum::http::Request<Incoming>| {
         request.extensions_mut().insert(peer.clone());
         // Browsers cannot send this, so a web page never reaches gRPC, which checks no header.
         let content_type = request.headers().get(CONTENT_TYPE);
         let is_grpc = request.version() == Version::HTTP_2
             && content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
-        if is_grpc { &grpc } else { &http }
-            .clone()
-            .oneshot(request)
-            .map_ok(grpc_read::with_read_body)
+        let router = if is_grpc { grpc.clone() } else { http.clone() };
+        let admitted = calls.admit(request.map(Body::new), is_grpc);
+        async move {
+            let (call, request) = match admitted {
+                Ok(admitted) => admitted,
+                Err(refusal) if is_grpc => return Ok(refusal.into_status().into_http::<Body>()),
+                Err(refusal) => return Ok(http::refusal_response(refusal)),
+            };
+            let Ok(response) = router.oneshot(request).await;
+            Ok::<_, Infallible>(call.finish(grpc_read::with_read_body(response)))
+        }
     });
     let server = net::http_server();
-    let mut serving = pin!(server.serve_connection(TokioIo::new(connection), service));
-    let served = if let Some(served) = stop.run_until_cancelled(&mut serving).await {
+    let io = TokioIo::new(HeadTimeout::new(connection, activity.clone()));
+    let mut serving = pin!(server.serve_connection(io, service));
+    let served = tokio::select! {
+        biased;
+        served = &mut serving => Some(served),
+        () = stop.cancelled() => None,
+        () = activity.evicted(&mut share) => None,
+    };
+    let served = if let Some(served) = served {
         served
     } else {
         serving.as_mut().graceful_shutdown();
-        serving.await
+        tokio::select! {
+            biased;
+            served = serving => served,
+            () = activity.drained(), if !stop.is_cancelled() => Ok(()),
+        }
     };
     if let Err(error) = served {
         tracing::debug!(error, "connection to the application failed");
@@ -155,20 +206,11 @@ impl Local for LocalService {
         &self,
         request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        let (sessions, requests) = (AppendSessions::new(self.clone()), request.into_inner());
-        // Requests enter the sessions one at a time, and responses leave in the same order.
-        let pending = stream::unfold((sessions, requests), |(mut sessions, mut requests)| async {
-            let pending = match requests.message().await {
-                Ok(Some(request)) => sessions.append(request).await,
-                Ok(None) => return None,
-                Err(status) => Err(status),
-            };
-            Some((pending, (sessions, requests)))
-        });
-        let responses = pending
-            .map(|pending| async { Ok(pending?.into_response().await) })
-            .buffered(append::Options::default().in_flight_max);
-        Ok(Response::new(Box::pin(responses)))
+        let body = request.extensions().get::<AppendBody>().and_then(AppendBody::take);
+        let (upload, busy) =
+            body.ok_or_else(|| Refusal::new(Reason::Internal, "the call has no body attached"))?;
+        drop(request);
+        append_call::start(AppendSessions::new(self.clone()), upload, busy).await.map(Response::new)
     }
 
     async fn init_producer(
@@ -302,16 +344,16 @@ fn invalid_argument(message: &str) -> Status {
     Refusal::new(Reason::Invalid, message).into()
 }
 
-/// The maximum number of unknown streams in one call. Exceeding it terminates the call.
-const UNKNOWN_STREAMS_MAX: usize = 1_000;
+/// The maximum number of streams with a refused append in one call. Exceeding it terminates the call.
+const REFUSED_STREAMS_MAX: usize = 1_000;
 
 /// The append sessions behind one `Append` call, one per Writer.
 struct AppendSessions {
     service: LocalService,
     /// The sessions, keyed by Writer name.
     by_writer: BTreeMap<Arc<str>, Arc<AppendSession>>,
-    /// Streams that were refused as unknown. Sessions have no gaps, so later appends to them are
-    /// also refused until the application starts a new call.
+    /// The qualified names of streams with a refused append. Sessions have no gaps, so later appends
+    /// to them are also refused until the application starts a new call.
     refused_streams: BTreeSet<String>,
 }
 
@@ -330,16 +372,22 @@ impl AppendSessions {
         Self { service, by_writer: BTreeMap::new(), refused_streams: BTreeSet::new() }
     }
 
-    /// Queues an append once its session has capacity. Fails if the call has used too many unknown
-    /// streams.
+    /// Queues an append once its session has capacity. Fails if appends to too many streams were
+    /// refused.
     async fn append(&mut self, mut request: pb::AppendRequest) -> Result<PendingAppend, Status> {
+        // Such a name would outlive the memory that is reserved for its append.
+        if request.stream.len() > STREAM_NAME_BYTES_MAX {
+            let message = format!("the stream name exceeds {STREAM_NAME_BYTES_MAX} bytes");
+            return Ok(PendingAppend::Refused(Refusal::new(Reason::Invalid, message)));
+        }
         let (name, upstream) = match self.service.route(&request.stream) {
             Ok(route) => route,
-            Err(refusal) => return self.refuse(request.stream, refusal),
+            Err(refusal) => return self.refuse(&request.stream, refusal),
         };
-        if self.refused_streams.contains(&request.stream) {
+        let is_full = self.refused_streams.len() > REFUSED_STREAMS_MAX;
+        if is_full || self.refused_streams.contains(&name) {
             let message = "an earlier append to this stream was refused; start a new session";
-            return Ok(PendingAppend::Refused(Refusal::new(Reason::SessionBroken, message)));
+            return self.refuse(&request.stream, Refusal::new(Reason::SessionBroken, message));
         }
         request.stream = name;
         let session = self.by_writer.entry(Arc::clone(&upstream.writer)).or_insert_with(|| {
@@ -351,15 +399,20 @@ impl AppendSessions {
         Ok(PendingAppend::Sent { pending, _session: Arc::clone(session) })
     }
 
-    fn refuse(&mut self, stream: String, refusal: Refusal) -> Result<PendingAppend, Status> {
-        self.service.record_refusal(&stream, &refusal);
-        if self.refused_streams.len() >= UNKNOWN_STREAMS_MAX
-            && !self.refused_streams.contains(&stream)
-        {
+    fn refuse(&mut self, stream: &str, refusal: Refusal) -> Result<PendingAppend, Status> {
+        self.service.record_refusal(stream, &refusal);
+        self.mark_refused(stream);
+        if self.refused_streams.len() > REFUSED_STREAMS_MAX {
             return Err(refusal.into());
         }
-        self.refused_streams.insert(stream);
         Ok(PendingAppend::Refused(refusal))
+    }
+
+    /// Refuses later appends to `stream`, even if its session is replaced.
+    fn mark_refused(&mut self, stream: &str) {
+        if stream.len() <= STREAM_NAME_BYTES_MAX {
+            self.refused_streams.insert(self.service.routes.borrow().qualified_name(stream));
+        }
     }
 }
 
@@ -369,12 +422,6 @@ impl PendingAppend {
             Self::Sent { pending, _session } => pending.await.map_err(strip_redirect),
             Self::Refused(refusal) => Err(refusal),
         }
-    }
-
-    async fn into_response(self) -> pb::AppendResponse {
-        let result = self.into_result().await;
-        let result = result.map_or_else(AppendResult::Refused, AppendResult::Appended);
-        pb::AppendResponse { result: Some(result) }
     }
 }
 

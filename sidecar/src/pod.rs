@@ -76,7 +76,7 @@ pub async fn run(
     ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    let local = listen(Some(config.local), std::convert::identity).await?;
+    let local = listen(Some(config.local), TcpAccept::with_small_buffers).await?;
     let ops = listen(Some(config.ops), TcpAccept::for_probes).await?;
     let ports = Ports { local, ops, local_hosts: Vec::new() };
     run_with(config, environment, ports, ready, shutdown).await

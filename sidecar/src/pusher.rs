@@ -3,7 +3,6 @@
 //! All addresses come from the current `Routes`. They are fixed for a standalone pusher, and follow
 //! the bootstrap configuration in a [`pod`](crate::pod).
 
-use std::convert::identity;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -152,7 +151,7 @@ impl Ports {
         if let Some(address) = config.local.filter(|address| !address.ip().is_loopback()) {
             return Err(Error::NotLoopback { address });
         }
-        let local = listen(config.local, identity).await?;
+        let local = listen(config.local, TcpAccept::with_small_buffers).await?;
         let ops = listen(config.ops, TcpAccept::for_probes).await?;
         Ok(Self { local, ops, local_hosts: Vec::new() })
     }

@@ -10,54 +10,50 @@ mod read;
 
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::body::{Body, Bytes, HttpBody as _};
+use axum::body::{Body, HttpBody as _};
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, Request, State};
 use axum::http::header::{CONNECTION, HOST, IF_MATCH};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, Version};
 use axum::middleware::{self, Next};
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use http_body_util::BodyExt;
-use pyramid_protocol::PositionToken;
 use pyramid_protocol::json::{VERSION, VERSION_HEADER};
-use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::local_server::Local;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::{PositionToken, Records};
 use pyramid_runtime::net;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::sync::oneshot;
 use tonic::Code;
 
 use self::problem::Problem;
+use super::limits::Limits;
+use super::pool::Share;
+use super::upload::{self, Upload};
 use super::{AppendSessions, LocalService};
 
 /// The total size of the names and values of the headers of a request, as for gRPC.
 const HEADERS_BYTES_MAX: usize = 16 << 10;
-/// The total size of the appends that are being received or sent. Further ones wait.
-const BODIES_BYTES_MAX: usize = 4 * MESSAGE_BYTES_MAX;
-/// The time that an append may wait for that memory, and then the time to send its body.
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 const DEFAULT_WAIT_MS: u32 = 10_000;
 
 #[derive(Clone)]
 struct HttpApi {
     service: LocalService,
-    bodies: Arc<Semaphore>,
+    limits: Arc<Limits>,
 }
 
 type PathResult<T> = Result<Path<T>, PathRejection>;
 
 /// Returns the API. Requests may name `hosts` as well as loopback.
-pub(super) fn router(service: LocalService, hosts: Vec<String>) -> Router {
+pub(super) fn router(service: LocalService, hosts: Vec<String>, limits: Arc<Limits>) -> Router {
     let no_path = async || {
         let text = "unknown path; use /v1/streams/NAME/records, and write a / in NAME as %2F";
         Problem::invalid(text).with_status(StatusCode::NOT_FOUND)
@@ -75,7 +71,16 @@ pub(super) fn router(service: LocalService, hosts: Vec<String>) -> Router {
         .method_not_allowed_fallback(no_method)
         .layer(middleware::from_fn_with_state(Arc::from(hosts), refuse_forgery))
         .layer(middleware::from_fn(close_after_unread_body))
-        .with_state(HttpApi { service, bodies: Arc::new(Semaphore::new(BODIES_BYTES_MAX)) })
+        .with_state(HttpApi { service, limits })
+}
+
+pub(super) fn refusal_response(refusal: Refusal) -> Response {
+    Problem::from(refusal).into_response()
+}
+
+/// Returns the total size of the names and values.
+pub(super) fn header_bytes(headers: &HeaderMap) -> usize {
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum()
 }
 
 /// Adds `Connection: close` to a response that is sent before the end of the request's body. The
@@ -112,8 +117,7 @@ async fn refuse_forgery(
     if request.headers().get(VERSION_HEADER).is_none_or(|version| version != VERSION) {
         return denied("every request needs the header `Pyramid-Version: 1`");
     }
-    let sizes = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
-    if sizes.sum::<usize>() > HEADERS_BYTES_MAX {
+    if header_bytes(request.headers()) > HEADERS_BYTES_MAX {
         let problem = Problem::invalid(format!("the headers exceed {HEADERS_BYTES_MAX} bytes"));
         return Err(problem.with_status(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE));
     }
@@ -204,31 +208,22 @@ pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, P
     })
 }
 
-/// Receives a body, and reserves its memory. A body of unknown size reserves only what has arrived,
-/// so that a slow one blocks no other.
-async fn receive(
-    mut body: Body,
-    memory: &Semaphore,
-) -> Result<(Bytes, SemaphorePermit<'_>), Problem> {
-    let too_large = || Problem::too_large(format!("the body exceeds {MESSAGE_BYTES_MAX} bytes"));
-    let checked = |len: usize| u32::try_from(len).ok().filter(|_| len <= MESSAGE_BYTES_MAX);
-    let busy = || Refusal::new(Reason::ResourceExhausted, "too many large appends are in flight");
-    let late = || {
-        let refusal = Refusal::new(Reason::Unavailable, "the body did not arrive in time");
-        Problem::from(refusal).with_status(StatusCode::REQUEST_TIMEOUT)
-    };
-    let announced = body.size_hint().lower().try_into().ok().and_then(checked);
-    let reserved = timeout(BODY_TIMEOUT, memory.acquire_many(announced.ok_or_else(too_large)?));
-    let mut reserved = reserved.await.ok().and_then(Result::ok).ok_or_else(busy)?;
-    let (deadline, mut bytes) = (Instant::now() + BODY_TIMEOUT, Vec::new());
-    while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(|_| late())? {
-        bytes.extend_from_slice(&frame.map_err(|_| late())?.into_data().unwrap_or_default());
-        checked(bytes.len()).ok_or_else(too_large)?;
-        let more = checked(bytes.len().saturating_sub(reserved.num_permits())).unwrap_or(0);
-        // Waiting here could deadlock with other bodies.
-        reserved.merge(memory.try_acquire_many(more).map_err(|_| busy())?);
+/// Receives the records of an append, and reserves their memory.
+async fn receive(mut upload: Upload, headers: &HeaderMap) -> Result<(Records, Share), Problem> {
+    let received = upload.receive_body().await;
+    if matches!(received, Err(upload::Error::Busy)) {
+        upload.discard().await;
     }
-    Ok((bytes.into(), reserved))
+    let (bytes, share) = received?;
+    let records = body::parse(headers, bytes.clone())?;
+    let len = records.bytes().len();
+    if Upload::fits_records(&share, len) {
+        return Ok((records, share));
+    }
+    // The request's headers, which each record gets, have multiplied the size of the body.
+    drop((records, share));
+    let share = upload.reserve(len, bytes.len()).await?;
+    Ok((body::parse(headers, bytes)?, share))
 }
 
 async fn append(
@@ -239,10 +234,10 @@ async fn append(
     let (stream, (head, body)) = (stream?.0, request.into_parts());
     let AppendQuery {} = parse_query(&head.uri)?;
     let options = append_options(&head.headers)?;
-    let (body, _memory) = receive(body, &api.bodies)
+    let upload = Upload::http(body, Arc::clone(&api.limits));
+    let (records, _share) = receive(upload, &head.headers)
         .await
         .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
-    let records = body::parse(&head.headers, body)?;
     let (records_crc32c, records) = (Some(records.crc32c()), records.bytes().clone());
     let request = pb::AppendRequest { stream, records, records_crc32c, ..options };
     let pending = AppendSessions::new(api.service.clone()).append(request).await?;

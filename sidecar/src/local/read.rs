@@ -121,12 +121,13 @@ pub(super) struct LocalRead {
 
 impl LocalRead {
     /// Validates a request, and admits it unless there are too many reads.
-    pub(super) fn open(service: &LocalService, request: pb::ReadRequest) -> Result<Self, Refusal> {
-        let (stream, upstream) = service.route(&request.stream)?;
+    pub(super) fn open(service: &LocalService, mut request: pb::ReadRequest) -> Result<Self, Refusal> {
+        let upstream;
+        (request.stream, upstream) = service.route(&request.stream)?;
         let options = read::Options {
             fetcher: upstream.fetcher.clone(),
             budget: service.reads.budget.clone(),
-            ..read_options(pb::ReadRequest { stream, ..request })?
+            ..read_options(request)?
         };
         let slot = Arc::clone(&service.reads.slots).try_acquire_owned().map_err(|_full| {
             let message =

@@ -31,7 +31,7 @@ use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::ops::wait_for_response;
 use crate::{TestPusher, config, start_all, wait_for_report, wait_for_state, writer_with_stream};
 
-fn local_channel(pusher: &TestPusher) -> Channel {
+pub(crate) fn local_channel(pusher: &TestPusher) -> Channel {
     channel(Arc::new(FakeConnect), &pusher.local.to_string()).unwrap()
 }
 

@@ -10,6 +10,7 @@ mod fake_application;
 mod halts;
 mod http;
 mod local;
+mod local_limits;
 mod many_streams;
 mod ops;
 mod parking;

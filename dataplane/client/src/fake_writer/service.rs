@@ -393,8 +393,31 @@ impl ReadCall {
         }
     }
 
+    /// Returns the next live batches, as far as they fit in the window.
+    fn send_batches(&mut self, stream: &FakeStream, cursor: u64) -> ReadStep {
+        let unsent = stream.batches.iter().filter(|batch| cursor < batch.next_offset().get());
+        let mut batches = Vec::new();
+        for batch in unsent.take(BATCHES_PER_MESSAGE) {
+            let batch = batch.skip_to(batch.base_offset.max(Offset::new(cursor))).unwrap();
+            let (bytes, window_bytes) = (batch.encoded_len() as u64, self.request.window_bytes);
+            if window_bytes > 0 && self.sent_bytes + bytes > window_bytes {
+                if batches.is_empty() {
+                    return moved(cursor, bytes);
+                }
+                break;
+            }
+            self.live = true;
+            self.sent_bytes += bytes;
+            self.records += u64::from(batch.record_count);
+            self.cursor = Some((stream.id, batch.next_offset().get()));
+            batches.push(batch.encode());
+        }
+        ReadStep::Item(Item::Batches(pb::ReadBatches { batches }))
+    }
+
     fn inspect(&mut self) -> Result<ReadStep, Refusal> {
-        let mut state = self.shared.lock();
+        let shared = Arc::clone(&self.shared);
+        let mut state = shared.lock();
         ensure_leader(&state)?;
         if let Some(refusal) = state.refuse_reads.pop_front() {
             return Err(refusal);
@@ -437,32 +460,11 @@ impl ReadCall {
             return Ok(ReadStep::Item(Item::Chunk(chunk)));
         }
         if cursor < stream.next() {
-            let mut batches = stream
-                .batches
-                .iter()
-                .filter(|batch| cursor < batch.next_offset().get())
-                .take(BATCHES_PER_MESSAGE)
-                .map(|batch| batch.skip_to(batch.base_offset.max(Offset::new(cursor))).unwrap())
-                .collect::<Vec<_>>();
-            let (first_bytes, window_bytes) = (batches[0].encoded_len(), self.request.window_bytes);
-            let fitting = batches.iter().take_while(|batch| {
-                let sent_bytes = self.sent_bytes + batch.encoded_len() as u64;
-                let fits = window_bytes == 0 || sent_bytes <= window_bytes;
-                if fits {
-                    self.sent_bytes = sent_bytes;
-                }
-                fits
-            });
-            let count = fitting.count();
-            batches.truncate(count);
-            let Some(last) = batches.last() else { return Ok(moved(cursor, first_bytes as u64)) };
-            let next = last.next_offset().get();
-            state.sent_bytes += batches.iter().map(|batch| batch.encoded_len()).sum::<usize>();
-            self.live = true;
-            self.records += next - cursor;
-            self.cursor = Some((id, next));
-            let batches = batches.iter().map(pyramid_protocol::Batch::encode).collect();
-            return Ok(ReadStep::Item(Item::Batches(pb::ReadBatches { batches })));
+            let step = self.send_batches(stream, cursor);
+            if let ReadStep::Item(Item::Batches(sent)) = &step {
+                state.sent_bytes += sent.batches.iter().map(bytes::Bytes::len).sum::<usize>();
+            }
+            return Ok(step);
         }
         if self.last_sent != Some(cursor) {
             self.last_sent = Some(cursor);

@@ -665,7 +665,7 @@ mod tests {
                     let mut report = pb::StreamReport { stream: "a".into(), ..Default::default() };
                     report.set_state(state);
                     let health = ApplicationHealth::Healthy.into();
-                    pusher.report(pb::AttachReport { streams: vec![report], health });
+                    pusher.report(pb::AttachReport { streams: vec![report], health, ..Default::default() });
                     let is_leased = pusher.leases(&subscription("a")).leased[0].is_some();
                     grants += usize::from(is_leased && !*holds);
                     *holds = is_leased;

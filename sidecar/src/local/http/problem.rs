@@ -9,6 +9,8 @@ use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
 use pyramid_runtime::text::truncate;
 use serde_json::{Value, json};
 
+use crate::local::upload;
+
 /// The limit for a message, which may quote the request.
 const DETAIL_BYTES_MAX: usize = 1_000;
 
@@ -65,6 +67,17 @@ impl From<Refusal> for Problem {
 impl From<tonic::Status> for Problem {
     fn from(status: tonic::Status) -> Self {
         Refusal::from_status(&status).into()
+    }
+}
+
+impl From<upload::Error> for Problem {
+    fn from(error: upload::Error) -> Self {
+        let problem = Self::from(Refusal::from(error));
+        match error {
+            upload::Error::TooLarge => problem.with_status(StatusCode::PAYLOAD_TOO_LARGE),
+            upload::Error::Stalled => problem.with_status(StatusCode::REQUEST_TIMEOUT),
+            upload::Error::Malformed | upload::Error::Busy => problem,
+        }
     }
 }
 

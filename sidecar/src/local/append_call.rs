@@ -1,0 +1,148 @@
+//! Serves one gRPC `Append` call.
+//!
+//! The call runs in a task of its own, and reads a request only if it has room for the response. Its
+//! appends therefore complete and release their memory, whether or not the client reads responses.
+
+use std::future::ready;
+use std::pin::pin;
+
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::{self, FuturesOrdered};
+use prost::Message as _;
+use pyramid_client::append;
+use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
+use pyramid_protocol::pb::v1::{self as pb, Refusal};
+use tokio::sync::mpsc::{self, OwnedPermit};
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::connection::BusyGuard;
+use super::limits::{APPEND_COPIES, too_many_calls};
+use super::pool::Share;
+use super::upload::Upload;
+use super::{AppendSessions, ResponseStream, invalid_argument};
+
+/// The share up to which the memory of the call covers what an append leaves in its session.
+const COVERED_SHARE_BYTES_MAX: usize = APPEND_COPIES * (16 << 10);
+
+/// Starts the call, and returns its responses in the order of the requests.
+pub(super) async fn start(
+    sessions: AppendSessions,
+    upload: Upload,
+    busy: BusyGuard,
+) -> Result<ResponseStream<pb::AppendResponse>, Status> {
+    let limits = upload.limits();
+    let share = limits.admit_append_call().await?;
+    let (sender, responses) = mpsc::channel(append::Options::default().in_flight_max);
+    let mut call = AppendCall { sessions, in_flight: FuturesOrdered::new(), largest: None };
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        let (_busy, mut share) = (busy, share);
+        let ended = call.forward(upload, sender, &mut share).await;
+        // The status says that requests without a response had no effect.
+        call.drain().await;
+        ended
+    });
+    let failure = async move {
+        let ended = task.join_next().await?;
+        ended.unwrap_or_else(|error| Err(Status::internal(error.to_string()))).err()
+    };
+    let failure = stream::once(failure).filter_map(ready).map(Err);
+    Ok(Box::pin(ReceiverStream::new(responses).map(Ok).chain(failure)))
+}
+
+struct AppendCall {
+    sessions: AppendSessions,
+    in_flight: FuturesOrdered<BoxFuture<'static, CompletedAppend>>,
+    /// The share of the largest completed append. tonic keeps a buffer of that size for as long as
+    /// the session is open.
+    largest: Option<Share>,
+}
+
+struct CompletedAppend {
+    stream: String,
+    result: Result<pb::Appended, Refusal>,
+    slot: OwnedPermit<pb::AppendResponse>,
+    share: Share,
+}
+
+impl AppendCall {
+    /// Forwards requests until they end, or until the idle call loses its memory, `call_share`.
+    async fn forward(
+        &mut self,
+        mut upload: Upload,
+        responses: mpsc::Sender<pb::AppendResponse>,
+        call_share: &mut Share,
+    ) -> Result<(), Status> {
+        loop {
+            if self.largest.as_ref().is_some_and(|largest| largest.pool().is_contended()) {
+                self.drain().await;
+                self.close_sessions();
+            }
+            let client =
+                async { (responses.clone().reserve_owned().await, upload.wait_for_data().await) };
+            let reclaimed = async {
+                self.drain().await;
+                self.settle_during(call_share.reclaimed()).await;
+            };
+            let (slot, has_data) = tokio::select! {
+                biased;
+                () = reclaimed => return Err(too_many_calls().into()),
+                next = client => next,
+            };
+            let (Ok(slot), true) = (slot, has_data.map_err(Refusal::from)?) else { return Ok(()) };
+            let received = self.settle_during(upload.receive_message()).await;
+            let (message, share) = received.map_err(Refusal::from)?;
+            let request = pb::AppendRequest::decode(message).map_err(|error| {
+                invalid_argument(&format!("the request cannot be decoded: {error}"))
+            })?;
+            let stream = request.stream.clone();
+            let pending = self.sessions.append(request).await?;
+            self.in_flight.push_back(Box::pin(async move {
+                CompletedAppend { stream, result: pending.into_result().await, slot, share }
+            }));
+        }
+    }
+
+    /// Waits for `work`. In the meantime, it responds to appends, and then gives up the buffers of
+    /// the sessions if an append waits for memory. That can be the call's own next append.
+    async fn settle_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        let settle = async {
+            self.drain().await;
+            if let Some(largest) = &self.largest {
+                largest.pool().contended().await;
+                self.close_sessions();
+            }
+        };
+        tokio::select! {
+            biased;
+            () = settle => {}
+            output = &mut work => return output,
+        }
+        work.await
+    }
+
+    /// Responds to all appends in flight. This method is cancel safe.
+    async fn drain(&mut self) {
+        while let Some(completed) = self.in_flight.next().await {
+            let CompletedAppend { stream, result, slot, share } = completed;
+            if result.is_err() {
+                self.sessions.mark_refused(&stream);
+            }
+            if share.bytes() > self.largest.as_ref().map_or(COVERED_SHARE_BYTES_MAX, Share::bytes) {
+                self.largest = Some(share);
+            }
+            let result = result.map_or_else(AppendResult::Refused, AppendResult::Appended);
+            slot.send(pb::AppendResponse { result: Some(result) });
+        }
+    }
+
+    /// Frees the buffers of the sessions, which must have no append in flight.
+    fn close_sessions(&mut self) {
+        self.sessions.by_writer.clear();
+        self.largest = None;
+    }
+}

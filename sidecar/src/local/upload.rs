@@ -1,0 +1,249 @@
+//! [`Upload`]: receives the body of a request within the memory limit.
+//!
+//! An append reserves all of its memory at once, and holds none while it waits, so appends cannot
+//! deadlock. An upload that stalls is refused as soon as others wait for what it holds.
+
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody as _};
+use bytes::Bytes;
+use futures::stream;
+use http_body_util::BodyExt as _;
+use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
+use pyramid_protocol::pb::v1::{Reason, Refusal};
+use pyramid_runtime::net::LOCAL_SOCKET_BUFFER_BYTES;
+use tokio::time::{Instant, sleep_until, timeout};
+use tonic::Status;
+
+use super::limits::{APPEND_COPIES, Limits};
+use super::pool::{STALL_TIMEOUT, Share};
+
+/// The time that a request may take to arrive if no other client waits.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// An upload has stalled if it neither ends nor sends this many bytes within [`STALL_TIMEOUT`].
+const PROGRESS_BYTES_MIN: usize = 256 << 10;
+/// The start of an append is received in the memory of its call, so a client that only announces an
+/// append reserves nothing.
+const UNRESERVED_BYTES_MAX: usize = 4 << 10;
+/// The factor by which the reservation grows for a body of unknown size.
+const GROWTH_FACTOR: usize = 4;
+/// The session of an HTTP append.
+const SESSION_BYTES: usize = 32 << 10;
+/// The state of one append in the session of an `Append` call.
+const PIPELINED_APPEND_BYTES: usize = 1 << 10;
+/// The length of the prefix of a gRPC message: a compression flag and a four-byte length.
+const PREFIX_LEN: usize = 5;
+
+/// The reason why a request was not received. It had no effect.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("the request exceeds {MESSAGE_BYTES_MAX} bytes")]
+    TooLarge,
+    #[error("the request is not a complete, uncompressed gRPC message")]
+    Malformed,
+    #[error("too many appends are in flight in the pusher; retry")]
+    Busy,
+    #[error("the request did not arrive in time; retry")]
+    Stalled,
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        let reason = match error {
+            Error::TooLarge | Error::Malformed => Reason::Invalid,
+            Error::Busy | Error::Stalled => Reason::ResourceExhausted,
+        };
+        Self::new(reason, error.to_string())
+    }
+}
+
+/// The body of a request that is being received.
+pub(super) struct Upload {
+    body: Body,
+    limits: Arc<Limits>,
+    /// The memory of an append besides the copies of its bytes.
+    overhead_bytes: usize,
+    /// The amount that arrives while the body is not read, unless the call has reserved it.
+    unread_bytes_max: usize,
+    /// Bytes that were received and not consumed yet.
+    data: Bytes,
+    deadline: Instant,
+    stalls_at: Instant,
+    /// The bytes that were received since `stalls_at` was set.
+    progress_bytes: usize,
+}
+
+impl Upload {
+    pub(super) fn http(body: Body, limits: Arc<Limits>) -> Self {
+        let grpc = Self::grpc(body, limits);
+        Self { overhead_bytes: SESSION_BYTES, unread_bytes_max: LOCAL_SOCKET_BUFFER_BYTES, ..grpc }
+    }
+
+    pub(super) fn grpc(body: Body, limits: Arc<Limits>) -> Self {
+        let now = Instant::now();
+        Self {
+            body,
+            limits,
+            overhead_bytes: PIPELINED_APPEND_BYTES,
+            unread_bytes_max: 0,
+            data: Bytes::new(),
+            deadline: now + UPLOAD_TIMEOUT,
+            stalls_at: now + STALL_TIMEOUT,
+            progress_bytes: 0,
+        }
+    }
+
+    pub(super) fn limits(&self) -> Arc<Limits> {
+        Arc::clone(&self.limits)
+    }
+
+    /// Returns the same body, which fails if it stalls.
+    pub(super) fn into_body(self) -> Body {
+        Body::from_stream(stream::try_unfold(self, |mut upload| async move {
+            match upload.fill(None).await {
+                Ok(true) => Ok(Some((take(&mut upload.data), upload))),
+                Ok(false) => Ok(None),
+                Err(error) => Err(Status::from(Refusal::from(error))),
+            }
+        }))
+    }
+
+    /// Receives the whole body as one append.
+    pub(super) async fn receive_body(&mut self) -> Result<(Bytes, Share), Error> {
+        let len = self.body.size_hint().exact();
+        let len = len.map(|len| usize::try_from(len).unwrap_or(usize::MAX));
+        let (bytes, share) = self.receive(len).await?;
+        // A connection can be reused only after the end of the body was read.
+        if len.is_some() && self.fill(share.as_ref()).await? {
+            return Err(Error::TooLarge);
+        }
+        self.ensure_reserved(bytes, share).await
+    }
+
+    /// Receives the next gRPC message as one append, and returns it without its prefix.
+    pub(super) async fn receive_message(&mut self) -> Result<(Bytes, Share), Error> {
+        self.restart_timers();
+        let (prefix, _) = self.receive(Some(PREFIX_LEN)).await?;
+        let [0, a, b, c, d] = prefix[..] else { return Err(Error::Malformed) };
+        let len = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
+        let (bytes, share) = self.receive(Some(len)).await?;
+        self.ensure_reserved(bytes, share).await
+    }
+
+    /// Discards the rest of the body while it keeps arriving. Many clients read the response only
+    /// after they have sent everything, and would see a broken connection instead of the refusal.
+    pub(super) async fn discard(&mut self) {
+        self.restart_timers();
+        let mut len = 0;
+        while len <= MESSAGE_BYTES_MAX
+            && matches!(timeout(STALL_TIMEOUT, self.fill(None)).await, Ok(Ok(true)))
+        {
+            len += take(&mut self.data).len();
+        }
+    }
+
+    /// Returns whether `share` has room for records of `len` bytes and for their copy in the message
+    /// to the Writer, once the request is dropped.
+    pub(super) fn fits_records(share: &Share, len: usize) -> bool {
+        (APPEND_COPIES - 1) * len <= share.bytes()
+    }
+
+    /// Waits for the memory of an append of `len` bytes, while the caller occupies `waiting_bytes`.
+    pub(super) async fn reserve(
+        &mut self,
+        len: usize,
+        waiting_bytes: usize,
+    ) -> Result<Share, Error> {
+        let bytes = APPEND_COPIES * len + self.overhead_bytes;
+        let share = self.limits.appends(len).acquire(bytes, waiting_bytes).await;
+        self.restart_timers();
+        share.ok_or(Error::Busy)
+    }
+
+    /// Waits for data without a time limit. Returns false at the end of the body. This method is
+    /// cancel safe.
+    pub(super) async fn wait_for_data(&mut self) -> Result<bool, Error> {
+        while self.data.is_empty() {
+            let Some(frame) = self.body.frame().await else { return Ok(false) };
+            self.data = frame.map_err(|_| Error::Stalled)?.into_data().unwrap_or_default();
+            self.progress_bytes += self.data.len();
+        }
+        Ok(true)
+    }
+
+    /// Works like [`Self::wait_for_data`], but fails if the upload times out, or if it stalls while
+    /// others wait for its call or for `share`.
+    async fn fill(&mut self, share: Option<&Share>) -> Result<bool, Error> {
+        if !self.data.is_empty() {
+            return Ok(true);
+        }
+        if self.progress_bytes >= PROGRESS_BYTES_MIN {
+            (self.stalls_at, self.progress_bytes) = (Instant::now() + STALL_TIMEOUT, 0);
+        }
+        let (limits, stalls_at, deadline) =
+            (Arc::clone(&self.limits), self.stalls_at, self.deadline);
+        let blocks_others = async {
+            sleep_until(stalls_at).await;
+            tokio::select! {
+                biased;
+                () = limits.clients.contended() => {}
+                () = share.map_or(&*limits.clients, Share::pool).contended() => {}
+            }
+        };
+        tokio::select! {
+            biased;
+            has_data = self.wait_for_data() => has_data,
+            () = blocks_others => Err(Error::Stalled),
+            () = sleep_until(deadline) => Err(Error::Stalled),
+        }
+    }
+
+    /// Receives `len` bytes, or else the rest of the body. Only very short ones have no share.
+    async fn receive(&mut self, len: Option<usize>) -> Result<(Bytes, Option<Share>), Error> {
+        if len.is_some_and(|len| len > MESSAGE_BYTES_MAX) {
+            return Err(Error::TooLarge);
+        }
+        let (mut bytes, mut share, mut reserved) = (Vec::new(), None, UNRESERVED_BYTES_MAX);
+        while Some(bytes.len()) != len {
+            if !self.fill(share.as_ref()).await? {
+                if len.is_some() {
+                    return Err(Error::Malformed);
+                }
+                break;
+            }
+            if bytes.len() == reserved {
+                if reserved == MESSAGE_BYTES_MAX {
+                    return Err(Error::TooLarge);
+                }
+                reserved = len.unwrap_or((reserved * GROWTH_FACTOR).min(MESSAGE_BYTES_MAX));
+                let unread = (len.unwrap_or(usize::MAX) - bytes.len()).min(self.unread_bytes_max);
+                drop(share.take());
+                share = Some(self.reserve(reserved, bytes.len() + unread).await?);
+                bytes.reserve_exact(reserved - bytes.len());
+            }
+            let missing = len.unwrap_or(reserved).min(reserved) - bytes.len();
+            bytes.extend_from_slice(&self.data.split_to(missing.min(self.data.len())));
+        }
+        Ok((bytes.into(), share))
+    }
+
+    async fn ensure_reserved(
+        &mut self,
+        bytes: Bytes,
+        share: Option<Share>,
+    ) -> Result<(Bytes, Share), Error> {
+        let share = match share {
+            Some(share) => share,
+            None => self.reserve(bytes.len(), 0).await?,
+        };
+        Ok((bytes, share))
+    }
+
+    fn restart_timers(&mut self) {
+        let now = Instant::now();
+        (self.deadline, self.stalls_at) = (now + UPLOAD_TIMEOUT, now + STALL_TIMEOUT);
+        self.progress_bytes = 0;
+    }
+}
