@@ -35,6 +35,13 @@ async fn api_follows_its_openapi_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pusher_stays_within_a_cgroup_of_128_mib() {
+    if network::isolate().await.unwrap() {
+        run_python("test_memory", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn wrong_handlers_fail_the_conformance_test() {
     if network::isolate().await.unwrap() {
         run_python("test_handlers", "").await;
