@@ -22,7 +22,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::Version;
 use axum::http::header::CONTENT_TYPE;
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, StreamExt};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;

@@ -26,20 +26,20 @@
 //! A purge is recorded as a mark in the log. Once the mark is flushed, the segments before the
 //! first remaining entry are recycled or removed.
 
-pub mod block;
-pub mod core;
+mod block;
+mod core;
 pub mod disk;
-pub mod driver;
-pub mod files;
+mod driver;
+mod files;
 #[cfg(feature = "testing")]
 pub mod fixture;
-pub mod frame;
+mod frame;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 mod handle;
 mod log;
 mod read;
-pub mod recovery;
+mod recovery;
 mod segment;
 mod types;
 

@@ -121,7 +121,10 @@ pub(super) struct LocalRead {
 
 impl LocalRead {
     /// Validates a request, and admits it unless there are too many reads.
-    pub(super) fn open(service: &LocalService, mut request: pb::ReadRequest) -> Result<Self, Refusal> {
+    pub(super) fn open(
+        service: &LocalService,
+        mut request: pb::ReadRequest,
+    ) -> Result<Self, Refusal> {
         let upstream;
         (request.stream, upstream) = service.route(&request.stream)?;
         let options = read::Options {

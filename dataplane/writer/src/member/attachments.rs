@@ -221,7 +221,8 @@ impl Attachments {
         let (subscription, health) = (hello.subscription.clone(), ApplicationHealth::Unspecified);
         let (uid, reports) = (String::new(), Arc::default());
         let append_error = String::new();
-        let pusher = Pusher { caller, hello, uid, reports, health, append_error, last_message_at: now };
+        let pusher =
+            Pusher { caller, hello, uid, reports, health, append_error, last_message_at: now };
         pushers.insert(id, pusher);
         Ok(AttachGuard { attachments: self.clone(), subscription, id, changes })
     }
@@ -461,7 +462,11 @@ mod tests {
         let message = format!("x{}", "ä".repeat(MESSAGE_BYTES_MAX));
         let append_error = message.clone();
         let report = pb::StreamReport { stream: "s".into(), message, ..Default::default() };
-        attached.report(pb::AttachReport { streams: vec![report], append_error, ..Default::default() });
+        attached.report(pb::AttachReport {
+            streams: vec![report],
+            append_error,
+            ..Default::default()
+        });
         let kept = &attachments.pushers()[0].reports["s"].message;
         assert_eq!(attachments.pushers()[0].append_error, *kept);
         assert_eq!(*kept, format!("x{}", "ä".repeat((MESSAGE_BYTES_MAX - 1) / 2)));
@@ -476,7 +481,8 @@ mod tests {
         attached.report(pb::AttachReport { streams: vec![report.clone()], ..Default::default() });
         let (uid, reports) = (String::new(), Arc::new([("orders".to_owned(), report)].into()));
         let last_message_at = attachments.pushers()[0].last_message_at;
-        let (caller, health, append_error) = (Caller::Local, ApplicationHealth::Unspecified, String::new());
+        let (caller, health, append_error) =
+            (Caller::Local, ApplicationHealth::Unspecified, String::new());
         let pusher = Pusher { caller, hello, uid, reports, health, append_error, last_message_at };
         assert_eq!(attachments.pushers(), [pusher]);
         drop(attached);
@@ -665,7 +671,11 @@ mod tests {
                     let mut report = pb::StreamReport { stream: "a".into(), ..Default::default() };
                     report.set_state(state);
                     let health = ApplicationHealth::Healthy.into();
-                    pusher.report(pb::AttachReport { streams: vec![report], health, ..Default::default() });
+                    pusher.report(pb::AttachReport {
+                        streams: vec![report],
+                        health,
+                        ..Default::default()
+                    });
                     let is_leased = pusher.leases(&subscription("a")).leased[0].is_some();
                     grants += usize::from(is_leased && !*holds);
                     *holds = is_leased;

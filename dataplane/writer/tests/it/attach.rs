@@ -352,7 +352,8 @@ impl Pusher {
         };
         let streams = received.streams.iter().map(report).collect();
         let health = self.health.into();
-        self.send(ToWriter::Report(pb::AttachReport { streams, health, ..Default::default() })).await;
+        self.send(ToWriter::Report(pb::AttachReport { streams, health, ..Default::default() }))
+            .await;
         let leased = received.streams.into_iter().filter(|stream| stream.leased);
         leased.map(|stream| (stream.stream, stream.lease_ms)).collect()
     }
