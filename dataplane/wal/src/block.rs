@@ -29,28 +29,28 @@ use crate::frame::{self, Frame};
 use crate::types::Config;
 
 /// The alignment of blocks in bytes.
-pub const ALIGN: usize = 4096;
+pub(crate) const ALIGN: usize = 4096;
 
 /// The value of [`ALIGN`] as a `u64`, for LSN arithmetic.
-pub const ALIGN_LSN: u64 = 4096;
+pub(crate) const ALIGN_LSN: u64 = 4096;
 
 /// The length of a block header in bytes.
-pub const HEADER_LEN: usize = 64;
+pub(crate) const HEADER_LEN: usize = 64;
 
 const MAGIC: &[u8; 4] = b"PWB1";
 
 /// The block is the first of its segment.
-pub const FLAG_FIRST: u32 = 1;
+pub(crate) const FLAG_FIRST: u32 = 1;
 
 /// The block only confirms that the previous block is flushed.
-pub const FLAG_IDLE: u32 = 2;
+pub(crate) const FLAG_IDLE: u32 = 2;
 
 /// The segment's file was recycled. This flag is only set together with [`FLAG_FIRST`].
-pub const FLAG_RECYCLED: u32 = 4;
+pub(crate) const FLAG_RECYCLED: u32 = 4;
 
 /// The header of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlockHeader {
+pub(crate) struct BlockHeader {
     /// The position of the block in the log.
     pub lsn: u64,
     /// The LSN below which the log was flushed when this block was written.
@@ -75,45 +75,45 @@ pub struct BlockHeader {
 
 /// A header with its checksum, which the next block repeats to form a chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CheckedHeader {
+pub(crate) struct CheckedHeader {
     pub header: BlockHeader,
     pub header_crc: u32,
 }
 
 /// Returns the seed of a log's header checksums, which makes blocks of other logs invalid.
 #[must_use]
-pub fn seed(wal_id: &[u8; 16]) -> u32 {
+pub(crate) fn seed(wal_id: &[u8; 16]) -> u32 {
     crc32c(wal_id)
 }
 
 impl BlockHeader {
     /// Returns whether this is the first block of a segment.
     #[must_use]
-    pub fn is_first(&self) -> bool {
+    pub(crate) fn is_first(&self) -> bool {
         self.flags & FLAG_FIRST != 0
     }
 
     /// Returns whether this is an idle block.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.flags & FLAG_IDLE != 0
     }
 
     /// Returns whether the rest of the segment may contain stale blocks.
     #[must_use]
-    pub fn is_used(&self) -> bool {
+    pub(crate) fn is_used(&self) -> bool {
         self.flags & FLAG_RECYCLED != 0
     }
 
     /// Returns whether a newer version has set flags that this version does not understand.
     #[must_use]
-    pub fn has_unknown_flags(&self) -> bool {
+    pub(crate) fn has_unknown_flags(&self) -> bool {
         self.flags & !(FLAG_FIRST | FLAG_IDLE | FLAG_RECYCLED) != 0
     }
 
     /// Returns the length of the block, including padding.
     #[must_use]
-    pub fn block_len(&self) -> u64 {
+    pub(crate) fn block_len(&self) -> u64 {
         block_len(u64::from(self.body_len))
     }
 
@@ -141,14 +141,14 @@ impl BlockHeader {
     /// Decodes the header at the start of `bytes`. Returns `None` unless it is valid and was
     /// written for `lsn`.
     #[must_use]
-    pub fn decode(bytes: &[u8], seed: u32, lsn: u64) -> Option<CheckedHeader> {
+    pub(crate) fn decode(bytes: &[u8], seed: u32, lsn: u64) -> Option<CheckedHeader> {
         Self::decode_anywhere(bytes, seed).filter(|checked| checked.header.lsn == lsn)
     }
 
     /// Decodes the header at the start of `bytes` regardless of its LSN. A recycled file still
     /// contains the headers of its previous segment.
     #[must_use]
-    pub fn decode_anywhere(bytes: &[u8], seed: u32) -> Option<CheckedHeader> {
+    pub(crate) fn decode_anywhere(bytes: &[u8], seed: u32) -> Option<CheckedHeader> {
         let mut fields = bytes.get(..HEADER_LEN)?.strip_prefix(MAGIC.as_slice())?;
         let header_crc = fields.try_get_u32_le().ok()?;
         if crc32c_append(seed, fields) != header_crc {
@@ -172,14 +172,14 @@ impl BlockHeader {
 
 /// Returns the padded length of a block with a body of `body_len` bytes.
 #[must_use]
-pub fn block_len(body_len: u64) -> u64 {
+pub(crate) fn block_len(body_len: u64) -> u64 {
     // This cannot overflow, because the length of a body fits in a `u32`.
     (body_len + 64).next_multiple_of(ALIGN_LSN)
 }
 
 /// The header fields that cannot be derived from a block's frames.
 #[derive(Clone, Copy, Debug)]
-pub struct BlockPlacement {
+pub(crate) struct BlockPlacement {
     /// The position of the block. Everything before it must be flushed.
     pub lsn: u64,
     /// The `header_crc` of the previous block.
@@ -201,7 +201,7 @@ pub struct BlockPlacement {
 /// # Panics
 ///
 /// Panics if the frames total 4 GiB or more.
-pub fn encode<'a>(
+pub(crate) fn encode<'a>(
     placement: BlockPlacement,
     seed: u32,
     frames: impl Iterator<Item = &'a Frame>,
@@ -247,7 +247,7 @@ pub fn encode<'a>(
 /// # Errors
 ///
 /// Fails if a frame is invalid or the frames do not match the header.
-pub fn decode_body(
+pub(crate) fn decode_body(
     header: &BlockHeader,
     mut body: Bytes,
 ) -> Result<Vec<Frame>, frame::DecodeError> {

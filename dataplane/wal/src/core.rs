@@ -29,7 +29,7 @@ const AVERAGE_DIVISOR: u64 = 16;
 
 /// One frame in the queue.
 #[derive(Clone, Debug)]
-pub struct QueuedFrame {
+pub(crate) struct QueuedFrame {
     /// The frame to write. `None` is a barrier that only waits for earlier items.
     pub frame: Option<Frame>,
     /// The request that is durable once this item is, or `None` if the request has more items.
@@ -38,7 +38,7 @@ pub struct QueuedFrame {
 
 /// An event for the state machine.
 #[derive(Debug)]
-pub enum CoreInput {
+pub(crate) enum CoreInput {
     /// New requests arrived. The list is empty if only time has passed.
     Queue(Vec<QueuedFrame>),
     /// The last write finished.
@@ -66,7 +66,7 @@ pub enum CoreInput {
 
 /// The actions that the driver must take.
 #[derive(Debug, Default)]
-pub struct CoreOutput {
+pub(crate) struct CoreOutput {
     /// The next write. Its result is reported with [`CoreInput::Written`] or
     /// [`CoreInput::DiskFull`].
     pub write: Option<BlockWrite>,
@@ -86,7 +86,7 @@ pub struct CoreOutput {
 /// and syncs the segment. The sequence is safe to retry after a failed sync, because the whole
 /// block is rewritten.
 #[derive(Debug)]
-pub struct BlockWrite {
+pub(crate) struct BlockWrite {
     /// The start LSN of the segment.
     pub start_lsn: u64,
     /// The spare that must be renamed to the segment first.
@@ -99,7 +99,7 @@ pub struct BlockWrite {
 
 /// The requests and entries that a write has made durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FlushResult {
+pub(crate) struct FlushResult {
     /// The sequence number up to which all requests are durable.
     pub sequence: Option<u64>,
     /// The last durable entry.
@@ -120,7 +120,7 @@ impl FlushResult {
 
 /// The state at the end of the log, from which writing continues.
 #[derive(Clone, Copy, Debug)]
-pub struct LogTail {
+pub(crate) struct LogTail {
     /// The LSN of the next block.
     pub position: u64,
     /// The LSN at which the last segment ends.
@@ -144,7 +144,7 @@ pub struct LogTail {
 
 /// The state machine of the log.
 #[derive(Debug)]
-pub struct WalCore {
+pub(crate) struct WalCore {
     config: Config,
     identity: WalIdentity,
     seed: u32,
@@ -191,7 +191,7 @@ struct BlockPlan {
 impl WalCore {
     /// Creates the state machine for a log that was just opened.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         config: Config,
         identity: WalIdentity,
         start: LogTail,
@@ -232,7 +232,7 @@ impl WalCore {
     /// Once the budget allows no more files, all space that appends cannot use counts as used. The
     /// log thus comes under pressure, which triggers a purge, before appends run out of space.
     #[must_use]
-    pub fn used_bytes(&self, needed_from: u64) -> u64 {
+    pub(crate) fn used_bytes(&self, needed_from: u64) -> u64 {
         let needed = self.tail.position.saturating_sub(needed_from.max(self.files.start_lsn()));
         let left =
             self.files.append_bytes_remaining(self.tail.end - self.tail.position, &self.config);
@@ -242,38 +242,38 @@ impl WalCore {
 
     /// Returns the LSN at which the last block ends.
     #[must_use]
-    pub fn end_lsn(&self) -> u64 {
+    pub(crate) fn end_lsn(&self) -> u64 {
         self.end_lsn
     }
 
     /// Returns whether the last spare or the last write found the disk full.
     #[must_use]
-    pub fn is_disk_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         self.retry.is_some() || self.files.is_disk_full()
     }
 
     /// Returns whether the disk is full, or no new file has been created since it was.
     #[must_use]
-    pub fn lacks_space(&self) -> bool {
+    pub(crate) fn lacks_space(&self) -> bool {
         self.is_disk_full() || self.files.probe_at().is_some()
     }
 
     /// Returns whether the last [`CoreInput::ReleaseSpace`] freed space, or `None` while it is in
     /// progress.
     #[must_use]
-    pub fn has_released_space(&self) -> Option<bool> {
+    pub(crate) fn has_released_space(&self) -> Option<bool> {
         self.files.has_released_space()
     }
 
     /// Returns the free space in the existing files.
     #[must_use]
-    pub fn space(&self) -> AvailableSpace {
+    pub(crate) fn space(&self) -> AvailableSpace {
         self.files.space(self.tail.end - self.tail.position, &self.config)
     }
 
     /// Returns how the spare that is being created should be filled.
     #[must_use]
-    pub fn fill_mode(&self) -> FillMode {
+    pub(crate) fn fill_mode(&self) -> FillMode {
         // After the disk was full, appends are refused until a new spare is complete.
         if self.is_disk_full() {
             FillMode::Urgent
@@ -299,7 +299,7 @@ impl WalCore {
     }
 
     /// Processes one event and returns the resulting actions. `now` is the time since the open.
-    pub fn step(&mut self, input: CoreInput, now: Duration) -> CoreOutput {
+    pub(crate) fn step(&mut self, input: CoreInput, now: Duration) -> CoreOutput {
         let mut output = CoreOutput::default();
         match input {
             CoreInput::Queue(items) => items.into_iter().for_each(|item| self.enqueue(item)),

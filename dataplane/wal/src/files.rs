@@ -26,7 +26,7 @@ const STARTUP_DIVISOR: u64 = 4 * RESERVE_DIVISOR;
 
 /// An active segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Segment {
+pub(crate) struct Segment {
     /// The LSN of the segment's first byte.
     pub start_lsn: u64,
     /// The index of the first entry in the segment's first block, if any.
@@ -35,7 +35,7 @@ pub struct Segment {
 
 /// A background file operation. The driver reports its result with the same number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FileOperation {
+pub(crate) struct FileOperation {
     /// Identifies the operation, and the spare that it creates or removes.
     pub number: u64,
     pub kind: FileOperationKind,
@@ -43,7 +43,7 @@ pub struct FileOperation {
 
 /// The kinds of file operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FileOperationKind {
+pub(crate) enum FileOperationKind {
     /// Creates a spare that reads as zeros; see [`FillMode`].
     Fill,
     /// Turns the segment that starts at this LSN into a spare.
@@ -56,7 +56,7 @@ pub enum FileOperationKind {
 
 /// How a new spare is filled. The mode can change while it is being filled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum FillMode {
+pub(crate) enum FillMode {
     /// Zeros are written in small pieces with pauses, so that appends hardly notice.
     #[default]
     Throttled,
@@ -69,7 +69,7 @@ pub enum FillMode {
 
 /// The result of a file operation.
 #[derive(Debug)]
-pub enum FileOperationResult {
+pub(crate) enum FileOperationResult {
     /// The operation succeeded, and any spare that it created is ready.
     Ready,
     /// The disk is full.
@@ -81,7 +81,7 @@ pub enum FileOperationResult {
 impl FileOperationKind {
     /// Returns the segment that this operation retires, if any.
     #[must_use]
-    pub fn segment(self) -> Option<u64> {
+    pub(crate) fn segment(self) -> Option<u64> {
         match self {
             Self::Fill | Self::Discard => None,
             Self::Recycle(start_lsn) | Self::Remove(start_lsn) => Some(start_lsn),
@@ -98,7 +98,7 @@ struct SpareSegment {
 
 /// The files of the log. At most one file operation is in progress at a time.
 #[derive(Debug)]
-pub struct SegmentFiles {
+pub(crate) struct SegmentFiles {
     /// The active segments, oldest first.
     segments: VecDeque<Segment>,
     /// The purged segments that have not been recycled or removed yet, oldest first.
@@ -135,7 +135,7 @@ pub struct SegmentFiles {
 impl SegmentFiles {
     /// Creates the file set that recovery found. `segments` must be non-empty and oldest first.
     #[must_use]
-    pub fn new(segments: impl IntoIterator<Item = Segment>, spares: &[u64]) -> Self {
+    pub(crate) fn new(segments: impl IntoIterator<Item = Segment>, spares: &[u64]) -> Self {
         Self {
             segments: segments.into_iter().collect(),
             purged_segments: VecDeque::new(),

@@ -35,10 +35,10 @@ use pyramid_protocol::checksum::{crc32c, crc32c_append};
 use crate::types::{LogEntry, PurgeMark, Vote, WalIdentity};
 
 /// The length of a frame header in bytes.
-pub const HEADER_LEN: usize = 32;
+pub(crate) const HEADER_LEN: usize = 32;
 
 /// The alignment of frames in bytes.
-pub const ALIGN: usize = 8;
+pub(crate) const ALIGN: usize = 8;
 
 /// Encodes "none" in an index or in the node id of a vote.
 const NONE: u64 = u64::MAX;
@@ -56,7 +56,7 @@ const IDLE: u8 = 7;
 
 /// An entry or mark in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Frame {
+pub(crate) enum Frame {
     /// A Raft entry.
     Entry(LogEntry),
     /// A new vote.
@@ -75,7 +75,7 @@ pub enum Frame {
 
 /// The first frame of a segment. It repeats all state that is needed to delete earlier segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SegmentHead {
+pub(crate) struct SegmentHead {
     /// The replica that owns the log.
     pub identity: WalIdentity,
     /// The last vote before this frame.
@@ -93,7 +93,7 @@ pub struct SegmentHead {
 
 /// The reason why a frame cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DecodeError {
+pub(crate) enum DecodeError {
     /// The input ends in the middle of the frame.
     Incomplete,
     /// The checksum does not match.
@@ -108,7 +108,7 @@ pub enum DecodeError {
 impl Frame {
     /// Returns the encoded length of the frame, including padding.
     #[must_use]
-    pub fn encoded_len(&self) -> usize {
+    pub(crate) fn encoded_len(&self) -> usize {
         let payload_len = match self {
             Self::Entry(entry) => entry.payload.len(),
             Self::Vote(_) | Self::Purged(_) => 24,
@@ -124,7 +124,7 @@ impl Frame {
     /// # Panics
     ///
     /// Panics if the payload is 4 GiB or larger.
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut mark = Vec::new();
         let (kind, ()) = match self {
             Self::Entry(_) => (ENTRY, ()),
@@ -160,7 +160,7 @@ impl Frame {
     /// # Errors
     ///
     /// Fails if the frame is incomplete, damaged or unknown. `bytes` must not be used afterwards.
-    pub fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
         let header = bytes.get(..HEADER_LEN).ok_or(DecodeError::Incomplete)?;
         let mut fields = header;
         let kind = fields.try_get_u8().map_err(|_| DecodeError::Incomplete)?;
@@ -208,7 +208,7 @@ impl Frame {
 
 impl SegmentHead {
     /// The encoded length in bytes.
-    pub const LEN: usize = 136;
+    pub(crate) const LEN: usize = 136;
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_slice(&self.identity.wal_id);

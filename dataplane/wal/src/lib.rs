@@ -14,13 +14,13 @@
 //! ```
 //!
 //! The log sequence number (LSN) is the byte position in the unbounded log. Segments contain
-//! [`block`]s, and blocks contain [`frame`]s. All integers are little endian.
+//! `block`s, and blocks contain `frame`s. All integers are little endian.
 //!
-//! - [`core`] is a state machine without I/O that decides what to write.
-//! - [`files`] decides when segments are created, recycled and removed.
-//! - [`driver`] performs the I/O, on a thread or as a task.
-//! - [`recovery`] scans and validates the log at startup.
-//! - [`log`] tracks the readable entries, with a cache and a sparse index.
+//! - `core` is a state machine without I/O that decides what to write.
+//! - `files` decides when segments are created, recycled and removed.
+//! - `driver` performs the I/O, on a thread or as a task.
+//! - `recovery` scans and validates the log at startup.
+//! - `log` tracks the readable entries, with a cache and a sparse index.
 //! - [`disk`] is the file system, or a simulation of it that can lose power.
 //!
 //! A purge is recorded as a mark in the log. Once the mark is flushed, the segments before the
