@@ -309,7 +309,7 @@ async fn expired_location_is_refreshed() {
         }
     }
     assert_eq!(taken, all);
-    assert_eq!(writer.inspect(|state| state.reads), 2, "expected exactly one immediate retry");
+    assert_eq!(writer.inspect(|state| state.reads), 3, "one retry, and one call for live records");
 }
 
 #[tokio::test(start_paused = true)]
