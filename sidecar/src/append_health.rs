@@ -61,7 +61,10 @@ impl AppendProblem {
 
     fn message(&self) -> String {
         let cause = self.cause.as_deref().unwrap_or("the Writer has not responded");
-        format!("appends to {} are failing: {cause}", self.stream.escape_debug())
+        match self.stream.as_str() {
+            "" => format!("appends are failing: {cause}"),
+            stream => format!("appends to {} are failing: {cause}", stream.escape_debug()),
+        }
     }
 }
 
@@ -75,7 +78,7 @@ impl AppendHealth {
         Box::new(TrackedAppend { health: self.clone(), id })
     }
 
-    /// Records an append that the pusher has refused itself.
+    /// Records an append that the pusher has refused itself. `stream` is empty if it is unknown.
     pub(crate) fn record_refusal(&self, stream: &str, refusal: &Refusal) {
         self.track(stream).on_result(&Err(refusal.clone()));
     }
@@ -141,7 +144,11 @@ impl AppendObserver for TrackedAppend {
                 self.health.record_failure(append);
             }
             Ok(_) | Err(_) => {
-                self.health.appends.lock().failed.retain(|it| it.stream != append.stream);
+                self.health
+                    .appends
+                    .lock()
+                    .failed
+                    .retain(|it| !it.stream.is_empty() && it.stream != append.stream);
             }
         }
     }

@@ -56,19 +56,12 @@ pub(crate) struct PushStatus {
     version: u64,
 }
 
-impl PushStatus {
-    /// Returns the time without progress if the stream is stalled, and has no error to report.
-    fn stalled_for(&self) -> Option<Duration> {
-        let busy_for = self.busy_since?.elapsed();
-        (busy_for >= STALL_TIME && self.state != PushState::Retrying).then_some(busy_for)
-    }
-}
-
 /// What a stream's worker is waiting for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum WaitCause {
     #[default]
     Writer,
+    Memory,
     PushSlot,
     Application,
 }
@@ -77,6 +70,7 @@ impl WaitCause {
     fn stall_message(self) -> &'static str {
         match self {
             Self::Writer => "no progress: waiting for the Writer or the object store",
+            Self::Memory => "no progress: waiting for memory that other streams use",
             Self::PushSlot => "no progress: waiting for slow pushes of other streams",
             Self::Application => "no progress: waiting for the application to respond to a push",
         }
@@ -158,6 +152,11 @@ impl StatusBoard {
             matches!(status.state, PushState::Asking | PushState::Pushing | PushState::Retrying);
         let busy_since = before.busy_since.filter(|_| status.accepted == before.accepted);
         status.busy_since = is_busy.then(|| busy_since.unwrap_or_else(Instant::now));
+        if status.accepted != before.accepted
+            && let Some(link) = self.0.links.get(&key.subscription)
+        {
+            *link.progress_at.lock() = Some(Instant::now());
+        }
         if *status == before {
             return false;
         }
@@ -190,13 +189,25 @@ impl StatusBoard {
         }
     }
 
+    /// Returns the time without progress if the stream is stalled, and has no error to report. A
+    /// stream that waits for its turn is not stalled while others of its subscription progress.
+    fn stalled_for(&self, key: &SubscribedStream, status: &PushStatus) -> Option<Duration> {
+        let mut since = status.busy_since.filter(|_| status.state != PushState::Retrying)?;
+        if matches!(status.wait, WaitCause::Memory | WaitCause::PushSlot)
+            && let Some(progress_at) = *self.0.links.get(&key.subscription)?.progress_at.lock()
+        {
+            since = since.max(progress_at);
+        }
+        Some(since.elapsed()).filter(|stalled_for| *stalled_for >= STALL_TIME)
+    }
+
     /// Returns one stalled stream for each subscription and cause.
     fn stalls(&self) -> BTreeMap<(Arc<str>, &'static str), StreamName> {
         self.0
             .statuses
             .lock()
             .iter()
-            .filter(|(_, status)| status.stalled_for().is_some())
+            .filter(|(key, status)| self.stalled_for(key, status).is_some())
             .map(|(key, status)| {
                 ((Arc::clone(&key.subscription), status.wait.stall_message()), key.stream.clone())
             })
@@ -220,7 +231,7 @@ impl StatusBoard {
         let reports = statuses
             .iter()
             .filter(|(key, status)| &*key.subscription == subscription && status.version > version)
-            .map(|(key, status)| report(key, status))
+            .map(|(key, status)| report(key, status, self.stalled_for(key, status)))
             .collect();
         (reports, *self.0.version.borrow())
     }
@@ -248,7 +259,7 @@ impl StatusBoard {
             .iter()
             .map(|(key, status)| pb::StreamStatus {
                 subscription: key.subscription.to_string(),
-                report: Some(report(key, status)),
+                report: Some(report(key, status, self.stalled_for(key, status))),
                 stream_next_offset: status.stream_next.get(),
             })
             .collect()
@@ -370,6 +381,8 @@ struct AttachmentState {
     applied_sequence: AtomicU64,
     was_assigned: AtomicBool,
     report_requests: Notify,
+    /// When the position of one of its streams last changed.
+    progress_at: Mutex<Option<Instant>>,
 }
 
 /// A snapshot of a subscription's attachment state.
@@ -397,7 +410,11 @@ impl Drop for AttachGuard {
     }
 }
 
-fn report(key: &SubscribedStream, status: &PushStatus) -> pb::StreamReport {
+fn report(
+    key: &SubscribedStream,
+    status: &PushStatus,
+    stalled_for: Option<Duration>,
+) -> pb::StreamReport {
     let retrying = status.retrying_since.map(|since| since.elapsed());
     let report = pb::StreamReport {
         stream: key.stream.to_string(),
@@ -409,7 +426,7 @@ fn report(key: &SubscribedStream, status: &PushStatus) -> pb::StreamReport {
         unaccepted_time_ms: status.accepted.map_or(0, |_| status.unaccepted_time_ms),
         parked_in_a_row: status.accepted.map_or(0, |_| status.parked_in_a_row),
     };
-    let Some(stalled_for) = status.stalled_for() else { return report };
+    let Some(stalled_for) = stalled_for else { return report };
     pb::StreamReport {
         state: PushState::Retrying.into(),
         message: status.wait.stall_message().to_owned(),
@@ -467,6 +484,28 @@ mod tests {
             assert_eq!(board.all().remove(0).report.unwrap().state(), expected, "{state:?}");
             assert_eq!(board.stalls().len(), usize::from(state != expected), "{state:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_a_turn_is_no_stall_while_others_progress() {
+        let subscription: Arc<str> = "s".into();
+        let board = StatusBoard::new([Arc::clone(&subscription)]);
+        let [waiting, busy] = ["a", "b"].map(|name| SubscribedStream {
+            subscription: Arc::clone(&subscription),
+            stream: name.parse().unwrap(),
+        });
+        board.update(&waiting, |status| status.state = PushState::Pushing);
+        tokio::time::advance(STALL_TIME).await;
+        let accepted = pb::Position { stream_id: 1, epoch: 1, offset: 1 }.try_into().ok();
+        board.update(&busy, |status| status.accepted = accepted);
+        for (wait, stalls) in
+            [(WaitCause::Writer, 1), (WaitCause::PushSlot, 0), (WaitCause::Memory, 0)]
+        {
+            board.set_wait(&waiting, wait);
+            assert_eq!(board.stalls().len(), stalls, "{wait:?}");
+        }
+        tokio::time::advance(STALL_TIME).await;
+        assert_eq!(board.stalls().len(), 1);
     }
 
     #[test]

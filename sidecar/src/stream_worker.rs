@@ -42,6 +42,9 @@ const FAILURES_WITH_READ_AHEAD_MAX: u32 = 3;
 /// The read-ahead buffer is also released before a backoff that is longer than this.
 const WAIT_WITH_READ_AHEAD_MAX: Duration = Duration::from_secs(1);
 
+/// The interval at which a stream that is behind updates the reason why it has no records.
+const WAIT_CAUSE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The state that the workers of a subscription share.
 #[derive(Clone, Debug)]
 pub(crate) struct WorkerContext {
@@ -343,7 +346,14 @@ impl StreamWorker {
             None => self.report_progress(PushState::Pushing),
             Some(message) => self.report_retrying(&format!("retrying read: {message}"), None),
         }
-        self.wait_for_event().await
+        if is_at_end {
+            return self.wait_for_event().await;
+        }
+        if self.shared.read_context.budget.is_wanted() {
+            self.shared.board.set_wait(&self.key, WaitCause::Memory);
+        }
+        // The cause can change without an event.
+        timeout(WAIT_CAUSE_INTERVAL, self.wait_for_event()).await.unwrap_or(Ok(()))
     }
 
     /// Sends one push, reads ahead while waiting, and handles the response.

@@ -413,7 +413,7 @@ fn start_call(
     writer: &ReplicaHandle,
     requests: RequestStream,
 ) -> impl Stream<Item = Result<pb::AppendResponse, Status>> + use<> {
-    let mut calls = writer.grpc_client();
+    let mut calls = writer.append_client();
     async move { calls.append(requests).await }
         .map_ok(tonic::Response::into_inner)
         .try_flatten_stream()

@@ -197,6 +197,11 @@ impl ReplicaHandle {
         self.replica.grpc_client.clone()
     }
 
+    /// Returns the gRPC client for appends, which have a connection of their own.
+    pub(crate) fn append_client(&self) -> WriterClient<Channel> {
+        self.replica.append_client.clone()
+    }
+
     /// Returns the gRPC client for reads, which have a connection of their own.
     pub(crate) fn read_client(&self) -> WriterClient<Channel> {
         self.replica.read_client.clone()

@@ -51,8 +51,9 @@ const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(crate) struct Replica {
     pub(crate) address: String,
+    /// The connection for calls without records, which therefore never wait behind any.
     pub(crate) grpc_client: WriterClient<Channel>,
-    /// The connection for reads. Other calls never wait for its buffers or its limit on calls.
+    pub(crate) append_client: WriterClient<Channel>,
     pub(crate) read_client: WriterClient<Channel>,
     /// Cancels the open calls to this replica. Each call holds a receiver.
     cancel_calls: watch::Sender<()>,
@@ -80,6 +81,7 @@ impl Replica {
         Some(Arc::new(Self {
             address: address.to_owned(),
             grpc_client: client()?,
+            append_client: client()?,
             read_client: client()?,
             cancel_calls: watch::Sender::new(()),
             probe: Mutex::default(),

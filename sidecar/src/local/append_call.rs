@@ -94,7 +94,9 @@ impl AppendCall {
             };
             let (Ok(slot), true) = (slot, has_data.map_err(Refusal::from)?) else { return Ok(()) };
             let received = self.settle_during(upload.receive_message()).await;
-            let (message, share) = received.map_err(Refusal::from)?;
+            let (message, share) = received.map_err(Refusal::from).inspect_err(|refusal| {
+                self.sessions.service.board.appends().record_refusal("", refusal);
+            })?;
             let request = pb::AppendRequest::decode(message).map_err(|error| {
                 invalid_argument(&format!("the request cannot be decoded: {error}"))
             })?;
