@@ -22,7 +22,7 @@ include e2e/release/release.mk
 
 .DEFAULT_GOAL := help
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
-	examples examples-all generate test test-crates test-servers sim torture fuzz canaries \
+	examples examples-all generate test test-crates test-servers test-cli test-processes sim torture fuzz canaries \
 	monitoring-test stores-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
 	bench bench-failover bench-history bench-soak bench-operator
 
@@ -142,8 +142,7 @@ TEST := $(CARGO) test --workspace --locked --no-fail-fast
 test: build examples generate api-tools ## run every suite that needs no cluster
 	code=0; \
 	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync test-crates test-servers || code=1; \
-	$(TEST) --test command -- --test-threads=4 || code=1; \
-	$(TEST) --test process -- --test-threads=3 || code=1; \
+	$(MAKE) --no-print-directory --keep-going --jobs=1 test-cli test-processes || code=1; \
 	exit $$code
 
 test-crates:
@@ -153,6 +152,12 @@ test-crates:
 
 test-servers:
 	$(TEST) --test api --test s3 -- --test-threads=6
+
+test-cli:
+	$(TEST) --test command -- --test-threads=4
+
+test-processes:
+	$(TEST) --test process -- --test-threads=3
 
 # With SEEDS=1 the logs of all components are printed, and the long idle simulations are skipped.
 # Each seed runs with one replica and with several, unless REPLICAS is 1, 3 or 5.

@@ -7,11 +7,12 @@ root=$(cd "$(dirname "$0")/.." && pwd)
 
 # The fingerprint covers the arguments, the settings, the size and time of the binaries, and the
 # content of the files that a test may read. Only the repository tests read all Rust sources and
-# Markdown pages. Another test reads only the pages whose relative paths are in its binary.
+# the documentation. Another test reads only the pages whose relative paths are in its binary.
 state() {
     printf '%s\n' "$@"
     env | grep '^PYRAMID_' | sort || true
-    local file unread=(! -name '*.rs' ! -name '*.md')
+    local file unread=(! -name '*.rs' ! -path "$root/docs/*.md" ! -path "$root/README.md"
+        ! -path "$root/CONTRIBUTING.md")
     [[ ${program##*/} != repo-* ]] || unread=(-name '*')
     for file in "$program" "${program%/*/*}/${CARGO_PKG_NAME:-}"; do
         # The second form is that of macOS and the BSDs.
@@ -21,7 +22,7 @@ state() {
         cksum "$root/${file#../}"
     done
     find "$root" \( -name .git -o -name .tools -o -name .pyramid -o -name .cluster -o -name target \
-        -o -name node_modules \) -prune -o -type f "${unread[@]}" -exec cksum {} + | sort
+        -o -name node_modules \) -prune -o -type l -print -o -type f "${unread[@]}" -exec cksum {} + | sort
 }
 
 # The fingerprint is taken before the run, so changes during the run are tested next time.

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use self::grpc::GrpcClient;
 use self::http::HttpClient;
-use crate::push_size::{InFlightBytes, RequestLimit, records_that_fit};
+use crate::push_size::{RequestLimit, records_that_fit};
 
 /// The default size limit of a push over HTTP, before it is converted to JSON.
 const HTTP_PUSH_BYTES: usize = 1 << 20;
@@ -147,7 +147,6 @@ pub struct ApplicationClient {
     transport: Transport,
     target: Arc<Target>,
     disconnects: watch::Receiver<u64>,
-    in_flight: InFlightBytes,
     request_limit: Arc<Mutex<RequestLimit>>,
     /// The only permit for a trial of the request limit.
     trial: Arc<Semaphore>,
@@ -182,15 +181,10 @@ impl ApplicationClient {
             Some(_) => Transport::Http(Box::new(HttpClient::new(connect, target, counter)?)),
             None => Transport::Grpc(GrpcClient::new(connect, &target.address, counter)?),
         };
-        let (target, in_flight) = (Arc::new(target.clone()), InFlightBytes::default());
+        let target = Arc::new(target.clone());
         let request_limit = Arc::new(Mutex::new(RequestLimit::new()));
         let trial = Arc::new(Semaphore::new(1));
-        Ok(Self { transport, target, disconnects, in_flight, request_limit, trial })
-    }
-
-    /// Makes the pushes count against a limit that is shared with other applications.
-    pub(crate) fn with_shared_limit(self, in_flight: InFlightBytes) -> Self {
-        Self { in_flight, ..self }
+        Ok(Self { transport, target, disconnects, request_limit, trial })
     }
 
     /// Returns a counter of lost connections. After each loss, the application may be a new process
@@ -211,7 +205,7 @@ impl ApplicationClient {
     pub(crate) fn push_bytes_max(&self) -> usize {
         let default = self.target.http_path.as_ref().map_or(PUSH_BYTES_MAX, |_| HTTP_PUSH_BYTES);
         let configured = self.target.limits.push_bytes_max.and_then(|it| it.try_into().ok());
-        configured.unwrap_or(default).min(self.in_flight.push_bytes_max())
+        configured.unwrap_or(default)
     }
 
     /// Sends one push.
@@ -289,7 +283,6 @@ impl ApplicationClient {
         push: EncodedPush<'_>,
         deadline: Duration,
     ) -> Result<pb::PushResponse, Error> {
-        let _sent = self.in_flight.send(push.len());
         let result = match push {
             EncodedPush::Grpc(client, request) => timeout(deadline, client.push(request)).await,
             EncodedPush::Http(client, body) => timeout(deadline, client.push(body)).await,

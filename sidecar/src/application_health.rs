@@ -7,6 +7,7 @@
 //! and changes nothing.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::application::{self, ApplicationClient};
 use crate::attachment::ReceivedAssignment;
+use crate::metrics::Metrics;
 use crate::settings::StreamSettings;
 
 /// An application is down after an outage of this length.
@@ -32,7 +34,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// An older response proves nothing, because the application may hang.
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(10);
 
-type PushResult = Result<pb::PushResponse, application::Error>;
+type SendResult = Result<pb::PushResponse, application::Error>;
 
 /// The current run of responses or of failures.
 #[derive(Clone, Copy, Debug)]
@@ -77,14 +79,18 @@ impl History {
 /// Tracks the health of one subscription's application. Clones are cheap.
 #[derive(Clone, Debug)]
 pub(crate) struct HealthMonitor {
+    subscription: Arc<str>,
     history: Arc<Mutex<Option<History>>>,
+    /// Whether the current outage has been logged.
+    is_logged: Arc<AtomicBool>,
+    metrics: Metrics,
     /// Cancelled when pushes stop.
     stop: CancellationToken,
 }
 
 impl HealthMonitor {
-    pub(crate) fn new(stop: CancellationToken) -> Self {
-        Self { history: Arc::default(), stop }
+    pub(crate) fn new(subscription: Arc<str>, metrics: Metrics, stop: CancellationToken) -> Self {
+        Self { subscription, history: Arc::default(), is_logged: Arc::default(), metrics, stop }
     }
 
     /// Returns the health to report. A pusher that is stopping must not attract streams.
@@ -94,15 +100,30 @@ impl HealthMonitor {
     }
 
     /// Records the result of a stream's push, unless it may be caused by the records.
-    pub(crate) fn record_push(&self, result: &PushResult) {
+    pub(crate) fn record_push(&self, result: &SendResult) {
         if is_ready(result) || matches!(result, Err(application::Error::Unreachable { .. })) {
             self.record(result);
         }
     }
 
-    fn record(&self, result: &PushResult) {
-        let mut history = self.history.lock();
-        *history = Some(History::after(*history, is_ready(result), Instant::now()));
+    fn record(&self, result: &SendResult) {
+        let health = {
+            let (mut history, now) = (self.history.lock(), Instant::now());
+            let after = History::after(*history, is_ready(result), now);
+            history.insert(after).health(now)
+        };
+        let subscription = &*self.subscription;
+        if health == ApplicationHealth::Down && !self.is_logged.swap(true, Ordering::Relaxed) {
+            let cause =
+                result.as_ref().map_or_else(ToString::to_string, |_| "it is not ready".into());
+            tracing::warn!(
+                subscription,
+                "the application is down, so other Pods get its streams: {cause}"
+            );
+        }
+        if health == ApplicationHealth::Healthy && self.is_logged.swap(false, Ordering::Relaxed) {
+            tracing::info!(subscription, "the application is healthy again");
+        }
     }
 
     /// Probes the application whenever that is due, until pushes stop. A probe takes no push slot,
@@ -110,7 +131,6 @@ impl HealthMonitor {
     pub(crate) async fn run(
         self,
         application: ApplicationClient,
-        subscription: Arc<str>,
         mut assigned: watch::Receiver<Option<ReceivedAssignment>>,
         default_timeout: Duration,
     ) {
@@ -118,10 +138,9 @@ impl HealthMonitor {
             // The streams take turns, so that a fault of one does not fail every probe.
             let mut turn = 0;
             loop {
-                let next = assigned
-                    .borrow_and_update()
-                    .as_ref()
-                    .and_then(|it| probe(&subscription, &it.assignment, turn, default_timeout));
+                let next = assigned.borrow_and_update().as_ref().and_then(|it| {
+                    probe(&self.subscription, &it.assignment, turn, default_timeout)
+                });
                 let Some((request, timeout)) = next else {
                     *self.history.lock() = None;
                     if assigned.changed().await.is_err() {
@@ -131,7 +150,11 @@ impl HealthMonitor {
                 };
                 let is_due = self.history.lock().is_none_or(|it| it.needs_probe(Instant::now()));
                 if is_due {
-                    self.record(&application.push(request, timeout).await);
+                    let result = application.push(request, timeout).await;
+                    if let Err(error) = &result {
+                        self.metrics.push_failures.inc(error.into());
+                    }
+                    self.record(&result);
                     turn += 1;
                 }
                 sleep(PROBE_INTERVAL).await;
@@ -142,7 +165,7 @@ impl HealthMonitor {
 }
 
 /// Returns whether the application has responded with anything but `NotReady`.
-fn is_ready(result: &PushResult) -> bool {
+fn is_ready(result: &SendResult) -> bool {
     let response = result.as_ref().ok().and_then(|response| response.result.as_ref());
     response.is_some_and(|it| !matches!(it, push_response::Result::NotReady(_)))
 }

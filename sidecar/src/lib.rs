@@ -32,6 +32,7 @@ pub mod fuzz;
 pub mod graceful_stop;
 mod halt_message;
 pub mod health;
+mod in_flight;
 mod lease;
 mod local;
 mod metrics;

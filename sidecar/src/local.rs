@@ -9,6 +9,7 @@ mod grpc_read;
 pub(crate) mod http;
 mod limits;
 mod pool;
+mod queue;
 pub(crate) mod read;
 mod upload;
 

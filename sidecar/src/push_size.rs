@@ -1,18 +1,14 @@
 //! Adaptive push sizing: [`PushSize`] limits the records and time of a stream's next push,
-//! [`RequestLimit`] the bytes of each push to an application, and [`InFlightBytes`] the bytes of all
-//! pushes together.
+//! and [`RequestLimit`] the bytes of each push to an application.
 //!
 //! The size starts small and doubles with each accepted push, like TCP's slow start. A failed push
 //! is never repeated unchanged: the next one has half as many records, down to one. An application
 //! that is too slow for large pushes therefore makes progress, and the records before a poison
 //! record are accepted. `NotReady` is unrelated to the records and leaves the size unchanged.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pyramid_protocol::Offset;
-use pyramid_protocol::limits::PUSH_BYTES_MAX;
 use tokio::time::Instant;
 
 /// The record limit of a stream's first push. An application that needs 100 ms per record accepts
@@ -256,48 +252,6 @@ pub(crate) fn records_that_fit(records: u64, bytes: usize, bytes_max: usize) -> 
     (fitting * 7 / 8).max(1)
 }
 
-/// The limit on the total size of in-flight pushes. Each push may exceed it by one record.
-pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
-/// The smallest size limit. Smaller pushes are hardly worth a round trip.
-const PUSH_BYTES_MIN: usize = 64 << 10;
-
-/// Tracks the total size of in-flight pushes, each of which is copied while it is being sent.
-///
-/// No push ever waits for another one. An application that hangs on a large push only makes the
-/// following pushes smaller.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct InFlightBytes(Arc<AtomicUsize>);
-
-/// Accounts for one in-flight push until it is dropped.
-#[derive(Debug)]
-pub(crate) struct InFlightGuard {
-    in_flight: InFlightBytes,
-    bytes: usize,
-}
-
-impl InFlightBytes {
-    /// Returns the size limit for the next push.
-    pub(crate) fn push_bytes_max(&self) -> usize {
-        push_bytes_max(self.0.load(Ordering::Relaxed))
-    }
-
-    pub(crate) fn send(&self, bytes: usize) -> InFlightGuard {
-        self.0.fetch_add(bytes, Ordering::Relaxed);
-        InFlightGuard { in_flight: self.clone(), bytes }
-    }
-}
-
-impl Drop for InFlightGuard {
-    fn drop(&mut self) {
-        self.in_flight.0.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-/// Returns a quarter of the remaining capacity.
-fn push_bytes_max(in_flight: usize) -> usize {
-    (IN_FLIGHT_BYTES_MAX.saturating_sub(in_flight) / 4).clamp(PUSH_BYTES_MIN, PUSH_BYTES_MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -536,34 +490,6 @@ mod tests {
         let mut size = PushSize::new();
         size.record_failure(0, true);
         assert_eq!(size, PushSize::new());
-    }
-
-    #[test]
-    fn pushes_shrink_before_exceeding_the_limit() {
-        let in_flight = InFlightBytes::default();
-        assert_eq!(in_flight.push_bytes_max(), PUSH_BYTES_MAX);
-        let mut sent = Vec::new();
-        let mut bytes = 0;
-        while in_flight.push_bytes_max() > PUSH_BYTES_MIN {
-            bytes += in_flight.push_bytes_max();
-            sent.push(in_flight.send(in_flight.push_bytes_max()));
-        }
-        assert!(sent.len() > 5 && bytes <= IN_FLIGHT_BYTES_MAX, "{} with {bytes}", sent.len());
-        sent.clear();
-        assert_eq!(in_flight.push_bytes_max(), PUSH_BYTES_MAX);
-    }
-
-    #[test]
-    fn push_size_limit_is_clamped() {
-        assert_eq!(push_bytes_max(IN_FLIGHT_BYTES_MAX - 4 * PUSH_BYTES_MAX), PUSH_BYTES_MAX);
-        assert_eq!(
-            push_bytes_max(IN_FLIGHT_BYTES_MAX - 4 * PUSH_BYTES_MAX + 4),
-            PUSH_BYTES_MAX - 1
-        );
-        for in_flight in [IN_FLIGHT_BYTES_MAX - 4 * PUSH_BYTES_MIN, IN_FLIGHT_BYTES_MAX, usize::MAX]
-        {
-            assert_eq!(push_bytes_max(in_flight), PUSH_BYTES_MIN);
-        }
     }
 
     #[test]

@@ -24,10 +24,10 @@ use crate::config::{Config, Timing};
 use crate::error::Error;
 use crate::graceful_stop::GracefulStop;
 use crate::health::{HealthSampler, Readiness};
+use crate::in_flight::{IN_FLIGHT_BYTES_MAX, InFlightMemory};
 use crate::local;
 use crate::local::read::{READS_BYTES_MAX, ReadResources};
 use crate::metrics::Metrics;
-use crate::push_size::{IN_FLIGHT_BYTES_MAX, InFlightBytes};
 use crate::routes::{DeliveryRoute, Routes, Upstream};
 use crate::status::StatusBoard;
 use crate::subscription::SubscriptionTask;
@@ -266,7 +266,7 @@ pub(crate) async fn serve(
     watching.spawn(board.clone().log_stalls());
     let budget = ByteBudget::new(saturating_u32(READ_AHEAD_BYTES));
     let memory = partition_factory(&budget, subscriptions.len());
-    let in_flight = InFlightBytes::default();
+    let in_flight = InFlightMemory::factory(subscriptions.len());
     for name in subscriptions {
         let task = SubscriptionTask {
             name,
@@ -280,7 +280,7 @@ pub(crate) async fn serve(
             memory: memory(),
             push_slots: Arc::new(Semaphore::new(pushes_max)),
             retry_slots: Arc::new(Semaphore::new(pushes_max.div_ceil(2))),
-            in_flight: in_flight.clone(),
+            in_flight: in_flight(),
             timing,
             graceful_stop: graceful_stop.clone(),
         };

@@ -88,13 +88,6 @@ impl PushContent {
     }
 }
 
-/// Returns the first record of an encoded batch, or `None` if it was corrupted in memory.
-pub(crate) fn first_record(batch: Bytes) -> Option<pb::Record> {
-    let batch = Batch::decode(batch).ok()?;
-    batch.verify().ok()?;
-    Some(batch.iter().next()?.ok()?.1)
-}
-
 /// The resources that the streams of a subscription share for reading.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadContext {
@@ -127,18 +120,22 @@ impl StreamSource {
         }
     }
 
-    /// Reads the next item into the buffer if it has capacity. Otherwise it closes the reader once
-    /// another stream needs to open a chunk. This method is cancel safe.
+    /// Reads the next item into the buffer if it has capacity. If the stream has records to push
+    /// and has not read for a while, it closes the reader once another stream needs to open a chunk.
+    /// This method is cancel safe.
     pub(crate) async fn read_ahead(&mut self) {
-        if self.can_read_more() {
-            return self.fill().await;
+        let (budget, stalls_at) = (self.context.budget.clone(), self.read_at + STALL_TIMEOUT);
+        let may_close = self.reader.is_some() && !self.buffered.is_empty();
+        let contended = async {
+            sleep_until(stalls_at).await;
+            budget.wait_for_chunk_contention().await;
+        };
+        tokio::select! {
+            biased;
+            () = self.fill(), if self.can_read_more() => {}
+            () = contended, if may_close => (self.reader, self.is_live) = (None, false),
+            () = std::future::pending() => {}
         }
-        if self.reader.is_none() {
-            return std::future::pending().await;
-        }
-        sleep_until(self.read_at + STALL_TIMEOUT).await;
-        self.context.budget.wait_until_chunk_is_wanted().await;
-        (self.reader, self.is_live) = (None, false);
     }
 
     async fn fill(&mut self) {
@@ -266,6 +263,13 @@ impl StreamSource {
     /// Returns the append time of the first buffered record.
     pub(crate) fn first_time_ms(&self) -> Option<u64> {
         self.buffered.front().map(|front| front.batch.append_time_ms)
+    }
+
+    /// Returns the first buffered record, or `None` if it is missing or was corrupted in memory.
+    pub(crate) fn first_record(&self) -> Option<pb::Record> {
+        let batch = &self.buffered.front()?.batch;
+        batch.verify().ok()?;
+        Some(batch.iter().next()?.ok()?.1)
     }
 
     pub(crate) fn stream_next(&self) -> Offset {

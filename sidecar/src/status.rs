@@ -52,6 +52,8 @@ pub(crate) struct PushStatus {
     /// The start of the time in which the stream has had work, but `accepted` has not changed.
     busy_since: Option<Instant>,
     wait: WaitCause,
+    /// When a push of the stream was last in flight.
+    pushed_at: Option<Instant>,
     /// The board's version at the last change.
     version: u64,
 }
@@ -171,6 +173,9 @@ impl StatusBoard {
     /// Records the cause to report if the stream stalls. This is not a change of its status.
     pub(crate) fn set_wait(&self, key: &SubscribedStream, wait: WaitCause) {
         if let Some(status) = self.0.statuses.lock().get_mut(key) {
+            if status.wait == WaitCause::Application {
+                status.pushed_at = Some(Instant::now());
+            }
             status.wait = wait;
         }
     }
@@ -189,10 +194,15 @@ impl StatusBoard {
         }
     }
 
-    /// Returns the time without progress if the stream is stalled, and has no error to report. A
+    /// Returns the time without progress if the stream is stalled, and no error explains it. A
     /// stream that waits for its turn is not stalled while others of its subscription progress.
     fn stalled_for(&self, key: &SubscribedStream, status: &PushStatus) -> Option<Duration> {
-        let mut since = status.busy_since.filter(|_| status.state != PushState::Retrying)?;
+        let mut since = status.busy_since?;
+        if status.state == PushState::Retrying {
+            // The error of the last push is no longer the cause if no other push could be tried.
+            let is_queued = matches!(status.wait, WaitCause::Memory | WaitCause::PushSlot);
+            since = since.max(status.pushed_at.filter(|_| is_queued)?);
+        }
         if matches!(status.wait, WaitCause::Memory | WaitCause::PushSlot)
             && let Some(progress_at) = *self.0.links.get(&key.subscription)?.progress_at.lock()
         {
@@ -427,9 +437,16 @@ fn report(
         parked_in_a_row: status.accepted.map_or(0, |_| status.parked_in_a_row),
     };
     let Some(stalled_for) = stalled_for else { return report };
+    let stall = status.wait.stall_message();
+    if status.state == PushState::Retrying {
+        return pb::StreamReport {
+            message: format!("{stall}; before that: {}", report.message),
+            ..report
+        };
+    }
     pb::StreamReport {
         state: PushState::Retrying.into(),
-        message: status.wait.stall_message().to_owned(),
+        message: stall.to_owned(),
         retrying_ms: millis(stalled_for),
         ..report
     }
@@ -506,6 +523,21 @@ mod tests {
         }
         tokio::time::advance(STALL_TIME).await;
         assert_eq!(board.stalls().len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn old_error_does_not_hide_a_stall() {
+        let subscription: Arc<str> = "s".into();
+        let board = StatusBoard::new([Arc::clone(&subscription)]);
+        let key = SubscribedStream { subscription, stream: "a".parse().unwrap() };
+        board.update(&key, |it| (it.state, it.message) = (PushState::Retrying, "500".to_owned()));
+        board.set_wait(&key, WaitCause::Application);
+        let message = || board.all().remove(0).report.unwrap().message;
+        tokio::time::advance(STALL_TIME).await;
+        board.set_wait(&key, WaitCause::Memory);
+        assert_eq!(message(), "500");
+        tokio::time::advance(STALL_TIME).await;
+        assert_eq!(message(), format!("{}; before that: 500", WaitCause::Memory.stall_message()));
     }
 
     #[test]

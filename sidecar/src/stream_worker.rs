@@ -2,6 +2,7 @@
 //! application.
 
 mod halts;
+mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,16 +13,18 @@ use pyramid_protocol::pb::v1::push_response;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use pyramid_protocol::{Offset, Position};
 use pyramid_telemetry::metrics::Label;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use self::turns::RetrySlot;
 use crate::application::{self, ApplicationClient};
 use crate::application_health::HealthMonitor;
 use crate::config::Timing;
 use crate::fault_log::FaultLog;
 use crate::graceful_stop::GracefulStop;
 use crate::health::has_caught_up;
+use crate::in_flight::{InFlightMemory, PushReservation};
 use crate::lease::{self, Lease};
 use crate::metrics::{PushFailure, PushOutcome};
 use crate::negotiation::{
@@ -33,7 +36,7 @@ use crate::position_checks::{CheckCause, CheckSchedule, must_check_all};
 use crate::push_size::PushSize;
 use crate::retry_delays::RetryDelays;
 use crate::settings::StreamSettings;
-use crate::source::{PushContent, ReadContext, STALL_TIMEOUT, StreamSource};
+use crate::source::{PushContent, ReadContext, StreamSource};
 use crate::status::{FailedPush, StatusBoard, SubscribedStream, WaitCause};
 
 /// The number of consecutive failures after which the read-ahead buffer is released for other
@@ -54,6 +57,7 @@ pub(crate) struct WorkerContext {
     pub(crate) push_slots: Arc<Semaphore>,
     /// Limits the streams whose last push timed out to half of those slots.
     pub(crate) retry_slots: Arc<Semaphore>,
+    pub(crate) in_flight: InFlightMemory,
     /// Limits the records that are being parked at the same time.
     pub(crate) park_slots: Arc<Semaphore>,
     pub(crate) checks: CheckSchedule,
@@ -61,27 +65,6 @@ pub(crate) struct WorkerContext {
     pub(crate) application_health: HealthMonitor,
     pub(crate) timing: Timing,
     pub(crate) graceful_stop: GracefulStop,
-}
-
-impl WorkerContext {
-    /// Waits until a push has stalled while another stream could push, but has no memory.
-    async fn wait_until_memory_is_wanted(&self, started_at: Instant) {
-        sleep_until(started_at + STALL_TIMEOUT).await;
-        loop {
-            self.read_context.budget.wait_until_memory_is_wanted().await;
-            if self.push_slots.available_permits() > 0 {
-                return;
-            }
-            sleep(STALL_TIMEOUT).await;
-        }
-    }
-}
-
-/// Whether a stream needs one of the slots for pushes after a timeout.
-enum RetrySlot {
-    NotNeeded,
-    Needed,
-    Held { _permit: OwnedSemaphorePermit },
 }
 
 /// Pushes one stream.
@@ -112,6 +95,10 @@ pub(crate) struct StreamWorker {
     delays: RetryDelays,
     size: PushSize,
     retry_slot: RetrySlot,
+    /// The memory for the next push with records, if the stream had to wait for it.
+    reservation: Option<PushReservation>,
+    /// A rejected record and the reason, while the record is read again in order to be parked.
+    unparked: Option<(Position, String)>,
     /// The last failed push other than a position check, until the application makes progress.
     failed_push: Option<FailedPush>,
     last_push: Instant,
@@ -158,6 +145,8 @@ impl StreamWorker {
             delays: RetryDelays::new(),
             size: PushSize::new(),
             retry_slot: RetrySlot::NotNeeded,
+            reservation: None,
+            unparked: None,
             failed_push: None,
             last_push: Instant::now(),
         }
@@ -219,6 +208,7 @@ impl StreamWorker {
             self.disconnects.mark_unchanged();
             self.needs_check = Some(CheckCause::Event);
             self.halt.take_if(|halt| matches!(halt, HaltReason::Rejected { .. }));
+            self.unparked = None;
         }
         if self.mismatches.has_changed().unwrap_or(false) {
             self.mismatches.mark_unchanged();
@@ -235,21 +225,7 @@ impl StreamWorker {
 
     fn forget_failures(&mut self) {
         (self.delays, self.size, self.failed_push) = (RetryDelays::new(), PushSize::new(), None);
-        self.retry_slot = RetrySlot::NotNeeded;
-    }
-
-    /// Waits for a turn among the streams whose pushes hang. It holds no records while it waits.
-    async fn wait_for_retry_slot(&mut self) -> Result<(), WorkerStopped> {
-        tokio::select! {
-            biased;
-            () = self.stop.cancelled() => return Err(WorkerStopped),
-            Ok(permit) = Arc::clone(&self.shared.retry_slots).acquire_owned() => {
-                self.retry_slot = RetrySlot::Held { _permit: permit };
-            }
-            changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped)?,
-            () = lease::wait_until_lost(&mut self.lease) => {}
-        }
-        Ok(())
+        self.forget_next_push();
     }
 
     /// Queries the application's position, and proposes a start position in case it has none.
@@ -296,8 +272,12 @@ impl StreamWorker {
         source.fill_available();
         let (first, time_ms) = (source.position(), source.first_time_ms().unwrap_or(0));
         self.shared.board.update(&self.key, |status| status.unaccepted_time_ms = time_ms);
+        let unparked = self.unparked.take().filter(|(at, _)| *at == first);
         if self.applied.skips.contains(first) || self.omissions.is_parked(first) {
             return self.omit(stored, first).await;
+        }
+        if let Some((at, reason)) = unparked {
+            return self.handle_rejection(at, reason).await;
         }
         let before_skip = self.applied.skips.records_max(first);
         if before_skip == 0 {
@@ -306,8 +286,10 @@ impl StreamWorker {
         }
         let records_max = self.size.records_max(stored.offset).min(before_skip);
         let records_max = records_max.min(self.application.push_records_max());
-        match source.next_push(self.application.push_bytes_max(), records_max) {
-            Ok(load) => self.push(Some(stored), load).await.map(drop),
+        let reserved_bytes = self.reservation.as_ref().map(|reservation| reservation.bytes);
+        let bytes_max = reserved_bytes.unwrap_or_else(|| self.shared.in_flight.push_bytes_max());
+        match source.next_push(bytes_max.min(self.application.push_bytes_max()), records_max) {
+            Ok(load) => self.reserve_and_push(stored, load).await,
             Err(error) => {
                 self.source = None;
                 self.back_off(error.to_string()).await.map(drop)
@@ -344,12 +326,16 @@ impl StreamWorker {
         match interrupted {
             None if is_at_end => self.report_progress(PushState::Waiting),
             None => self.report_progress(PushState::Pushing),
-            Some(message) => self.report_retrying(&format!("retrying read: {message}"), None),
+            Some(message) => {
+                self.reservation = None;
+                self.report_retrying(&format!("retrying read: {message}"), None);
+            }
         }
         if is_at_end {
+            self.forget_next_push();
             return self.wait_for_event().await;
         }
-        if self.shared.read_context.budget.is_wanted() {
+        if self.shared.read_context.budget.is_contended() {
             self.shared.board.set_wait(&self.key, WaitCause::Memory);
         }
         // The cause can change without an event.
@@ -379,7 +365,7 @@ impl StreamWorker {
         let PushContent { next, records, is_move, .. } = load;
         let pushed = PushSummary { base, next, records, is_move };
         let bytes = load.batches.iter().map(Bytes::len).sum();
-        let first_batch = load.batches.first().cloned();
+        let _reservation = self.reservation.take_if(|_| records > 0);
         let request = self.request(base, load);
         let push_timeout = self.applied.push_timeout;
         let deadline = self.size.timeout(pushed.records, push_timeout);
@@ -389,8 +375,8 @@ impl StreamWorker {
         let result = {
             let result = self.application.push_within_limit(request, pushed.records, deadline);
             let skipped = wait_until_skipped(self.settings.clone(), pushed);
-            let wanted = self.shared.wait_until_memory_is_wanted(started_at);
-            tokio::pin!(result, skipped, wanted);
+            let contended = self.shared.wait_for_memory_contention(started_at);
+            tokio::pin!(result, skipped, contended);
             loop {
                 tokio::select! {
                     biased;
@@ -408,13 +394,12 @@ impl StreamWorker {
                         (slot, self.retry_slot) = (None, RetrySlot::NotNeeded);
                     }
                     // The push continues, and the records after it are read again.
-                    () = &mut wanted, if self.source.is_some() => self.source = None,
+                    () = &mut contended, if self.source.is_some() => self.source = None,
                     () = read_ahead(self.source.as_mut()) => {}
                 }
             }
         };
         drop(slot);
-        self.retry_slot = RetrySlot::NotNeeded;
         self.last_push = Instant::now();
         let result = match result.ok_or(WorkerStopped)? {
             Ok(result) => result,
@@ -424,12 +409,15 @@ impl StreamWorker {
                 return Ok(PushResult::Failed);
             }
         };
+        // A position check says nothing about the records that timed out.
+        if records > 0 || self.failed_push.is_none() {
+            self.retry_slot = RetrySlot::NotNeeded;
+        }
         self.shared.application_health.record_push(&result);
         self.shared.read_context.metrics.record_push(pushed.records, bytes);
         match result {
             Ok(response) => {
-                self.handle_response(&pushed, first_batch, started_at.elapsed(), response.result)
-                    .await
+                self.handle_response(&pushed, started_at.elapsed(), response.result).await
             }
             Err(error) => self.handle_push_error(&pushed, &error).await,
         }
@@ -484,7 +472,6 @@ impl StreamWorker {
     async fn handle_response(
         &mut self,
         pushed: &PushSummary,
-        first_batch: Option<Bytes>,
         took: Duration,
         result: Option<push_response::Result>,
     ) -> Result<PushResult, WorkerStopped> {
@@ -535,8 +522,7 @@ impl StreamWorker {
                 Ok(PushResult::Failed)
             }
             PushAction::Rejected { offset, reason } => {
-                self.handle_rejection(Position { offset, ..pushed.next }, first_batch, reason)
-                    .await?;
+                self.handle_rejection(Position { offset, ..pushed.next }, reason).await?;
                 Ok(PushResult::Failed)
             }
         }
@@ -686,10 +672,11 @@ impl StreamWorker {
         }
         if self.delays.failures() > FAILURES_WITH_READ_AHEAD_MAX
             || wait > WAIT_WITH_READ_AHEAD_MAX
-            || self.shared.read_context.budget.is_wanted()
+            || self.shared.read_context.budget.is_contended()
         {
             self.source = None;
         }
+        self.release_turns();
         // The application may still apply the abandoned push. The next push detects that.
         self.pause(Some(wait)).await?;
         Ok(PushResult::Failed)
@@ -834,7 +821,7 @@ impl StreamWorker {
         self.source = None;
         // Keep the push size: the lease may return soon, with the application as slow as before.
         (self.delays, self.failed_push) = (RetryDelays::new(), None);
-        self.retry_slot = RetrySlot::NotNeeded;
+        self.forget_next_push();
         self.needs_check = Some(CheckCause::Event);
         let has_changed = self.shared.board.update(&self.key, |status| {
             status.accepted = None;

@@ -19,10 +19,10 @@ use crate::config::Timing;
 use crate::error::Error;
 use crate::fault_log::FaultLog;
 use crate::graceful_stop::GracefulStop;
+use crate::in_flight::InFlightMemory;
 use crate::lease::Lease;
 use crate::metrics::Metrics;
 use crate::position_checks::CheckSchedule;
-use crate::push_size::InFlightBytes;
 use crate::routes::{DeliveryRoute, Routes};
 use crate::settings::StreamSettings;
 use crate::source::ReadContext;
@@ -46,7 +46,7 @@ pub(crate) struct SubscriptionTask {
     pub(crate) memory: ByteBudget,
     pub(crate) push_slots: Arc<Semaphore>,
     pub(crate) retry_slots: Arc<Semaphore>,
-    pub(crate) in_flight: InFlightBytes,
+    pub(crate) in_flight: InFlightMemory,
     pub(crate) timing: Timing,
     pub(crate) graceful_stop: GracefulStop,
 }
@@ -107,13 +107,12 @@ impl SubscriptionTask {
     ) -> Result<impl Future<Output = Result<(), Error>> + Send + use<>, Error> {
         let DeliveryRoute { upstream, application } = delivery;
         let application = ApplicationClient::new(Arc::clone(&self.connect), application)
-            .map_err(|_invalid| Error::Application { address: application.to_string() })?
-            .with_shared_limit(self.in_flight.clone());
+            .map_err(|_invalid| Error::Application { address: application.to_string() })?;
         let (assignment, assigned) = watch::channel(None);
-        let application_health = HealthMonitor::new(stop.clone());
+        let application_health =
+            HealthMonitor::new(Arc::clone(&self.name), self.metrics.clone(), stop.clone());
         let probing = Box::pin(application_health.clone().run(
             application.clone(),
-            Arc::clone(&self.name),
             assigned.clone(),
             self.timing.push_timeout,
         ));
@@ -137,6 +136,7 @@ impl SubscriptionTask {
             board: self.board.clone(),
             push_slots: Arc::clone(&self.push_slots),
             retry_slots: Arc::clone(&self.retry_slots),
+            in_flight: self.in_flight.clone(),
             park_slots: Arc::new(Semaphore::new(PARKS_MAX)),
             checks: CheckSchedule::new(self.timing.check_gap),
             faults: FaultLog::default(),

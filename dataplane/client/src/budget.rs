@@ -34,7 +34,7 @@ pub struct ByteBudget {
     chunk_permits_max: usize,
     /// The readers of the partition that hold nothing and wait for memory.
     memory_waiters: WaiterCount,
-    /// The same for an open chunk.
+    /// The readers of the partition that hold nothing and wait to open a chunk.
     chunk_waiters: WaiterCount,
 }
 
@@ -172,17 +172,17 @@ impl ByteBudget {
 
     /// Returns whether a reader of this partition holds nothing, and waits for memory or a chunk.
     #[must_use]
-    pub fn is_wanted(&self) -> bool {
+    pub fn is_contended(&self) -> bool {
         self.memory_waiters.is_positive() || self.chunk_waiters.is_positive()
     }
 
     /// Waits until a reader of this partition holds nothing and waits for memory.
-    pub async fn wait_until_memory_is_wanted(&self) {
+    pub async fn wait_for_memory_contention(&self) {
         self.memory_waiters.wait_until_positive().await;
     }
 
     /// Waits until a reader of this partition holds nothing and waits to open a chunk.
-    pub async fn wait_until_chunk_is_wanted(&self) {
+    pub async fn wait_for_chunk_contention(&self) {
         self.chunk_waiters.wait_until_positive().await;
     }
 
@@ -362,8 +362,8 @@ mod tests {
         let _all = (greedy.acquire(10).await, greedy.open_chunk(8 << 20).await);
         let _reserve = part.share().acquire(4).await;
         let wanted = || {
-            let memory = part.wait_until_memory_is_wanted().now_or_never();
-            (memory.is_some(), part.wait_until_chunk_is_wanted().now_or_never().is_some())
+            let memory = part.wait_for_memory_contention().now_or_never();
+            (memory.is_some(), part.wait_for_chunk_contention().now_or_never().is_some())
         };
         let held = modest.acquire(1).await;
         let mut for_memory = Box::pin(modest.acquire(4));
@@ -378,7 +378,7 @@ mod tests {
         drop(for_memory);
         assert_eq!(wanted(), (false, true));
         drop(for_chunk);
-        assert!(!part.is_wanted());
+        assert!(!part.is_contended());
     }
 
     #[tokio::test(start_paused = true)]

@@ -30,11 +30,13 @@ fn passed_test_reruns_after_each_kind_of_change() {
     let run = |script, code| run_as("it-1", script, code);
     let script = "echo ran; exit ${PYRAMID_CODE:-0}";
     assert_eq!(run(script, Some("3")), (Some(3), true));
-    let changes: [&dyn Fn(); 5] = [
+    let changes: [&dyn Fn(); 7] = [
         &|| {},
         &|| fs::write(at("golden"), "1").unwrap(),
         &|| fs::write(at("golden"), "12").unwrap(),
         &|| fs::remove_file(at("golden")).unwrap(),
+        &|| fs::write(at("e2e/sample.md"), "").unwrap(),
+        &|| symlink("sample.md", at("e2e/link")).unwrap(),
         &|| fs::write(at("target/started"), "").unwrap(),
     ];
     for (number, change) in changes.into_iter().enumerate() {
@@ -43,7 +45,7 @@ fn passed_test_reruns_after_each_kind_of_change() {
         assert_eq!(run(script, None), (Some(0), false), "change {number}");
     }
     assert_eq!(run_as("repo-1", script, None), (Some(0), true));
-    for file in ["source.rs", "page.md"] {
+    for file in ["source.rs", "README.md"] {
         fs::write(at(file), "").unwrap();
         let ran = ["it-1", "repo-1"].map(|program| run_as(program, script, None));
         assert_eq!(ran, [(Some(0), false), (Some(0), true)], "{file}");

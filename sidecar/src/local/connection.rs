@@ -89,6 +89,9 @@ impl Activity {
         let admit_call = || self.limits.admit_call(head_bytes + header_bytes(&head.headers));
         let share = is_http2.then(admit_call).transpose()?;
         let name = head.uri.path().rsplit('/').next().unwrap_or_default();
+        // The path of a stream ends with its name, which can be that of an operation.
+        let is_stream = head.uri.path().strip_prefix("/v1/streams/") == Some(name);
+        let name = if is_stream { "" } else { name };
         let is_wait = matches!(name, "WaitApplied" | "applied");
         let call = Call {
             limits: Arc::clone(&self.limits),

@@ -16,7 +16,7 @@ const CONTAINER_BYTES: usize = 128 << 20;
 /// The memory of an idle pusher, with the connections of its port for probes and metrics.
 const PROCESS_BYTES: usize = 7 << 20;
 
-/// The memory of all connections and calls.
+/// The memory of all connections and calls. Appends that wait may borrow what is unused.
 const CLIENTS_BYTES: usize = 32 << 20;
 /// The amount by which clients may exceed [`CLIENTS_BYTES`] while idle ones are being closed.
 const CLIENTS_OVERDRAFT_BYTES: usize = 2 << 20;
@@ -69,10 +69,13 @@ pub(super) struct Limits {
 
 impl Limits {
     pub(super) fn new() -> Arc<Self> {
+        let clients = Pool::new(CLIENTS_BYTES, CLIENTS_QUEUE_BYTES, None);
+        let appends =
+            |bytes, queue_bytes| Pool::new(bytes, queue_bytes, Some(Arc::clone(&clients)));
         Arc::new(Self {
-            clients: Pool::new(CLIENTS_BYTES, CLIENTS_QUEUE_BYTES),
-            small_appends: Pool::new(SMALL_APPENDS_BYTES, SMALL_QUEUE_BYTES),
-            large_appends: Pool::new(LARGE_APPENDS_BYTES, LARGE_QUEUE_BYTES),
+            small_appends: appends(SMALL_APPENDS_BYTES, SMALL_QUEUE_BYTES),
+            large_appends: appends(LARGE_APPENDS_BYTES, LARGE_QUEUE_BYTES),
+            clients,
             waits: Arc::new(Semaphore::new(WAITS_MAX)),
         })
     }

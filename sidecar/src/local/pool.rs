@@ -10,21 +10,27 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
+use super::queue::TwoEndedQueue;
+
+/// The capacity divided by this number is never lent.
+const UNLENT_DIVISOR: usize = 16;
 /// The time without progress after which a client loses what others are waiting for.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that a request may wait for memory.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A number of bytes, which are granted in the order of the requests.
+/// A number of bytes, which are granted to one waiter after another.
 #[derive(Debug)]
 pub(super) struct Pool {
     capacity: usize,
     /// The bytes of all shares, including that of the first waiter.
     used: watch::Sender<usize>,
-    /// Held by the first waiter.
-    queue: Mutex<()>,
+    /// The first waiter has the turn.
+    queue: TwoEndedQueue,
     /// The memory that waiters occupy while they wait.
     queue_bytes: Semaphore,
+    /// The pool whose unused memory further waiters occupy.
+    lender: Option<Arc<Self>>,
     /// Held by the share that has been idle for the longest time.
     idle: Mutex<()>,
 }
@@ -37,11 +43,12 @@ pub(super) struct Share {
 }
 
 impl Pool {
-    pub(super) fn new(capacity: usize, queue_bytes: usize) -> Arc<Self> {
+    pub(super) fn new(capacity: usize, queue_bytes: usize, lender: Option<Arc<Self>>) -> Arc<Self> {
         Arc::new(Self {
             capacity,
             used: watch::Sender::new(0),
-            queue: Mutex::new(()),
+            queue: TwoEndedQueue::default(),
+            lender,
             queue_bytes: Semaphore::new(queue_bytes),
             idle: Mutex::new(()),
         })
@@ -49,8 +56,17 @@ impl Pool {
 
     /// Takes `bytes` ahead of all waiters, if that exceeds the capacity by at most `overdraft`.
     pub(super) fn try_acquire(self: &Arc<Self>, bytes: usize, overdraft: usize) -> Option<Share> {
+        self.try_acquire_up_to(bytes, self.capacity + overdraft)
+    }
+
+    /// Lends `bytes` while enough is left for the pool's own users.
+    fn lend(self: &Arc<Self>, bytes: usize) -> Option<Share> {
+        self.try_acquire_up_to(bytes, self.capacity - self.capacity / UNLENT_DIVISOR)
+    }
+
+    fn try_acquire_up_to(self: &Arc<Self>, bytes: usize, used_max: usize) -> Option<Share> {
         let fits = self.used.send_if_modified(|used| {
-            let fits = *used + bytes <= self.capacity + overdraft;
+            let fits = *used + bytes <= used_max;
             *used += if fits { bytes } else { 0 };
             fits
         });
@@ -65,13 +81,18 @@ impl Pool {
         waiting_bytes: usize,
     ) -> Option<Share> {
         let bytes = bytes.min(self.capacity);
-        let has_no_waiter = self.queue.try_lock().is_ok();
-        if has_no_waiter && let Some(share) = self.try_acquire(bytes, 0) {
+        if self.queue.is_empty()
+            && let Some(share) = self.try_acquire(bytes, 0)
+        {
             return Some(share);
         }
-        let _waiting = self.queue_bytes.try_acquire_many(waiting_bytes.try_into().ok()?).ok()?;
+        let waiting = self.queue_bytes.try_acquire_many(waiting_bytes.try_into().ok()?);
+        let _borrowed = match &waiting {
+            Ok(_) => None,
+            Err(_) => Some(self.lender.as_ref()?.lend(waiting_bytes)?),
+        };
         let granted = async {
-            let _first = self.queue.lock().await;
+            let _first = self.queue.turn().await;
             self.used.send_modify(|used| *used += bytes);
             let share = Share { pool: Arc::clone(self), bytes };
             drop(self.used.subscribe().wait_for(|used| *used <= self.capacity).await);
@@ -132,7 +153,7 @@ mod tests {
 
     #[test]
     fn overdraft_is_limited() {
-        let pool = Pool::new(10, 0);
+        let pool = Pool::new(10, 0, None);
         let _all = pool.try_acquire(10, 0).unwrap();
         assert!(!pool.is_contended() && pool.try_acquire(3, 2).is_none());
         let more = pool.try_acquire(2, 2).unwrap();
@@ -143,7 +164,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn queue_is_ordered_and_limited_in_bytes_and_time() {
-        let (pool, start) = (Pool::new(10, 5), Instant::now());
+        let (pool, start) = (Pool::new(10, 5, None), Instant::now());
         let _held = pool.acquire(6, 100).await.unwrap();
         let mut first = Box::pin(pool.acquire(11, 5));
         assert!((&mut first).now_or_never().is_none());

@@ -21,6 +21,7 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::LocalService;
+use super::queue::TwoEndedQueue;
 
 /// The memory for the records that all local reads have not sent yet.
 pub(crate) const READS_BYTES_MAX: usize = 6 << 20;
@@ -30,6 +31,8 @@ const READS_MAX: usize = 512;
 pub(super) const PART_BYTES: usize = 16 << 10;
 /// The total time that a read may wait for its client before it gives way to other reads.
 const CLIENT_WAIT_MAX: Duration = Duration::from_millis(500);
+/// The time after which a read without records lets the next one in the queue start.
+const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The idle time after which a keep-alive is sent, so that both sides notice a dead connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// The time without progress after which a read fails. Appends are retried for as long.
@@ -42,12 +45,14 @@ const FOLLOW_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct ReadResources {
     budget: ByteBudget,
     slots: Arc<Semaphore>,
+    /// The reads that wait for their first records while the budget is contended.
+    queue: TwoEndedQueue,
 }
 
 impl Default for ReadResources {
     fn default() -> Self {
         let budget = ByteBudget::new(u32::try_from(READS_BYTES_MAX).unwrap_or(u32::MAX));
-        Self { budget, slots: Arc::new(Semaphore::new(READS_MAX)) }
+        Self { budget, slots: Arc::new(Semaphore::new(READS_MAX)), queue: TwoEndedQueue::default() }
     }
 }
 
@@ -117,6 +122,7 @@ pub(super) struct LocalRead {
     options: read::Options,
     reader: Reader,
     slot: OwnedSemaphorePermit,
+    queue: TwoEndedQueue,
 }
 
 impl LocalRead {
@@ -138,7 +144,9 @@ impl LocalRead {
             Refusal::new(Reason::ResourceExhausted, message)
         })?;
         let client = upstream.client.clone();
-        Ok(Self { reader: Reader::new(client.clone(), options.clone()), client, options, slot })
+        let (reader, queue) =
+            (Reader::new(client.clone(), options.clone()), service.reads.queue.clone());
+        Ok(Self { client, options, reader, slot, queue })
     }
 
     /// Waits until the Writer has sent the start position.
@@ -167,12 +175,13 @@ impl LocalRead {
         limit: ReadLimit,
         format: F,
     ) -> impl Stream<Item = io::Result<Bytes>> + Send + use<F> {
-        let Self { client, options, reader, slot } = self;
+        let Self { client, options, reader, slot, queue } = self;
         let (parts, receiver) = mpsc::channel(1);
         let sender = ResponseSender {
             client,
             options,
             format,
+            queue,
             parts,
             position,
             limit,
@@ -246,6 +255,7 @@ struct ResponseSender<F> {
     client: Client,
     options: read::Options,
     format: F,
+    queue: TwoEndedQueue,
     parts: mpsc::Sender<Bytes>,
     /// The position of the first record that has not been sent completely.
     position: Position,
@@ -311,8 +321,13 @@ impl<F: Format> ResponseSender<F> {
 
     /// Sends the reader's records until the read is complete.
     async fn send_all(&mut self, mut reader: Reader) -> Result<(), Interruption> {
+        let is_contended = self.options.budget.is_contended() || !self.queue.is_empty();
+        let mut turn = if is_contended { Some(self.queue.turn().await) } else { None };
         while !self.limit.is_exhausted() {
-            let Ok(event) = timeout(KEEP_ALIVE, reader.next()).await else {
+            let event =
+                timeout(turn.as_ref().map_or(KEEP_ALIVE, |_| TURN_TIMEOUT), reader.next()).await;
+            turn.take_if(|_| !matches!(event, Ok(Some(Ok(ReadEvent::Started { .. })))));
+            let Ok(event) = event else {
                 self.send_between_records(self.format.keep_alive()).await?;
                 continue;
             };
@@ -393,8 +408,8 @@ impl<F: Format> ResponseSender<F> {
             sleep(CLIENT_WAIT_MAX.saturating_sub(self.waited)).await;
             tokio::select! {
                 biased;
-                () = budget.wait_until_memory_is_wanted() => {}
-                () = budget.wait_until_chunk_is_wanted() => {}
+                () = budget.wait_for_memory_contention() => {}
+                () = budget.wait_for_chunk_contention() => {}
             }
         };
         let slot = tokio::select! {

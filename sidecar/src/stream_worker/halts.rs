@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use pyramid_client::{AppendSession, append};
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_protocol::{Offset, Position, PositionToken};
@@ -11,7 +10,7 @@ use super::{PushResult, StreamWorker, WorkerContext, WorkerStopped};
 use crate::halt_message::{HaltContext, halt_message};
 use crate::negotiation::{HaltReason, StreamView, check_against_leader};
 use crate::parking::{NotParked, Omission, RejectedRecord, is_permanent};
-use crate::source::{PushContent, first_record};
+use crate::source::PushContent;
 use crate::status::{FailedPush, WaitCause};
 
 /// The metric label of a record whose copy could not be appended.
@@ -36,7 +35,6 @@ impl StreamWorker {
     pub(super) async fn handle_rejection(
         &mut self,
         at: Position,
-        first_batch: Option<Bytes>,
         reason: String,
     ) -> Result<(), WorkerStopped> {
         let offset = at.offset;
@@ -55,7 +53,11 @@ impl StreamWorker {
             self.halt(HaltReason::Rejected { offset, reason, not_parked: None }, None);
             return Ok(());
         };
-        let Some(record) = first_batch.and_then(first_record) else {
+        let Some(source) = &self.source else {
+            self.unparked = Some((at, reason));
+            return Ok(());
+        };
+        let Some(record) = source.first_record() else {
             self.source = None;
             return self
                 .back_off("failed to decode the rejected record".to_owned())
@@ -111,6 +113,7 @@ impl StreamWorker {
         }
         self.failed_push = None;
         self.source = None;
+        self.forget_next_push();
         self.halt = Some(halt);
         self.needs_review = true;
         if let Some(message) = self.report_halt(&HaltContext { stream, failed_move: None }) {

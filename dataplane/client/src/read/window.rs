@@ -112,7 +112,7 @@ impl Window {
         }
         tokio::select! {
             biased;
-            () = share.budget().wait_until_memory_is_wanted() => WindowRequest::default(),
+            () = share.budget().wait_for_memory_contention() => WindowRequest::default(),
             () = sleep_until(self.opened_at + LIFETIME) => self.next_request(0),
         }
     }

@@ -70,7 +70,7 @@ struct Progress<'a> {
     /// Whether another pusher is responsible for the stream, so that this one does not count.
     is_standby: bool,
     /// The reason why the state in `report` cannot be trusted.
-    doubt: Option<&'static str>,
+    outdated_because: Option<&'static str>,
 }
 
 impl LagSnapshot {
@@ -197,7 +197,7 @@ impl<'a> SubscriptionLag<'a> {
             next_offset: stream.map(|stream| stream.next.get()),
             lag: None,
             is_standby: false,
-            doubt: None,
+            outdated_because: None,
         };
         let at = |position: RememberedPosition, source| Progress {
             accepted: position.accepted,
@@ -223,7 +223,7 @@ impl<'a> SubscriptionLag<'a> {
                 None => fallback,
             };
             Progress { pusher: report.and(Some(*pusher)), report, is_standby, ..progress }
-                .verified(pusher.is_silent(self.snapshot.now))
+                .check_report(pusher.is_silent(self.snapshot.now))
         };
         let mut all: Vec<_> = self.pushers.iter().map(of_pusher).collect();
         all.retain(|it| it.report.is_some() || !it.is_standby);
@@ -352,15 +352,16 @@ fn keep_worst(all: &mut Vec<Progress<'_>>, len: usize) {
 
 impl Progress<'_> {
     /// Marks the report as outdated if its pusher is silent, or if the stream contradicts it.
-    fn verified(mut self, is_silent: bool) -> Self {
+    fn check_report(mut self, is_silent: bool) -> Self {
         let is_waiting = self.report.is_some_and(|it| it.state() == PushState::Waiting);
         let age_ms = self.lag.and_then(|lag| lag.age_ms);
         if is_silent {
-            self.doubt = Some("the pusher has stopped reporting; see its log");
+            self.outdated_because = Some("the pusher has stopped reporting; see its log");
         } else if is_waiting && age_ms > Some(WAITING_LAG_MS_MAX) {
-            self.doubt = Some("the pusher is not receiving the stream's records; see its log");
+            self.outdated_because =
+                Some("the pusher is not receiving the stream's records; see its log");
         }
-        if self.doubt.is_some() && self.source == PositionSource::Reported {
+        if self.outdated_because.is_some() && self.source == PositionSource::Reported {
             self.source = PositionSource::Remembered;
         }
         self
@@ -386,9 +387,15 @@ impl Progress<'_> {
     fn message(&self) -> pb::StreamProgress {
         let mut report = self.report.cloned().unwrap_or_default();
         // The last known failure is more useful than no state.
-        if let Some(doubt) = self.doubt.filter(|_| !is_failure(&report)) {
+        if let Some(cause) = self.outdated_because.filter(|_| !is_failure(&report)) {
             report.set_state(PushState::Unspecified);
-            doubt.clone_into(&mut report.message);
+            cause.clone_into(&mut report.message);
+        }
+        if report.state() == PushState::Standby
+            && self.pusher.is_some_and(|pusher| pusher.health == pb::ApplicationHealth::Down)
+        {
+            "the application is down, so it cannot take over; see the pusher's log"
+                .clone_into(&mut report.message);
         }
         let (stream, accepted) = (self.stream.to_owned(), self.accepted);
         let hello = self.pusher.map(|pusher| &pusher.hello);

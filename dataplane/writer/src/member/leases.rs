@@ -32,6 +32,19 @@ const FAILOVERS_MAX: u32 = 2;
 /// How long after its failover a stream may be about to crash its new application.
 const TRIAL_DURATION: Duration = Duration::from_secs(15);
 
+/// A stream that has moved for balance fails over if its new application has failed on records for
+/// this long without ever accepting one.
+const UNPROVEN_FAILURE_MAX_MS: u64 = 15_000;
+
+/// After a failover, a pod gets no streams for balance for this long once it responds again. Each
+/// further failover within [`PROBATION_MAX`] multiplies the time by [`PROBATION_FACTOR`].
+const PROBATION_MIN: Duration = Duration::from_secs(30);
+const PROBATION_FACTOR: u32 = 4;
+const PROBATION_MAX: Duration = Duration::from_secs(32 * 60);
+
+/// The table is updated every second, so a longer gap means that the leader itself was paused.
+const UPDATE_GAP_MAX: Duration = Duration::from_secs(2);
+
 /// An attached pusher.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate<'a> {
@@ -59,6 +72,7 @@ pub(super) enum MoveReason {
     PusherGone,
     Failover,
     LastFailover,
+    NoProgress,
     Balance,
 }
 
@@ -71,6 +85,7 @@ impl MoveReason {
                 "its application is down again at the same records; it fails over again only after \
                  they are accepted, or after `pyramid sub retry`"
             }
+            Self::NoProgress => "its new application fails on every push with records",
             Self::Balance => "to spread the streams evenly",
         }
     }
@@ -108,6 +123,29 @@ pub(super) struct LeaseTable {
     balanced_at: Option<Instant>,
     /// The subscription's retry token at the last update.
     retry_token: Option<String>,
+    /// The pushers that streams have recently left in a failover.
+    probations: BTreeMap<u64, Probation>,
+    updated_at: Option<Instant>,
+    /// The end of the leader's last pause. It could not receive the pushers' messages until then.
+    resumed_at: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Probation {
+    length: Duration,
+    until: Instant,
+}
+
+impl Probation {
+    /// Returns the probation after a failover. One that is still running is not prolonged.
+    fn after(before: Option<Self>, now: Instant) -> Self {
+        let length = match before {
+            Some(running) if now < running.until => return running,
+            Some(ended) => (ended.length * PROBATION_FACTOR).min(PROBATION_MAX),
+            None => PROBATION_MIN,
+        };
+        Self { length, until: now + length }
+    }
 }
 
 #[derive(Debug)]
@@ -118,6 +156,10 @@ struct Lease {
     until: Instant,
     revocation: Option<Revocation>,
     failovers: Option<pb::Failovers>,
+    /// Whether the stream has moved here for balance, and no record has been accepted since.
+    is_unproven: bool,
+    /// The first offset that the holder reported.
+    first_offset: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -136,6 +178,8 @@ impl Lease {
             until: holder.last_message_at + LEASE_DURATION,
             revocation: None,
             failovers,
+            is_unproven: false,
+            first_offset: None,
         }
     }
 
@@ -143,8 +187,18 @@ impl Lease {
         now < self.until && self.revocation.is_none()
     }
 
-    fn renew(&mut self, holder: &Candidate<'_>, report: Option<&pb::StreamReport>, now: Instant) {
+    fn renew(
+        &mut self,
+        holder: &Candidate<'_>,
+        report: Option<&pb::StreamReport>,
+        heard_at: Instant,
+        now: Instant,
+    ) {
         if self.revocation.is_none() {
+            if let Some(accepted) = report.and_then(|report| report.accepted) {
+                self.is_unproven &=
+                    *self.first_offset.get_or_insert(accepted.offset) == accepted.offset;
+            }
             self.failovers.take_if(|it| report.is_some_and(|report| has_recovered(report, *it)));
         } else if report
             .is_some_and(|it| [PushState::Standby, PushState::Paused].contains(&it.state()))
@@ -155,7 +209,22 @@ impl Lease {
             // Its push may hang for a long time, so the lease expires instead.
             return;
         }
-        self.until = holder.last_message_at + LEASE_DURATION;
+        self.until = heard_at + LEASE_DURATION;
+    }
+
+    /// Returns why the stream should leave its holder at once, if it should.
+    fn failure(
+        &self,
+        holder: &Candidate<'_>,
+        report: Option<&pb::StreamReport>,
+    ) -> Option<MoveReason> {
+        let keeps_failing = report
+            .is_some_and(|it| it.push_records > 0 && it.retrying_ms >= UNPROVEN_FAILURE_MAX_MS);
+        if holder.health == ApplicationHealth::Down {
+            Some(MoveReason::Failover)
+        } else {
+            (self.is_unproven && keeps_failing).then_some(MoveReason::NoProgress)
+        }
     }
 }
 
@@ -184,6 +253,8 @@ struct Workload<'a> {
     is_retrying: bool,
     /// Whether one of its streams has just failed over, and may crash the application.
     is_on_trial: bool,
+    /// Whether it gets no streams for balance, because streams have recently failed there.
+    is_on_probation: bool,
 }
 
 impl Workload<'_> {
@@ -199,7 +270,13 @@ impl Workload<'_> {
             ApplicationHealth::Unspecified => 2,
             ApplicationHealth::Down => 3,
         };
-        (health, self.is_retrying, self.load, self.pusher.load_elsewhere, self.pusher.id)
+        (
+            health,
+            self.is_retrying || self.is_on_probation,
+            self.load,
+            self.pusher.load_elsewhere,
+            self.pusher.id,
+        )
     }
 }
 
@@ -238,21 +315,41 @@ impl LeaseTable {
     ) {
         let token = self.retry_token.replace(subscription.retry_token.clone());
         let is_retried = token.is_some_and(|token| token != subscription.retry_token);
+        if self.updated_at.replace(now).is_some_and(|before| now > before + UPDATE_GAP_MAX) {
+            self.resumed_at = Some(now);
+        }
+        let find = |id: u64| candidates.get(candidates.binary_search_by_key(&id, |it| it.id).ok()?);
         self.leases.retain(|stream, lease| {
             lease.failovers.take_if(|_| is_retried);
-            let place = candidates.binary_search_by_key(&lease.holder, |candidate| candidate.id);
-            if let Some(holder) = place.ok().and_then(|place| candidates.get(place)) {
-                lease.renew(holder, holder.reports.get(stream), now);
+            if let Some(holder) = find(lease.holder) {
+                let heard_at = self
+                    .resumed_at
+                    .map_or(holder.last_message_at, |at| at.max(holder.last_message_at));
+                lease.renew(holder, holder.reports.get(stream), heard_at, now);
             }
             subscription.streams.binary_search(stream).is_ok()
+        });
+        self.probations.retain(|id, probation| {
+            let Some(pusher) = find(*id) else { return false };
+            if pusher.health == ApplicationHealth::Down && now < probation.until {
+                probation.until = now + probation.length;
+            }
+            !is_retried && now < probation.until + PROBATION_MAX
         });
     }
 
     fn workloads<'a>(&self, now: Instant, candidates: &[Candidate<'a>]) -> Workloads<'a> {
         let mut workloads = Workloads::new();
         for &pusher in candidates.iter().filter(|it| now < it.last_message_at + LEASE_DURATION) {
-            let workload =
-                Workload { pusher, load: 0, movable: 0, is_retrying: false, is_on_trial: false };
+            let is_on_probation = self.probations.get(&pusher.id).is_some_and(|it| now < it.until);
+            let workload = Workload {
+                pusher,
+                load: 0,
+                movable: 0,
+                is_retrying: false,
+                is_on_trial: false,
+                is_on_probation,
+            };
             workloads.insert(pusher.id, workload);
         }
         for (stream, lease) in &self.leases {
@@ -292,7 +389,8 @@ impl LeaseTable {
                 best.load += 1;
                 best.pusher
             };
-            let lease = Lease::new(&pusher, old.and_then(|lease| lease.failovers), now);
+            let mut lease = Lease::new(&pusher, old.and_then(|lease| lease.failovers), now);
+            lease.is_unproven = revocation.is_some_and(|it| it.reason == MoveReason::Balance);
             changes.pushers.insert(pusher.id);
             if let Some(old) = self.leases.insert(stream.clone(), lease)
                 && old.holder != pusher.id
@@ -308,22 +406,23 @@ impl LeaseTable {
         }
     }
 
-    /// Revokes the leases of pushers whose application is down, if another one is healthy.
+    /// Revokes the leases of pushers whose application fails, if another one is healthy.
     fn fail_over(&mut self, now: Instant, workloads: &mut Workloads<'_>, changes: &mut Changes) {
         for (stream, lease) in &mut self.leases {
             let Some(holder) = workloads.get(&lease.holder).map(|it| it.pusher) else { continue };
             let count = lease.failovers.map_or(0, |it| it.count).saturating_add(1);
-            let is_down = holder.health == ApplicationHealth::Down;
-            if !is_down || !lease.is_held(now) || count > FAILOVERS_MAX {
+            let failure = lease.failure(&holder, holder.reports.get(stream));
+            let Some(mut reason) = failure.filter(|_| lease.is_held(now) && count <= FAILOVERS_MAX)
+            else {
                 continue;
-            }
+            };
             // A stream makes its last failover alone. Otherwise, it could remain on a pod that
             // another stream keeps crashing.
             let is_last = count == FAILOVERS_MAX;
-            let targets =
-                workloads.values_mut().filter(|it| it.is_healthy() && !(is_last && it.is_on_trial));
+            let targets = workloads.values_mut().filter(|it| {
+                it.is_healthy() && it.pusher.id != holder.id && !(is_last && it.is_on_trial)
+            });
             let Some(target) = targets.min_by_key(|it| it.rank()) else { continue };
-            let mut reason = MoveReason::Failover;
             // Without a position, the holder has pushed no record that could be the cause.
             if let Some(report) = holder.reports.get(stream)
                 && let Some(accepted) = report.accepted
@@ -340,7 +439,10 @@ impl LeaseTable {
             changes.pushers.insert(holder.id);
             if let Some(workload) = workloads.get_mut(&holder.id) {
                 workload.load = workload.load.saturating_sub(1);
+                workload.is_on_probation = true;
             }
+            let probation = Probation::after(self.probations.get(&holder.id).copied(), now);
+            self.probations.insert(holder.id, probation);
         }
     }
 
@@ -356,7 +458,9 @@ impl LeaseTable {
         for _ in moving..BALANCE_MOVES_MAX {
             let sources = workloads.values().filter(|it| it.movable > 0);
             let source = sources.max_by_key(|it| (it.load, it.pusher.load_elsewhere));
-            let targets = workloads.values().filter(|it| it.is_healthy() && !it.is_retrying);
+            let targets = workloads
+                .values()
+                .filter(|it| it.is_healthy() && !it.is_retrying && !it.is_on_probation);
             let Some((source, target)) = source.zip(targets.min_by_key(|it| it.rank())) else {
                 return;
             };

@@ -106,6 +106,9 @@ impl Model {
             }
             if !pod.is_busy {
                 pod.reports.values_mut().for_each(|report| {
+                    if report.state() == PushState::Standby {
+                        report.retrying_ms = 0;
+                    }
                     (report.state, report.accepted) = (PushState::Standby.into(), None);
                 });
             }
@@ -119,6 +122,8 @@ impl Model {
                 report.set_state(state);
                 report.accepted = Some(pb::Position { offset, ..Default::default() });
                 report.push_records = 10;
+                let retrying_ms = report.retrying_ms + u64::from(1_000 / STEPS_PER_SECOND);
+                report.retrying_ms = if state == PushState::Retrying { retrying_ms } else { 0 };
             }
             for (stream, report) in &pod.reports {
                 let is_pushing = report.state() != PushState::Standby && pod.health != Down;
@@ -254,11 +259,60 @@ fn only_working_streams_move_for_balance() {
 }
 
 #[test]
-fn pod_that_accepts_no_records_gets_no_more_streams() {
+fn pod_that_accepts_no_records_returns_its_streams() {
     let mut model = Model::new(100, 1);
     model.add(Healthy).state = PushState::Retrying;
-    model.run(30);
-    assert_eq!(model.loads(), [100 - BALANCE_MOVES_MAX, BALANCE_MOVES_MAX]);
+    let shared = [100 - BALANCE_MOVES_MAX, BALANCE_MOVES_MAX];
+    // It gets another chance after 30 s, 2 minutes and 8 minutes.
+    for probation in [30, 120, 480] {
+        model.run(14);
+        assert_eq!(model.loads(), shared, "{probation}");
+        model.run(3);
+        assert_eq!(model.loads(), [100, 0], "{probation}");
+        model.run(probation - 3);
+        assert_eq!(model.loads(), [100, 0], "{probation}");
+        while model.loads() != shared {
+            model.step();
+        }
+    }
+    assert!(model.reasons().contains(&MoveReason::NoProgress));
+}
+
+#[test]
+fn stream_that_has_worked_on_its_new_pod_stays_when_it_fails() {
+    let mut model = Model::new(2, 1);
+    model.add(Healthy);
+    model.run(3);
+    model.offset = 1;
+    model.run(1);
+    model.pod(2).state = PushState::Retrying;
+    model.run(60);
+    assert_eq!(model.reasons(), [MoveReason::Balance]);
+}
+
+#[test]
+fn pod_in_a_slow_crash_loop_gets_no_streams_back() {
+    let mut model = Model::new(12, 2);
+    for _ in 0..10 {
+        model.pod(2).health = Down;
+        model.run(25);
+        model.pod(2).health = Healthy;
+        model.run(25);
+    }
+    assert_eq!(model.reasons(), [MoveReason::Failover; 6]);
+    model.run(10);
+    assert_eq!(model.loads(), [6, 6]);
+}
+
+#[test]
+fn pause_of_the_leader_moves_no_stream() {
+    let mut model = Model::new(24, 3);
+    model.now += 2 * LEASE_DURATION;
+    for silent in [[true, true], [false, true], [false, false]] {
+        [model.pod(2).is_silent, model.pod(3).is_silent] = silent;
+        model.run(1);
+    }
+    assert_eq!((model.loads(), model.reasons()), (vec![8; 3], vec![]));
 }
 
 #[test]
@@ -462,7 +516,7 @@ fn random_histories_converge_and_then_stand_still() {
             pod.health = if pod.health == Down { Down } else { Healthy };
         }
         model.add(Healthy);
-        model.run(30);
+        model.run(160);
         assert_eq!(model.loads().iter().sum::<usize>(), streams, "seed {seed}");
         let mut loads = BTreeSet::new();
         for (id, pod) in &model.pods {
