@@ -152,5 +152,5 @@ class Handlers(TestCase):
         results = self.results("--restart", f"{stop}; {start}")
         self.assertEqual(list(results.values()), ["PASS"] * 9 + ["NOT SEEN"] * 3 + ["PASS"])
         self.assertEqual(self.results("--restart", "true")["The position survives a restart"], "NOT SEEN")
-        results = self.results("--restart", f"{stop}; rm orders.db*; {start}")
+        results = self.results("--restart", f"{stop}; rm consumer.db*; {start}")
         self.assertEqual(results["The position survives a restart"], "FAIL")

@@ -53,7 +53,7 @@ class Recipes(TestCase):
         self.start_python(RECIPES / "consumer.py")
         self.assertIn('"next_offset":1', self.run_command("sh", "-c", re.search("(?m)^curl .*", readme)[0]).stdout)
         self.wait_applied("orders")
-        with closing(sqlite3.connect(self.directory / "orders.db")) as db:
+        with closing(sqlite3.connect(self.directory / "consumer.db")) as db:
             self.assertEqual(db.execute("SELECT body FROM orders").fetchall(), [('{"item":"tea"}',)])
 
     def test_commands_of_the_http_guide(self):

@@ -41,6 +41,12 @@ struct RecentAppends {
     failed: VecDeque<AppendProblem>,
 }
 
+impl RecentAppends {
+    fn overdue(&self) -> Option<&AppendProblem> {
+        self.waiting.values().next().filter(|it| it.since.elapsed() >= WAIT_MAX)
+    }
+}
+
 #[derive(Debug)]
 struct AppendProblem {
     stream: String,
@@ -86,31 +92,32 @@ impl AppendHealth {
     /// Returns the reason why appends are failing, if they are.
     pub(crate) fn error(&self) -> Option<String> {
         let appends = self.appends.lock();
-        let waiting = appends.waiting.values().next().filter(|it| it.since.elapsed() >= WAIT_MAX);
         let failed = appends.failed.back().filter(|it| it.since.elapsed() < FAILURE_TTL);
-        waiting.or(failed).map(AppendProblem::message)
+        appends.overdue().or(failed).map(AppendProblem::message)
     }
 
-    /// Logs the current error, at most once a minute.
+    /// Logs an append that has waited for too long.
     pub(crate) fn log(&self) {
-        if let Some(error) = self.error()
-            && self.faults.admit("append", Instant::now())
-        {
-            tracing::warn!("{error}");
+        if let Some(append) = self.appends.lock().overdue() {
+            self.log_problem(append);
+        }
+    }
+
+    /// Logs at most once a minute for each stream.
+    fn log_problem(&self, append: &AppendProblem) {
+        if self.faults.admit(&append.stream, Instant::now()) {
+            tracing::warn!("{}", append.message());
         }
     }
 
     fn record_failure(&self, append: AppendProblem) {
-        {
-            let mut appends = self.appends.lock();
-            appends.failed.retain(|it| it.stream != append.stream);
-            if appends.failed.len() == FAILED_STREAMS_MAX {
-                appends.failed.pop_front();
-            }
-            appends.failed.push_back(AppendProblem { since: Instant::now(), ..append });
+        self.log_problem(&append);
+        let mut appends = self.appends.lock();
+        appends.failed.retain(|it| it.stream != append.stream);
+        if appends.failed.len() == FAILED_STREAMS_MAX {
+            appends.failed.pop_front();
         }
-        // The next append may succeed before the periodic check sees this one.
-        self.log();
+        appends.failed.push_back(AppendProblem { since: Instant::now(), ..append });
     }
 }
 

@@ -3,7 +3,7 @@ from base64 import b64decode
 from flask import Flask, request
 
 app = Flask(__name__)
-db = sqlite3.connect("orders.db", check_same_thread=False)
+db = sqlite3.connect("consumer.db", check_same_thread=False)
 db.execute("CREATE TABLE IF NOT EXISTS orders (body TEXT)")
 db.execute("CREATE TABLE IF NOT EXISTS positions (stream TEXT PRIMARY KEY, position TEXT)")
 

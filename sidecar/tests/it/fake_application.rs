@@ -74,6 +74,8 @@ pub(crate) enum ApplicationFault {
     HangAfterApply,
     /// Rejects the record at this offset in every push that contains it.
     RejectAt(u64),
+    /// Blocks pushes with records until the token is cancelled, and then rejects their first record.
+    RejectAfter(CancellationToken),
     /// Rejects the first of these offsets that a push contains.
     RejectEach(Vec<u64>),
     /// Returns an error status for every push that contains this offset.
@@ -286,6 +288,7 @@ impl Consumer for FakeConsumerService {
             Some(
                 ApplicationFault::Hang
                 | ApplicationFault::Gate(_)
+                | ApplicationFault::RejectAfter(_)
                 | ApplicationFault::HangAfterApply,
             ) if batches.is_empty() => Some(self.0.change(all)),
             Some(ApplicationFault::Partial(records)) => Some(self.0.change(|state| {
@@ -312,6 +315,10 @@ impl Consumer for FakeConsumerService {
             Some(ApplicationFault::HangAfterApply) => {
                 self.0.change(all);
                 std::future::pending().await
+            }
+            Some(ApplicationFault::RejectAfter(opened)) => {
+                opened.cancelled().await;
+                Some(reject(&[start]))
             }
             Some(ApplicationFault::RejectAt(offset)) => Some(reject(&[offset])),
             Some(ApplicationFault::RejectEach(offsets)) => Some(reject(&offsets)),

@@ -200,7 +200,8 @@ async fn append_beyond_the_queue_is_refused_and_can_be_resent() {
     let (writer, _application, pusher) = start().await;
     writer.change(|state| state.append_delay = TICK);
     let large = post(1_000_000);
-    // Four fit into the memory, and 31 into the queue.
+    // Four fit into the memory, and 31 into the queue. The connections leave nothing to borrow.
+    let _idle = join_all((0..930).map(|_| send(&pusher, ""))).await;
     let mut connections = join_all((0..36).map(|_| send(&pusher, &large))).await;
     let mut refused = Vec::new();
     for connection in &mut connections {
@@ -216,12 +217,24 @@ async fn append_beyond_the_queue_is_refused_and_can_be_resent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn thousand_parallel_appends_succeed() {
-    let (writer, _application, pusher) = start().await;
-    writer.change(|state| state.append_delay = TICK);
-    let small = post(1_000);
-    let all = join_all((0..1_000).map(|_| exchange(&pusher, &small))).await;
-    assert_eq!(all, vec![(200, 0); 1_000]);
+async fn bursts_of_parallel_appends_succeed() {
+    for (clients, len) in [(1_000, 1_000), (300, 50_000), (128, 100_000)] {
+        let (writer, _application, pusher) = start().await;
+        writer.change(|state| state.append_delay = TICK);
+        let request = post(len);
+        let all = join_all((0..clients).map(|_| exchange(&pusher, &request))).await;
+        assert_eq!(all, vec![(200, 0); clients], "{len} bytes");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_append_does_not_wait_for_all_stalled_ones() {
+    let (_writer, _application, pusher) = start().await;
+    let stalled = partial_post(4 << 20, 10_000);
+    let _stalled = join_all((0..30).map(|_| send(&pusher, &stalled))).await;
+    sleep(TICK).await;
+    let (status, seconds) = exchange(&pusher, &post(100_000)).await;
+    assert!(status == 200 && seconds <= 3, "{status} after {seconds} s");
 }
 
 #[tokio::test(start_paused = true)]

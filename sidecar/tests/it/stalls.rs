@@ -20,8 +20,8 @@ use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::local::{append, local_client};
 use crate::{LONG_TIMEOUT, TestPusher, config, connect};
 
-/// The time within which a stalled call has given way.
-const GIVE_WAY: Duration = Duration::from_secs(15);
+/// The time within which a stalled call has released what others need.
+const RELEASE_TIME: Duration = Duration::from_secs(15);
 
 /// Appends `count` batches with one record of `bytes` each.
 fn fill(writer: &FakeWriter, stream: &str, count: usize, bytes: usize) {
@@ -63,7 +63,7 @@ async fn check_healthy(writer: &FakeWriter, application: &FakeApplication, pushe
     let appended = append(&mut local_client(pusher), vec![request("healthy", "local")]).await;
     assert!(appended[0].is_ok() && started.elapsed().is_zero(), "{appended:?}");
     let values = writer.values("healthy");
-    timeout(GIVE_WAY, application.wait_for_values("healthy", &values)).await.unwrap();
+    timeout(RELEASE_TIME, application.wait_for_values("healthy", &values)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -76,8 +76,8 @@ async fn hung_pushes_give_up_their_memory_and_chunks() {
         }
         let pusher = start_pusher(&writer, &application).await;
         let all_hang = application.wait_for("all pushes", |state| state.pushes.len() == count);
-        timeout(GIVE_WAY, all_hang).await.unwrap();
-        sleep(GIVE_WAY).await;
+        timeout(RELEASE_TIME, all_hang).await.unwrap();
+        sleep(RELEASE_TIME).await;
         fill(&writer, "healthy", 8, 512 << 10);
         if is_shipped {
             writer.ship("healthy").await;
@@ -115,6 +115,46 @@ async fn streams_that_time_out_leave_half_of_the_slots() {
         sleep(Duration::from_secs(7)).await;
     }
     assert!(application.inspect(|state| names.iter().all(|it| state.pushes[*it] > 1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_large_records_stay_within_the_memory_of_pushes() {
+    let (writer, backlogs) = writer_with_backlogs(30, false).await;
+    let application = FakeApplication::start().await;
+    for name in &backlogs {
+        writer.change(|state| state.streams.get_mut(name).unwrap().batches.clear());
+        fill(&writer, name, 1, 1_000_000);
+        application.set_fault(name, Some(ApplicationFault::Hang));
+    }
+    let pusher = start_pusher(&writer, &application).await;
+    sleep(RELEASE_TIME).await;
+    assert_eq!(application.inspect(|state| state.pushes.len()), 14);
+    check_healthy(&writer, &application, &pusher).await;
+    let read_bytes = writer.inspect(|state| state.sent_bytes);
+    sleep(RELEASE_TIME).await;
+    assert_eq!(writer.inspect(|state| state.sent_bytes), read_bytes, "nothing is read in a loop");
+}
+
+#[tokio::test(start_paused = true)]
+async fn record_is_parked_although_its_slow_push_released_it() {
+    let (writer, backlogs) = writer_with_backlogs(60, false).await;
+    let (application, gate) = (FakeApplication::start().await, CancellationToken::new());
+    for name in &backlogs {
+        application.set_fault(name, Some(ApplicationFault::Hang));
+    }
+    application.set_fault("healthy", Some(ApplicationFault::RejectAfter(gate.clone())));
+    writer.append("healthy", &["bad"]);
+    writer.create("parked");
+    let parking = pb::Parking { stream: "parked".to_owned(), in_a_row_max: 1 };
+    writer.change_assignment("s", |assignment| assignment.parking = Some(parking));
+    let _pusher = start_pusher(&writer, &application).await;
+    sleep(RELEASE_TIME).await;
+    let reads = writer.inspect(|state| state.reads);
+    gate.cancel();
+    application.wait_for("the move", |state| state.offset("healthy") == Some(1)).await;
+    assert!(writer.inspect(|state| state.reads) > reads, "the record must have been released");
+    assert_eq!(writer.values("parked"), ["bad"]);
+    assert_eq!(application.inspect(|state| state.pushes["healthy"]), 1);
 }
 
 /// Starts an HTTP/1.0 read, whose body has no framing, and reads nothing.
@@ -180,7 +220,8 @@ async fn stalled_readers_give_way_and_continue_at_the_same_byte() {
         }
         sleep(Duration::from_millis(100)).await;
         check_healthy(&writer, &application, &pusher).await;
-        let other = timeout(GIVE_WAY, http_values(http_read(&pusher, "other").await)).await;
+        let other =
+            timeout(Duration::from_secs(3), http_values(http_read(&pusher, "other").await)).await;
         assert!(other.unwrap() == writer.values("other"));
         // The first readers were the first to give way.
         let reads = writer.inspect(|state| state.reads);
@@ -201,7 +242,7 @@ async fn read_that_cannot_continue_inside_a_record_is_aborted() {
     for _ in 0..12 {
         calls.push(grpc.read(read("feed")).await.unwrap().into_inner());
     }
-    sleep(GIVE_WAY).await;
+    sleep(RELEASE_TIME).await;
     writer.trim("feed", 1);
     assert!(matches!(calls[0].message().await.unwrap().unwrap().item, Some(Item::Start(_))));
     calls[0].message().await.unwrap_err();

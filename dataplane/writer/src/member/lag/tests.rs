@@ -428,3 +428,15 @@ async fn append_error_of_any_pod_is_shown() {
     assert_eq!(error(&[failing, healthy.clone()]), "Pod q: cause");
     assert_eq!(error(&[healthy]), "");
 }
+
+#[tokio::test(start_paused = true)]
+async fn standby_whose_application_is_down_says_so() {
+    let log = ten_records();
+    for (health, is_shown) in
+        [(pb::ApplicationHealth::Healthy, false), (pb::ApplicationHealth::Down, true)]
+    {
+        let standby = Pusher { health, ..pusher("s", "p", [in_state(PushState::Standby, at(10))]) };
+        let report = stats(&snapshot(&log, &[standby]), "s").streams.remove(0).report.unwrap();
+        assert_eq!(report.message.contains("the application is down"), is_shown, "{health:?}");
+    }
+}
