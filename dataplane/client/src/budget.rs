@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_an_empty_reader_asks_others_to_give_way() {
+    async fn only_an_empty_reader_causes_contention() {
         let part = ByteBudget::new(10).partition(5, 1);
         let (greedy, modest) = (part.share(), part.share());
         let _all = (greedy.acquire(10).await, greedy.open_chunk(8 << 20).await);

@@ -21,7 +21,7 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::LocalService;
-use super::queue::TwoEndedQueue;
+use super::queue::{Turn, TwoEndedQueue};
 
 /// The memory for the records that all local reads have not sent yet.
 pub(crate) const READS_BYTES_MAX: usize = 6 << 20;
@@ -29,8 +29,10 @@ pub(crate) const READS_BYTES_MAX: usize = 6 << 20;
 const READS_MAX: usize = 512;
 /// The maximum size of a part of a response.
 pub(super) const PART_BYTES: usize = 16 << 10;
-/// The total time that a read may wait for its client before it gives way to other reads.
+/// The total time that a read may wait for its client before it releases what other reads need.
 const CLIENT_WAIT_MAX: Duration = Duration::from_millis(500);
+/// The time after which a read without records joins the queue, if the budget is contended.
+const QUEUE_AFTER: Duration = Duration::from_millis(250);
 /// The time after which a read without records lets the next one in the queue start.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The idle time after which a keep-alive is sent, so that both sides notice a dead connection.
@@ -278,6 +280,8 @@ struct PartialMessage {
 enum Interruption {
     /// The client is slow, and other reads need what this one holds.
     Stalled,
+    /// The read has not started in time, and continues in the queue.
+    Queued,
     Failed(Refusal),
     /// The client has closed the response.
     Closed,
@@ -288,8 +292,9 @@ struct Aborted;
 
 impl<F: Format> ResponseSender<F> {
     async fn run(mut self, mut reader: Reader) -> Result<(), Aborted> {
+        let mut turn = None;
         loop {
-            match self.send_all(reader).await {
+            match self.send_all(reader, turn.take()).await {
                 Ok(()) | Err(Interruption::Closed) => return Ok(()),
                 Err(Interruption::Failed(_)) if self.partial.is_some() => return Err(Aborted),
                 Err(Interruption::Failed(refusal)) => {
@@ -299,9 +304,10 @@ impl<F: Format> ResponseSender<F> {
                 }
                 Err(Interruption::Stalled) => {
                     drop(self.parts.reserve().await.map_err(|_closed| Aborted)?);
-                    reader = self.reopen();
                 }
+                Err(Interruption::Queued) => turn = Some(self.queue.turn().await),
             }
+            reader = self.reopen();
         }
     }
 
@@ -320,15 +326,29 @@ impl<F: Format> ResponseSender<F> {
     }
 
     /// Sends the reader's records until the read is complete.
-    async fn send_all(&mut self, mut reader: Reader) -> Result<(), Interruption> {
-        let is_contended = self.options.budget.is_contended() || !self.queue.is_empty();
-        let mut turn = if is_contended { Some(self.queue.turn().await) } else { None };
+    async fn send_all(
+        &mut self,
+        mut reader: Reader,
+        mut turn: Option<Turn>,
+    ) -> Result<(), Interruption> {
+        let mut is_starting = true;
         while !self.limit.is_exhausted() {
-            let event =
-                timeout(turn.as_ref().map_or(KEEP_ALIVE, |_| TURN_TIMEOUT), reader.next()).await;
-            turn.take_if(|_| !matches!(event, Ok(Some(Ok(ReadEvent::Started { .. })))));
+            let wait = match (&turn, is_starting) {
+                (Some(_), _) => TURN_TIMEOUT,
+                (None, true) => QUEUE_AFTER,
+                (None, false) => KEEP_ALIVE,
+            };
+            let event = timeout(wait, reader.next()).await;
+            if event.is_err() && wait == QUEUE_AFTER && self.options.budget.is_contended() {
+                return Err(Interruption::Queued);
+            }
+            if !matches!(event, Ok(Some(Ok(ReadEvent::Started { .. })))) {
+                (turn, is_starting) = (None, false);
+            }
             let Ok(event) = event else {
-                self.send_between_records(self.format.keep_alive()).await?;
+                if wait == KEEP_ALIVE {
+                    self.send_between_records(self.format.keep_alive()).await?;
+                }
                 continue;
             };
             let Some(event) = event else { break };
@@ -401,10 +421,10 @@ impl<F: Format> ResponseSender<F> {
         false
     }
 
-    /// Waits until the client can take another part, unless this read must give way first.
+    /// Waits until the client can take another part, unless other reads need its resources first.
     async fn wait_for_client(&mut self) -> Result<OwnedPermit<Bytes>, Interruption> {
         let (started_at, budget) = (Instant::now(), &self.options.budget);
-        let must_give_way = async {
+        let contended = async {
             sleep(CLIENT_WAIT_MAX.saturating_sub(self.waited)).await;
             tokio::select! {
                 biased;
@@ -415,7 +435,7 @@ impl<F: Format> ResponseSender<F> {
         let slot = tokio::select! {
             biased;
             slot = self.parts.clone().reserve_owned() => slot.map_err(|_closed| Interruption::Closed),
-            () = must_give_way => Err(Interruption::Stalled),
+            () = contended => Err(Interruption::Stalled),
         };
         self.waited += started_at.elapsed();
         slot

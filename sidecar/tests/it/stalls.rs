@@ -83,7 +83,7 @@ async fn hung_pushes_give_up_their_memory_and_chunks() {
             writer.ship("healthy").await;
         }
         check_healthy(&writer, &application, &pusher).await;
-        // No push was cut short, and a stream that gave way continues.
+        // No push was cut short, and a stream continues after it has released its records.
         assert!(application.inspect(|state| backlogs.iter().all(|it| state.pushes[it] == 1)));
         writer.assign("s", &[&backlogs[0]]);
         gate.cancel();
@@ -117,15 +117,22 @@ async fn streams_that_time_out_leave_half_of_the_slots() {
     assert!(application.inspect(|state| names.iter().all(|it| state.pushes[*it] > 1)));
 }
 
-#[tokio::test(start_paused = true)]
-async fn hung_large_records_stay_within_the_memory_of_pushes() {
-    let (writer, backlogs) = writer_with_backlogs(30, false).await;
+/// Starts a Writer with more records of 1 MB than a pusher can hold, and an application that hangs
+/// on each of them.
+async fn hanging_large_records() -> (FakeWriter, FakeApplication) {
+    let (writer, backlogs) = writer_with_backlogs(36, false).await;
     let application = FakeApplication::start().await;
     for name in &backlogs {
         writer.change(|state| state.streams.get_mut(name).unwrap().batches.clear());
         fill(&writer, name, 1, 1_000_000);
         application.set_fault(name, Some(ApplicationFault::Hang));
     }
+    (writer, application)
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_large_records_stay_within_the_memory_of_pushes() {
+    let (writer, application) = hanging_large_records().await;
     let pusher = start_pusher(&writer, &application).await;
     sleep(RELEASE_TIME).await;
     assert_eq!(application.inspect(|state| state.pushes.len()), 14);
@@ -137,17 +144,17 @@ async fn hung_large_records_stay_within_the_memory_of_pushes() {
 
 #[tokio::test(start_paused = true)]
 async fn record_is_parked_although_its_slow_push_released_it() {
-    let (writer, backlogs) = writer_with_backlogs(60, false).await;
-    let (application, gate) = (FakeApplication::start().await, CancellationToken::new());
-    for name in &backlogs {
-        application.set_fault(name, Some(ApplicationFault::Hang));
-    }
+    let ((writer, application), gate) = (hanging_large_records().await, CancellationToken::new());
     application.set_fault("healthy", Some(ApplicationFault::RejectAfter(gate.clone())));
     writer.append("healthy", &["bad"]);
     writer.create("parked");
     let parking = pb::Parking { stream: "parked".to_owned(), in_a_row_max: 1 };
     writer.change_assignment("s", |assignment| assignment.parking = Some(parking));
+    let streams = writer.inspect(|state| state.assignments["s"].streams.clone());
+    writer.assign("s", &["healthy"]);
     let _pusher = start_pusher(&writer, &application).await;
+    sleep(RELEASE_TIME).await;
+    writer.change_assignment("s", |assignment| assignment.streams = streams);
     sleep(RELEASE_TIME).await;
     let reads = writer.inspect(|state| state.reads);
     gate.cancel();
@@ -201,7 +208,7 @@ async fn grpc_values(mut items: Streaming<pb::ReadResponse>) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_readers_give_way_and_continue_at_the_same_byte() {
+async fn stalled_readers_release_all_and_continue_at_the_same_byte() {
     for (record_bytes, is_shipped) in [(600_000, false), (600_000, true), (4_000, true)] {
         let (writer, _) = writer_with_backlogs(0, false).await;
         for (name, bytes) in [("feed", 2_400_000), ("other", 600_000)] {
@@ -223,7 +230,7 @@ async fn stalled_readers_give_way_and_continue_at_the_same_byte() {
         let other =
             timeout(Duration::from_secs(3), http_values(http_read(&pusher, "other").await)).await;
         assert!(other.unwrap() == writer.values("other"));
-        // The first readers were the first to give way.
+        // The first readers were the first to release their records.
         let reads = writer.inspect(|state| state.reads);
         assert!(grpc_values(calls.remove(0)).await == writer.values("feed"));
         assert!(http_values(connections.remove(0)).await == writer.values("feed"));
