@@ -284,7 +284,6 @@ impl Consumer for FakeConsumerService {
             None => self.0.change(all),
         };
         let result = match fault {
-            None => Some(self.0.change(all)),
             Some(
                 ApplicationFault::Hang
                 | ApplicationFault::Gate(_)
@@ -322,12 +321,10 @@ impl Consumer for FakeConsumerService {
             }
             Some(ApplicationFault::RejectAt(offset)) => Some(reject(&[offset])),
             Some(ApplicationFault::RejectEach(offsets)) => Some(reject(&offsets)),
-            Some(ApplicationFault::FailAt(offset)) => {
-                if contains(&offset) {
-                    return Err(Status::internal("injected"));
-                }
-                Some(self.0.change(all))
+            Some(ApplicationFault::FailAt(offset)) if contains(&offset) => {
+                return Err(Status::internal("injected"));
             }
+            None | Some(ApplicationFault::FailAt(_)) => Some(self.0.change(all)),
             Some(ApplicationFault::RespondWith(result)) => *result,
             Some(ApplicationFault::FailAlways) => return Err(Status::internal("injected")),
         };
