@@ -499,14 +499,18 @@ pub(super) async fn check_page(
     };
     check(context.keys.of(stream_id)).await?;
     // A rotation may have added a generation, or a bit may have been flipped in transit.
-    let problem = match context.current_keys(stream_id).await {
-        Ok(keys) => check(&keys).await?,
-        Err(error) => unreadable_finding(&error),
+    let keys = match context.current_keys(stream_id).await {
+        Ok(keys) => keys,
+        Err(error) => return Some(unreadable_finding(&error)),
     };
-    Some(if matches!(problem, FindingKind::WrongKek { .. }) {
-        FindingKind::Damaged
-    } else {
-        problem
+    let is_newer = |generation: u32| keys.iter().all(|key| key.generation() < generation);
+    Some(match check(&keys).await? {
+        // The id of a page's key is its generation.
+        FindingKind::WrongKek { kek_id, .. } if kek_id.parse().is_ok_and(is_newer) => {
+            FindingKind::MissingKey
+        }
+        FindingKind::WrongKek { .. } => FindingKind::Damaged,
+        problem => problem,
     })
 }
 

@@ -98,7 +98,7 @@ pub enum FindingKind {
     /// The chunk is authentic but does not continue the previous chunk, so it belongs to another
     /// history.
     BrokenChain,
-    /// The stream has no key object, or none with the key generation of this chunk.
+    /// The stream has no key object, or none with the key generation of this chunk or page.
     MissingKey,
     /// The KEK that sealed the object is missing from the key file, or a different key has its id.
     WrongKek {

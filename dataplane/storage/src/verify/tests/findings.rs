@@ -441,6 +441,23 @@ async fn missing_key_object_is_reported_once() {
 }
 
 #[tokio::test]
+async fn page_of_a_newer_key_generation_is_not_damaged() {
+    use pyramid_protocol::pb::stored::v1::ChunkRef;
+
+    let bucket = TestBucket::with_two_streams().await;
+    let (stream_id, entropy) = (bucket.streams["orders"].id, &bucket.entropy);
+    let newer = bucket.streams["orders"].key.clone().rotate(entropy).unwrap();
+    let chunks = [ChunkRef { next_offset: 10, key_generation: 2, ..ChunkRef::default() }];
+    let (bytes, page) =
+        crate::index_page::seal(CLUSTER, stream_id, 1, &chunks, &newer, entropy).unwrap();
+    let (last_offset, r) = (Offset::new(9), page.r);
+    let name = crate::object_names::PageName { stream_id, last_offset, intent: 1, r };
+    bucket.store.tamper(&bucket.names.page(&name), bytes);
+    let kinds: Vec<_> = bucket.verify().await.findings.into_iter().map(|it| it.kind).collect();
+    assert_eq!(kinds, [FindingKind::MissingKey]);
+}
+
+#[tokio::test]
 async fn chunk_needs_a_key_object_with_its_generation() {
     let mut bucket = TestBucket::with_two_streams().await;
     let orders = bucket.streams.get_mut("orders").unwrap();
