@@ -13,14 +13,15 @@
 use std::mem::take;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::task::AtomicWaker;
 use http_body::{Body as _, Frame};
 use parking_lot::Mutex;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::Status;
@@ -44,24 +45,52 @@ struct SessionInput {
     ahead: Vec<u8>,
     /// The error that follows `ahead`.
     error: Option<Status>,
-    /// The session's waker. Checks poll with it, because the body keeps only the last one.
+    arrival: Arc<Arrival>,
+    /// The waker of `arrival`. The session and the checks both poll with it, because the body keeps
+    /// only the last one.
     waker: Waker,
     /// The session's place among the stalled ones of its connection.
     slot: Option<OwnedSemaphorePermit>,
 }
 
+/// Wakes the session and its checks when data arrives, so that an idle session needs no timer.
+#[derive(Default)]
+struct Arrival {
+    session: AtomicWaker,
+    checks: Notify,
+}
+
+impl Wake for Arrival {
+    fn wake(self: Arc<Self>) {
+        self.session.wake();
+        self.checks.notify_one();
+    }
+}
+
 impl SessionBody {
     /// Wraps `body`. `slots` limits the stalled sessions of its connection.
     pub(super) fn new(body: Body, slots: Arc<Semaphore>) -> Self {
-        let waker = Waker::noop().clone();
-        let input = SessionInput { body, ahead: Vec::new(), error: None, waker, slot: None };
+        let arrival = Arc::<Arrival>::default();
+        let input = SessionInput {
+            body,
+            ahead: Vec::new(),
+            error: None,
+            arrival: Arc::clone(&arrival),
+            waker: Arc::clone(&arrival).into(),
+            slot: None,
+        };
         let input = Arc::new(Mutex::new(input));
         let (checked, mut checks) = (Arc::downgrade(&input), JoinSet::new());
         checks.spawn(async move {
             loop {
                 sleep(CHECK_INTERVAL).await;
-                let Some(input) = checked.upgrade() else { return };
-                input.lock().check(&slots);
+                let Some(is_idle) = checked.upgrade().map(|input| input.lock().check(&slots))
+                else {
+                    return;
+                };
+                if is_idle {
+                    arrival.checks.notified().await;
+                }
             }
         });
         Self { input, _checks: checks }
@@ -69,11 +98,14 @@ impl SessionBody {
 }
 
 impl SessionInput {
-    /// The session is stalled if it has not taken what the previous check read ahead.
-    fn check(&mut self, slots: &Arc<Semaphore>) {
+    /// The session is stalled if it has not taken what the previous check read ahead. Returns whether
+    /// the body has no more data.
+    fn check(&mut self, slots: &Arc<Semaphore>) -> bool {
         if self.ahead.len() < READ_AHEAD_BYTES {
             self.read_ahead();
-        } else if self.slot.is_none() {
+            return self.ahead.len() < READ_AHEAD_BYTES;
+        }
+        if self.slot.is_none() {
             self.slot = Arc::clone(slots).try_acquire_owned().ok();
             if self.slot.is_none() {
                 // Dropping the body returns its share of the window, also for later data.
@@ -82,6 +114,7 @@ impl SessionInput {
                 self.error = Some(Refusal::new(Reason::ResourceExhausted, text).into());
             }
         }
+        false
     }
 
     fn read_ahead(&mut self) {
@@ -121,8 +154,9 @@ impl http_body::Body for SessionBody {
         if let Some(status) = input.error.take() {
             return Poll::Ready(Some(Err(status)));
         }
-        input.waker.clone_from(cx.waker());
-        Pin::new(&mut input.body).poll_frame(cx)
+        let SessionInput { body, arrival, waker, .. } = &mut *input;
+        arrival.session.register(cx.waker());
+        Pin::new(body).poll_frame(&mut Context::from_waker(waker))
     }
 }
 
