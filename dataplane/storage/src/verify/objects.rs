@@ -503,15 +503,12 @@ pub(super) async fn check_page(
         Ok(keys) => keys,
         Err(error) => return Some(unreadable_finding(&error)),
     };
+    let problem = check(&keys).await?;
+    let FindingKind::WrongKek { kek_id, .. } = &problem else { return Some(problem) };
+    // The id of a page's key is its generation.
     let is_newer = |generation: u32| keys.iter().all(|key| key.generation() < generation);
-    Some(match check(&keys).await? {
-        // The id of a page's key is its generation.
-        FindingKind::WrongKek { kek_id, .. } if kek_id.parse().is_ok_and(is_newer) => {
-            FindingKind::MissingKey
-        }
-        FindingKind::WrongKek { .. } => FindingKind::Damaged,
-        problem => problem,
-    })
+    let needs_newer_key = kek_id.parse().is_ok_and(is_newer);
+    Some(if needs_newer_key { FindingKind::MissingKey } else { FindingKind::Damaged })
 }
 
 /// Authenticates every byte of a sealed object without interpreting the content.
