@@ -12,8 +12,9 @@
 //! After an append fails, the appender refuses all unproposed appends of the same session and
 //! stream, so that a session never has gaps.
 //!
-//! When leadership ends, the entries in flight may still commit, or may stay undecided for as long
-//! as a majority is unreachable. Their waiters learn at once that the outcome is unknown.
+//! When the leader's lease lapses, the entries in flight may still commit, or may stay undecided for
+//! as long as a majority is unreachable. Clients learn at once that the outcome is unknown. The
+//! leader's own tasks wait for the outcome until the term ends.
 
 mod backlog;
 mod fair_queue;
@@ -53,6 +54,9 @@ const SAVE_TIME_AT_STOP_AFTER: Duration = Duration::from_secs(60);
 
 /// The delay before a command is retried while the log is full.
 const LOG_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The delay before a command that was not written is proposed again within its term.
+const REPROPOSE_DELAY: Duration = Duration::from_millis(50);
 
 /// The way back from the appender to a session. Every result is delivered through this type.
 pub struct AppendReply {
@@ -127,8 +131,8 @@ pub enum TransferError {
     NotElected { node_id: u64 },
 }
 
-/// A period in which this replica serves as the leader. A term has several of them if the leader
-/// loses contact with the majority and regains it.
+/// A period in which this replica is the leader: a whole term ([`AppenderHandle::led_term`]), or the
+/// part of it until the lease lapses ([`AppenderHandle::leadership`]). A fence ends both.
 #[derive(Clone, Debug)]
 pub struct Leadership {
     /// The Raft term.
@@ -161,7 +165,26 @@ impl SessionStream {
 /// Work in the appender's queue, and the way back for its result.
 enum AppenderRequest {
     Append(Append, AppendReply),
-    Command(Command, oneshot::Sender<CommandResult>),
+    Command(Command, CommandReply),
+}
+
+/// The way back from the appender to the caller of a command.
+struct CommandReply {
+    sender: oneshot::Sender<CommandResult>,
+    /// Whether the caller keeps waiting for a proposed command when the lease lapses.
+    outlasts_lease: bool,
+}
+
+impl CommandReply {
+    /// Returns the reply for a command whose result is not needed.
+    fn ignored() -> Self {
+        Self { sender: oneshot::channel().0, outlasts_lease: false }
+    }
+
+    fn send(self, result: CommandResult) {
+        // The caller may have stopped waiting, which does not affect the command.
+        drop(self.sender.send(result));
+    }
 }
 
 impl AppenderRequest {
@@ -169,8 +192,7 @@ impl AppenderRequest {
     fn refuse(self, failure: AppenderFailure) {
         match self {
             Self::Append(_, reply) => reply.send(Err(failure)),
-            // The caller may have stopped waiting.
-            Self::Command(_, reply) => drop(reply.send(Err(failure))),
+            Self::Command(_, reply) => reply.send(Err(failure)),
         }
     }
 }
@@ -187,6 +209,7 @@ pub struct AppenderHandle {
     transfers: mpsc::Sender<TransferRequest>,
     time: watch::Receiver<Option<LogTime>>,
     leadership: watch::Receiver<Option<Leadership>>,
+    led_term: watch::Receiver<Option<Leadership>>,
 }
 
 impl AppenderHandle {
@@ -203,13 +226,33 @@ impl AppenderHandle {
     ///
     /// Fails if the command has no outcome from the state machine.
     pub async fn command(&self, command: Command) -> CommandResult {
-        let (reply, result) = oneshot::channel();
+        self.submit(command, false).await
+    }
+
+    /// Runs a command of the leader's own tasks, and waits for its result even while the lease has
+    /// lapsed. It fails with [`AppenderFailure::NotLeader`] only once the term has ended.
+    pub(crate) async fn command_within_term(&self, command: Command) -> CommandResult {
+        let term = self.led_term().ok_or(AppenderFailure::NotLeader)?;
+        loop {
+            self.wait_for_lease(&term).await?;
+            match self.submit(command.clone(), true).await {
+                Err(AppenderFailure::NotLeader | AppenderFailure::Dropped) => {
+                    sleep(REPROPOSE_DELAY).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn submit(&self, command: Command, outlasts_lease: bool) -> CommandResult {
+        let (sender, result) = oneshot::channel();
+        let reply = CommandReply { sender, outlasts_lease };
         let queued = self.commands.send(AppenderRequest::Command(command, reply)).await;
         queued.map_err(|_| AppenderFailure::NotLeader)?;
         result.await.unwrap_or(Err(AppenderFailure::Unknown))
     }
 
-    /// Runs a command and retries for as long as the log is full. This suits commands that
+    /// Runs a command within the term, and retries for as long as the log is full. This suits commands that
     /// reference an uploaded object, where starting over would upload the object again.
     ///
     /// # Errors
@@ -217,7 +260,7 @@ impl AppenderHandle {
     /// Returns any [`AppenderFailure`] except [`AppenderFailure::LogFull`].
     pub async fn command_retrying_when_full(&self, command: Command) -> CommandResult {
         loop {
-            match self.command(command.clone()).await {
+            match self.command_within_term(command.clone()).await {
                 Err(AppenderFailure::LogFull) => sleep(LOG_FULL_RETRY_DELAY).await,
                 result => return result,
             }
@@ -246,11 +289,27 @@ impl AppenderHandle {
 
     /// Waits until this replica serves as leader. Never completes once the appender has stopped.
     pub async fn wait_for_leadership(&self) -> Leadership {
-        let mut leadership = self.leadership.clone();
-        let current = leadership.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
-        match current {
-            Some(current) => current,
-            None => std::future::pending().await,
+        wait_for_some(self.leadership.clone()).await
+    }
+
+    /// Returns the current term if this replica has served as its leader, even while the lease has
+    /// lapsed. Only a read barrier shows that there is no later term.
+    pub(crate) fn led_term(&self) -> Option<Leadership> {
+        self.led_term.borrow().clone()
+    }
+
+    /// Waits until there is a [`Self::led_term`]. Never completes once the appender has stopped.
+    pub(crate) async fn wait_for_term(&self) -> Leadership {
+        wait_for_some(self.led_term.clone()).await
+    }
+
+    /// Waits while the lease of the leader of `term` has lapsed. Fails once that term has ended.
+    pub(crate) async fn wait_for_lease(&self, term: &Leadership) -> Result<(), AppenderFailure> {
+        let serving = term.ended.run_until_cancelled(self.wait_for_leadership()).await;
+        if serving.is_some() && !term.ended.is_cancelled() {
+            Ok(())
+        } else {
+            Err(AppenderFailure::NotLeader)
         }
     }
 
@@ -259,6 +318,14 @@ impl AppenderHandle {
         let (reply, result) = oneshot::channel();
         self.transfers.send((node_id, reply)).await.map_err(|_| TransferError::NotLeader)?;
         result.await.unwrap_or(Err(TransferError::NotLeader))
+    }
+}
+
+async fn wait_for_some(mut leadership: watch::Receiver<Option<Leadership>>) -> Leadership {
+    let current = leadership.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+    match current {
+        Some(current) => current,
+        None => std::future::pending().await,
     }
 }
 
@@ -272,6 +339,9 @@ pub struct Appender {
     view: Arc<View>,
     time: watch::Sender<Option<LogTime>>,
     leadership: watch::Sender<Option<Leadership>>,
+    led_term: watch::Sender<Option<Leadership>>,
+    /// The running time at which the lease last lapsed in this term. An idle log is far behind it.
+    lapsed_ms: u64,
     flushed: watch::Receiver<Stamp>,
     status: watch::Receiver<RaftStatus>,
     progress: watch::Receiver<Option<LogId>>,
@@ -302,20 +372,19 @@ struct LeaderTerm {
 /// The result of proposing an entry.
 type EntryResult = Result<(LogId, Arc<ApplyResult>), ProposeError>;
 
-/// A proposed entry and its waiters. It has none left if leadership has ended since.
+/// A proposed entry and its waiters. It has no client left if the lease has lapsed since.
 struct InFlightEntry {
     proposal: Result<Proposal, ProposeError>,
     /// The replies to the entry's appends, in order.
     replies: Vec<AppendReply>,
-    command_reply: Option<oneshot::Sender<CommandResult>>,
+    command_reply: Option<CommandReply>,
 }
 
 impl InFlightEntry {
     fn fail(&mut self, failure: AppenderFailure) {
         self.replies.drain(..).for_each(|reply| reply.send(Err(failure)));
         if let Some(reply) = self.command_reply.take() {
-            // The caller may have stopped waiting.
-            reply.send(Err(failure)).ok();
+            reply.send(Err(failure));
         }
     }
 }
@@ -334,12 +403,14 @@ impl Appender {
         let (command_sender, commands) = mpsc::channel(QUEUED_COMMANDS_MAX);
         let (transfer_sender, transfers) = mpsc::channel(1);
         let (time, leadership) = (watch::Sender::new(None), watch::Sender::new(None));
+        let led_term = watch::Sender::new(None);
         let handle = AppenderHandle {
             appends: append_sender,
             commands: command_sender,
             transfers: transfer_sender,
             time: time.subscribe(),
             leadership: leadership.subscribe(),
+            led_term: led_term.subscribe(),
         };
         let appender = Self {
             appends,
@@ -354,6 +425,8 @@ impl Appender {
             view,
             time,
             leadership,
+            led_term,
+            lapsed_ms: 0,
             term: None,
             in_flight: VecDeque::new(),
             backlog: Backlog::new(),
@@ -380,7 +453,7 @@ impl Appender {
                 // A fence ends the open calls. The next period serves only the claim that may end it.
                 Ok(()) = fences.changed() => {
                     if self.consensus.fence().is_some() {
-                        self.end_leadership();
+                        self.end_term();
                         self.refuse_queued();
                         self.follow_leadership();
                     }
@@ -424,7 +497,7 @@ impl Appender {
             () = self.drain() => {}
             _ = status.wait_for(|status| status.leader_term() != term || term.is_none()) => {}
         }
-        self.end_leadership();
+        self.end_term();
     }
 
     /// Waits until no entry is in flight.
@@ -460,27 +533,37 @@ impl Appender {
         !term.draining && self.gate.has_capacity()
     }
 
-    /// Starts serving a term once one of its entries is applied locally, and stops when leadership
-    /// is lost.
+    /// Starts serving a term once one of its entries is applied locally, and stops while the lease
+    /// has lapsed and when the term ends.
     fn follow_leadership(&mut self) {
-        let leader_term = self.consensus.leader_term();
+        let status = self.consensus.status();
         let applied = *self.progress.borrow_and_update();
-        let serving_term =
-            leader_term.filter(|term| applied.is_some_and(|applied| applied.term == *term));
-        if serving_term == self.term.map(|term| term.term) {
-            return;
-        }
+        let serving_term = status
+            .leader_term()
+            .filter(|term| applied.is_some_and(|applied| applied.term == *term));
         if let Some(LeaderTerm { term, .. }) = self.term {
+            if serving_term == Some(term) {
+                return;
+            }
             tracing::info!(term, "this replica is no longer the leader");
             self.end_leadership();
         }
+        let led_term = self.led_term.borrow().as_ref().map(|led| led.term);
+        if led_term.is_some_and(|term| term != status.term) {
+            self.end_term();
+        }
         let Some((term, applied)) = serving_term.zip(applied) else { return };
         let (log_ms, running_ms) = self.view.read(|state, _| (state.time_ms(), state.running_ms()));
-        let time = LogTime::start(log_ms, running_ms, self.consensus.wall_ms(), Instant::now());
+        let resumed_ms = running_ms.max(self.lapsed_ms);
+        let time = LogTime::start(log_ms, resumed_ms, self.consensus.wall_ms(), Instant::now());
         self.resume(term, running_ms);
         self.time.send_replace(Some(time));
-        let (applied_index, ended) = (applied.index, CancellationToken::new());
-        self.leadership.send_replace(Some(Leadership { term, applied_index, ended }));
+        let start =
+            || Leadership { term, applied_index: applied.index, ended: CancellationToken::new() };
+        if led_term != Some(term) {
+            self.led_term.send_replace(Some(start()));
+        }
+        self.leadership.send_replace(Some(start()));
         tracing::info!(term, "this replica became the leader");
     }
 
@@ -493,13 +576,30 @@ impl Appender {
         self.gate.reset();
     }
 
+    /// Ends the calls of clients, and stops the clocks.
     fn end_leadership(&mut self) {
         self.term = None;
-        self.time.send_replace(None);
-        self.in_flight.iter_mut().for_each(|entry| entry.fail(AppenderFailure::Unknown));
+        if let Some(time) = self.time.send_replace(None) {
+            self.lapsed_ms = time.running_ms(Instant::now());
+        }
+        for entry in &mut self.in_flight {
+            if !entry.command_reply.as_ref().is_some_and(|reply| reply.outlasts_lease) {
+                entry.fail(AppenderFailure::Unknown);
+            }
+        }
         if let Some(leadership) = self.leadership.send_replace(None) {
             leadership.ended.cancel();
         }
+    }
+
+    /// Ends the leader's own work too.
+    fn end_term(&mut self) {
+        self.end_leadership();
+        self.lapsed_ms = 0;
+        if let Some(term) = self.led_term.send_replace(None) {
+            term.ended.cancel();
+        }
+        self.in_flight.iter_mut().for_each(|entry| entry.fail(AppenderFailure::Unknown));
     }
 
     /// Proposes entries until the queue is empty or the next entry must wait. An entry holds as many
@@ -576,10 +676,10 @@ impl Appender {
     }
 
     /// Builds the command that records the cluster id.
-    fn bootstrap(&self) -> (Command, oneshot::Sender<CommandResult>) {
+    fn bootstrap(&self) -> (Command, CommandReply) {
         let command = Command::Bootstrap(Bootstrap { cluster_id: self.cluster_id.to_vec().into() });
-        // The result is not needed. If the entry is dropped, it is built again.
-        (command, oneshot::channel().0)
+        // If the entry is dropped, it is built again.
+        (command, CommandReply::ignored())
     }
 
     /// Returns the leader's clock, after resynchronizing it with the wall clock if that is due. The
@@ -602,8 +702,7 @@ impl Appender {
             && self.carried_over.is_none()
             && self.gate.fits_append(0) == CapacityCheck::Fits;
         if is_due {
-            // The result is not needed.
-            let (reply, _) = oneshot::channel();
+            let reply = CommandReply::ignored();
             self.carried_over = Some(AppenderRequest::Command(Command::SetTime(SetTime {}), reply));
         }
         is_due
@@ -674,8 +773,7 @@ impl Appender {
                     reply.send(Ok(*outcome));
                 }
                 if let Some(reply) = entry.command_reply {
-                    // The caller may have stopped waiting, which does not affect the command.
-                    reply.send(Ok((at, applied))).ok();
+                    reply.send(Ok((at, applied)));
                 }
             }
             Err(ProposeError::NotProposed) => entry.fail(AppenderFailure::NotLeader),

@@ -267,10 +267,12 @@ impl Attachments {
         }
     }
 
-    /// Starts and ends the leases with each period of leadership. Never returns.
+    /// Starts and ends the leases with each term that this replica leads. Never returns.
+    ///
+    /// If its own lease lapses, the calls end, so nothing is granted or renewed in that time.
     pub(crate) async fn follow_leadership(self, appender: AppenderHandle) {
         loop {
-            let leadership = appender.wait_for_leadership().await;
+            let leadership = appender.wait_for_term().await;
             self.set_leader_term(Some(leadership.term));
             leadership.ended.cancelled().await;
             self.set_leader_term(None);

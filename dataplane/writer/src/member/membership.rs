@@ -151,7 +151,10 @@ impl Member {
             return Ok(());
         }
         let period = self.shipper.period().ok_or_else(|| self.not_leader())?;
-        period.ownership.claim().await.map_err(|error| {
+        // The claim would wait for a lapsed lease, but a call ends with it.
+        let leadership = self.appender.leadership().ok_or_else(|| self.not_leader())?;
+        let claimed = leadership.ended.run_until_cancelled(period.ownership.claim()).await;
+        claimed.ok_or_else(|| self.not_leader())?.map_err(|error| {
             let causes = error_chain(&error);
             let refusal =
                 wait(format!("the last replica must first use the object store: {causes}"));

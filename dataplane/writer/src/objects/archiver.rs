@@ -57,7 +57,7 @@ const UPLOAD_RATE_MIN: u64 = 1 << 20;
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_ATTEMPTS_MAX: u32 = 3;
 
-/// Archives during one period of leadership. Never returns.
+/// Archives during one term. Never returns.
 pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metrics: Arc<Metrics>) {
     let (view, progress) = (&*handle.view, &period.archive);
     let mut archiver = Archiver::new(&handle, &period, &metrics);
@@ -97,7 +97,7 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metric
     }
 }
 
-/// Archives what this replica has acknowledged in its last period of leadership, which has ended.
+/// Archives what this replica has acknowledged in the last term that it led.
 pub(crate) async fn finish(handle: &ShipperHandle, metrics: &Metrics) {
     let Some(period) = handle.latest_period() else { return };
     if period.archive.recovery_point_ms(&handle.view).is_none() {

@@ -116,7 +116,7 @@ pub struct Checkpointer {
     publisher: Option<SnapshotPublisher>,
 }
 
-/// Publishes snapshots during one period of leadership. Dropping it cancels an upload in flight.
+/// Publishes snapshots during one term. Dropping it cancels an upload in flight.
 struct SnapshotPublisher {
     period: Arc<LeaderPeriod>,
     /// The WAL byte position at which the candidate was taken.
@@ -216,10 +216,10 @@ impl Checkpointer {
         self.on_disk.last().map(|info| info.index)
     }
 
-    /// Replaces the publisher when a period of leadership ends or starts.
+    /// Replaces the publisher when a term that this replica leads ends or starts.
     fn follow_leadership(&mut self) {
         if self.publisher.as_ref().is_none_or(|it| it.period.ended().is_cancelled()) {
-            self.publisher = self.parts.shipper.period().map(SnapshotPublisher::new);
+            self.publisher = self.parts.shipper.period_of_term().map(SnapshotPublisher::new);
         }
     }
 
@@ -323,7 +323,7 @@ impl Checkpointer {
         // A second checkpoint needs another entry. A follower cannot write one, and may have no
         // space to receive one, so it relies on the newest checkpoint alone.
         let is_stuck = consensus.is_replicated()
-            && self.publisher.is_none()
+            && shipper.period().is_none()
             && usage.is_under_pressure()
             && applied == self.newest_index()
             && self.last.at.elapsed() >= NEXT_ENTRY_TIMEOUT;

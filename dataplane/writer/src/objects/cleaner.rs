@@ -46,7 +46,7 @@ const LOGGED_FAILURES_MAX: usize = 10;
 /// is gone. A copy of the bucket thereby gets the newer objects before the deletions.
 const BUCKET_COPY_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
-/// Cleans during one period of leadership. Never returns.
+/// Cleans during one term. Never returns.
 pub(super) async fn run(handle: ShipperHandle, deleter: Arc<ObjectDeleter>) {
     ObjectCleaner::new(handle, deleter).run().await;
 }

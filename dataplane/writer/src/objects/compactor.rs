@@ -71,7 +71,7 @@ struct Step {
     is_urgent: bool,
 }
 
-/// Compacts during one period of leadership. Never returns.
+/// Compacts during one term. Never returns.
 pub(super) async fn run(uploader: Arc<ChunkUploader>) {
     let handle = uploader.handle.clone();
     let compactor = Compactor { uploader, unreadable: Mutex::default(), checked: Mutex::default() };

@@ -51,7 +51,7 @@ pub struct ShipperHandle {
     pub(super) appender: AppenderHandle,
     pub(super) defaults: ShipperSettings,
     pub(super) sealed: Arc<Notify>,
-    /// The budget outlives a period of leadership, because a build that has started cannot be
+    /// The budget outlives a term, because a build that has started cannot be
     /// cancelled.
     pub(super) memory: ChunkMemory,
     /// The latest period of leadership, which may have ended.
@@ -73,11 +73,17 @@ impl ShipperHandle {
         }
     }
 
-    /// Returns the current period of leadership, or `None` if this replica does not lead.
+    /// Returns the current period, or `None` unless this replica serves as the leader. Without a
+    /// lease, what it knows about the objects may be outdated, and must not be reported.
     pub(crate) fn period(&self) -> Option<Arc<LeaderPeriod>> {
+        self.appender.leadership().and_then(|_| self.period_of_term())
+    }
+
+    /// Returns the current period, even while the lease has lapsed.
+    pub(super) fn period_of_term(&self) -> Option<Arc<LeaderPeriod>> {
         let mut latest = self.latest.lock();
         if latest.as_ref().is_none_or(|period| period.ended().is_cancelled()) {
-            let leadership = self.appender.leadership()?;
+            let leadership = self.appender.led_term()?;
             *latest = Some(Arc::new(LeaderPeriod::new(Arc::clone(&self.parts), leadership)));
         }
         latest.clone()
@@ -86,8 +92,8 @@ impl ShipperHandle {
     /// Waits until this replica leads.
     pub(crate) async fn wait_for_period(&self) -> Arc<LeaderPeriod> {
         loop {
-            self.appender.wait_for_leadership().await;
-            if let Some(period) = self.period() {
+            self.appender.wait_for_term().await;
+            if let Some(period) = self.period_of_term() {
                 return period;
             }
         }

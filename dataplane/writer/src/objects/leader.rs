@@ -1,5 +1,5 @@
-//! Starts the leader's tasks whenever this replica becomes the leader, and cancels them when that
-//! ends.
+//! Starts the leader's tasks whenever this replica becomes the leader, and cancels them when its
+//! term ends. While its lease has lapsed, they finish their requests and then wait.
 //!
 //! | task | work |
 //! | --- | --- |
@@ -30,7 +30,7 @@ use crate::task::Task;
 /// How often the usage of the WAL is checked for the log.
 const USAGE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs those of `tasks` that belong to the leader, in each period of leadership. Returns only if
+/// Runs those of `tasks` that belong to the leader, in each term that it leads. Returns only if
 /// one of them panics.
 pub(crate) async fn run(handle: ShipperHandle, metrics: Arc<Metrics>, tasks: &[Task]) {
     let leading = async {

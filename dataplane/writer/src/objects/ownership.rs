@@ -125,7 +125,10 @@ pub struct StoreFindings {
     has_moved_on: AtomicBool,
 }
 
-/// Tracks this Writer's ownership of the cluster's objects, for one period of leadership.
+/// Tracks this Writer's ownership of the cluster's objects, for one term.
+///
+/// While the leader's lease has lapsed, the checks wait instead of failing. Their callers so keep
+/// their progress, and a leader that is cut off starts no upload and no deletion.
 pub struct Ownership {
     pub(super) parts: Arc<BucketParts>,
     pub(super) leadership: Leadership,
@@ -422,6 +425,7 @@ impl Ownership {
     /// Fails if the claim cannot be completed now. The next call resumes it. A conflict with another
     /// Writer also fences this one.
     pub async fn claim(&self) -> Result<(), Error> {
+        self.wait_for_lease().await?;
         let mut claim = self.claim.lock().await;
         let own = self.logged_incarnation().map(generation);
         // Only a new incarnation ends a fence, and it shows whether a follower was right to raise it.
@@ -504,22 +508,28 @@ impl Ownership {
         if Canary::StaleLeaderDeletes.is_planted() { Ok(()) } else { self.read_barrier().await }
     }
 
-    /// Confirms that no other leader was elected before this call, and that State is current. If
-    /// that fails, Raft has seen a newer term or is losing its majority, and leadership ends.
+    /// Confirms that no other leader was elected before this call, and that State is current.
+    /// Waits while no majority responds, and fails once the term has ended.
     pub(super) async fn read_barrier(&self) -> Result<(), Error> {
         let BucketParts { consensus, view, .. } = &*self.parts;
         if !consensus.is_replicated() {
             return Ok(());
         }
-        let is_leader = consensus.read_barrier().await.is_ok();
+        while consensus.read_barrier().await.is_err() {
+            sleep(consensus.timing().heartbeat).await;
+            self.wait_for_lease().await?;
+        }
         // This replica may have lost leadership and won a later term.
         let term = view.read(|state, _| state.applied()).map(|applied| applied.term);
-        if is_leader && term == Some(self.leadership.term) && !self.leadership.ended.is_cancelled()
-        {
+        if term == Some(self.leadership.term) && !self.leadership.ended.is_cancelled() {
             Ok(())
         } else {
             Err(Error::Log(AppenderFailure::NotLeader))
         }
+    }
+
+    async fn wait_for_lease(&self) -> Result<(), Error> {
+        self.parts.appender.wait_for_lease(&self.leadership).await.map_err(Error::Log)
     }
 
     /// Checks, between the upload of a chunk and its commit, that no other Writer has taken over,
@@ -565,6 +575,7 @@ impl Ownership {
     /// Calls [`Self::check`] unless a recent check succeeded. It is used before each DELETE of a
     /// series, which may take hours.
     pub(super) async fn check_if_expired(&self) -> Result<(), Error> {
+        self.wait_for_lease().await?;
         let last_checked_at = *self.last_checked_at.borrow();
         let is_recent = last_checked_at.is_some_and(|at| at.elapsed() < CHECK_TTL);
         if is_recent { Ok(()) } else { self.check().await }
@@ -733,15 +744,18 @@ impl Ownership {
         let BucketParts { view, consensus, .. } = &*self.parts;
         let Some(own) = view.read(|state, _| state.incarnation()) else { return Ok(()) };
         let since = *claim.unwitnessed_since.get_or_insert_with(Instant::now);
-        while !follower::is_witnessed(
-            own,
-            consensus.node_id(),
-            &consensus.members(),
-            &consensus.peers(),
-        ) {
-            if since.elapsed() >= WITNESS_TIMEOUT {
-                return Err(Error::Unwitnessed);
+        loop {
+            let peers = consensus.peers();
+            // Followers that are silent during a lapse of the lease neither confirm nor object.
+            if consensus.has_quorum_of(&peers, |peer| peer.is_reachable) {
+                if follower::is_witnessed(own, consensus.node_id(), &consensus.members(), &peers) {
+                    break;
+                }
+                if since.elapsed() >= WITNESS_TIMEOUT {
+                    return Err(Error::Unwitnessed);
+                }
             }
+            self.wait_for_lease().await?;
             sleep(WITNESS_POLL_INTERVAL).await;
         }
         claim.unwitnessed_since = None;
@@ -858,7 +872,8 @@ impl Ownership {
         let (incarnation, before) = incarnation.to_bytes();
         let set = stored::SetIncarnation { incarnation, before, force };
         let command = Command::SetIncarnation(set);
-        let (_, applied) = self.parts.appender.command(command).await.map_err(Error::Log)?;
+        let (_, applied) =
+            self.parts.appender.command_within_term(command).await.map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)
     }
 

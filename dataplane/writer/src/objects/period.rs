@@ -1,5 +1,5 @@
 //! [`LeaderPeriod`] is what the leader knows about the objects. Its tasks share it, and it is dropped
-//! when leadership ends.
+//! when the term ends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,8 +22,10 @@ const UPLOAD_FAULT_AFTER: Duration = Duration::from_secs(10);
 /// How long a failed upload counts without another one. Its stream may have been deleted.
 const UPLOAD_FAULT_TTL: Duration = Duration::from_secs(300);
 
-/// The state of one period of leadership. Another leader may change the objects before the next
-/// period, so nothing carries over.
+/// The state of the leader of one term, or of the rest of the term after a fence.
+///
+/// It survives a lapsed lease: a leader that commits again in its term has had no successor, so no
+/// other replica has changed the objects. Nothing carries over to the next term.
 pub(crate) struct LeaderPeriod {
     pub(crate) ownership: Ownership,
     pub(super) snapshots: SnapshotRetention,

@@ -29,7 +29,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of rotations that are in flight.
 const BATCH_LEN_MAX: usize = 256;
 
-/// Rotates keys during one period of leadership. Never returns.
+/// Rotates keys during one term. Never returns.
 pub(super) async fn run(handle: ShipperHandle) {
     let (mut failures, mut exhausted) = (LogLimiter::new(), LogLimiter::new());
     loop {
@@ -101,5 +101,5 @@ fn is_exhausted(stream: &Stream) -> bool {
 
 /// Commits a command. If State refuses it, the stream was deleted, or the next batch has it again.
 async fn propose(handle: &ShipperHandle, command: Command) -> Result<(), Error> {
-    handle.appender.command(command).await.map(drop).map_err(Error::Log)
+    handle.appender.command_within_term(command).await.map(drop).map_err(Error::Log)
 }

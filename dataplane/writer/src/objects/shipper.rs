@@ -32,12 +32,12 @@ use crate::objects::cleaner::ObjectDeleter;
 use crate::objects::handle::{ShipperHandle, is_due, is_unreferenced};
 use crate::objects::period::LeaderPeriod;
 
-/// Ships during one period of leadership. Returns only if an upload or a deletion panics.
+/// Ships during one term. Returns only if an upload or a deletion panics.
 pub(super) async fn run(uploader: Arc<ChunkUploader>, deleter: Arc<ObjectDeleter>) {
     Shipper::new(uploader, deleter).run().await;
 }
 
-/// The work of one period of leadership. Dropping it aborts all of its tasks.
+/// The work of one term. Dropping it aborts all of its tasks.
 struct Shipper {
     handle: ShipperHandle,
     period: Arc<LeaderPeriod>,

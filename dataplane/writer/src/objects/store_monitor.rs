@@ -17,7 +17,7 @@ use crate::objects::period::LeaderPeriod;
 /// The delay before a failed object store check is repeated for confirmation.
 const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 
-/// Checks the store during one period of leadership. Never returns.
+/// Checks the store during one term. Never returns.
 pub(super) async fn run(consensus: Consensus, period: Arc<LeaderPeriod>) {
     let mut fences = consensus.watch_fences();
     loop {

@@ -159,7 +159,8 @@ impl ObjectDeleter {
     }
 
     pub(super) async fn commit(&self, command: Command) -> Result<(), Error> {
-        let (_, applied) = self.handle.appender.command(command).await.map_err(Error::Log)?;
+        let (_, applied) =
+            self.handle.appender.command_within_term(command).await.map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)
     }
 

@@ -54,7 +54,7 @@ const BUILT_CHUNKS_MAX: usize = 64;
 /// The maximum number of concurrent chunk uploads.
 const UPLOADS_MAX: usize = 4;
 
-/// Stores chunks during one period of leadership, for the shipper and the compactor.
+/// Stores chunks during one term, for the shipper and the compactor.
 pub(in crate::objects) struct ChunkUploader {
     pub(in crate::objects) wal: Wal,
     pub(in crate::objects) chunks: ChunkStore,
