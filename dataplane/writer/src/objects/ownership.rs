@@ -15,9 +15,10 @@
 //! object that is newer than the end of its log at startup.
 //!
 //! With several replicas, each new leader claims the objects with a new incarnation. It does not
-//! challenge a predecessor that it was in contact with. To a deposed leader, its successor looks
-//! like another Writer. A leader therefore passes a read barrier before it stops the Writer,
-//! responds to a challenge or deletes an object. Followers read `cluster.json` too ([`follower`]),
+//! challenge a predecessor that it was in contact with, or that has restarted as its follower.
+//! To a deposed leader, its successor looks like another Writer. A leader therefore passes a read
+//! barrier before it stops the Writer, responds to a challenge or deletes an object.
+//! Followers read `cluster.json` too ([`follower`]),
 //! and a leader uploads nothing until they confirm that it writes to the store that they read.
 //!
 //! A conflict raises a [`Fence`], which a replica keeps across restarts. The others adopt it unless
@@ -49,11 +50,11 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::claim::{
-    CHALLENGE_TIMEOUT, ClaimConflict, ClaimState, ClaimStep, FileOwner, RandomId,
+    CHALLENGE_TIMEOUT, ChallengeTimer, ClaimConflict, ClaimState, ClaimStep, FileOwner, RandomId,
     is_recovery_challenge, is_running_elsewhere, new_incarnation,
 };
 use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
-use crate::log::raft::Consensus;
+use crate::log::raft::{Consensus, PeerStatus};
 use crate::objects::chunks::ChunkStore;
 
 /// How often a running Writer reads `cluster.json`: several times per challenge timeout.
@@ -123,6 +124,7 @@ pub struct StoreFindings {
     /// Whether the snapshots may be newer than the log was at startup, because this process has
     /// followed a leader or has verified its volume.
     has_moved_on: AtomicBool,
+    challenge: parking_lot::Mutex<ChallengeTimer>,
 }
 
 /// Tracks this Writer's ownership of the cluster's objects, for one term.
@@ -158,12 +160,10 @@ pub struct Claimant {
 struct ClaimProgress {
     /// The incarnation that this leader has generated.
     generated: Option<RandomId>,
-    /// The pending challenge, and when it was first seen.
-    challenge: Option<(RandomId, Instant)>,
+    /// The challenge for whose response this leader waits.
+    challenge: Option<RandomId>,
     /// The last challenge that this leader wrote, and the incarnation that it challenged.
     written_challenge: Option<(RandomId, RandomId)>,
-    /// When the first read of `cluster.json` after the last successful one started.
-    unread_since: Option<Instant>,
     /// Whether the volume was compared with the snapshots.
     is_compared: bool,
     is_done: bool,
@@ -374,8 +374,11 @@ impl BucketParts {
 
     /// Reads `cluster.json` once, and announces what it holds.
     async fn read_once(&self) -> Result<FileVersion, Error> {
+        let started = Instant::now();
+        self.findings.challenge.lock().start_read(started);
         let found = with_timeout(FILE_TIMEOUT, read_file(&self.chunks)).await?;
         let found = found.map_err(Error::ClusterFile)?;
+        self.findings.challenge.lock().finish_read(started);
         self.record(found.as_ref().map(|(file, _)| file));
         Ok(found)
     }
@@ -390,6 +393,8 @@ impl BucketParts {
     fn record(&self, file: Option<&ClusterFile>) {
         let found = file.map(|file| file.incarnation.to_vec().into()).unwrap_or_default();
         self.consensus.update_report(|report| report.store_incarnation = found);
+        let challenge = file.and_then(|file| file.challenger);
+        self.findings.challenge.lock().record(challenge, Instant::now());
         let was_other = self.has_seen_other_owner();
         let mut last = self.findings.file.lock();
         let is_unconfirmed = !was_other && last.is_some() && last.as_ref() != file;
@@ -679,15 +684,7 @@ impl Ownership {
     /// Runs claim steps until `cluster.json` holds an incarnation that this leader generated.
     async fn advance(&self, claim: &mut ClaimProgress) -> Result<(), Error> {
         let started = Instant::now();
-        let unread_since = *claim.unread_since.get_or_insert(started);
         let mut found = self.parts.read().await?;
-        claim.unread_since = None;
-        // While this Writer could not read cluster.json, the holder may have been unable to
-        // respond, so the challenge timer restarts. After a shorter outage, the holder has seen the
-        // challenge at its next check.
-        if started.saturating_duration_since(unread_since) > CHECK_INTERVAL {
-            claim.challenge = None;
-        }
         loop {
             let file = found.as_ref().map(|(file, _)| file);
             let step = self.next_step(claim, file, started).await?;
@@ -708,8 +705,10 @@ impl Ownership {
             match step {
                 ClaimStep::Challenge => found = self.challenge(claim, found).await?,
                 ClaimStep::Wait(open) => {
-                    claim.challenge.get_or_insert_with(|| (open, Instant::now()));
-                    return Err(Error::Challenged);
+                    // The challenge of an earlier leader may have timed out already.
+                    if claim.challenge.replace(open).is_some() {
+                        return Err(Error::Challenged);
+                    }
                 }
                 ClaimStep::Generate { before, take_over } => {
                     let current = self.next_incarnation(before);
@@ -782,7 +781,7 @@ impl Ownership {
             self.check_lineage(file).await?;
             // A late write of an earlier leader may remove a challenge too. Only the challenged
             // holder's response to this leader's own challenge proves that another Writer runs.
-            let is_inconclusive = |(id, _): &mut (RandomId, Instant)| {
+            let is_inconclusive = |id: &mut RandomId| {
                 file.challenger != Some(*id)
                     && claim.written_challenge != Some((*id, file.incarnation))
             };
@@ -792,13 +791,17 @@ impl Ownership {
             // A recovery replaces a Writer's challenge, which is not a response either.
             claim.challenge.take_if(|_| file.challenger.is_some_and(is_recovery_challenge));
         }
-        let BucketParts { view, consensus, claimant, .. } = &*self.parts;
+        let BucketParts { view, consensus, claimant, findings, .. } = &*self.parts;
         let (own, has_objects) = view.read(|state, _| (state.incarnation(), state.has_objects()));
         // A replica becomes a voter only after it has found the file.
         let has_objects =
             has_objects || !consensus.members().is_quorum(|id| id == consensus.node_id());
         let first_live_term = consensus.status().live_terms.map(|(first, _)| first);
-        let waited = |(id, since)| (id, read_at.saturating_duration_since(since));
+        let waited = |id| (id, findings.challenge.lock().waited(id, read_at));
+        let has_follower = |place: &[u8; 32]| {
+            let is_there = |peer: &PeerStatus| peer.report.place == place[..];
+            consensus.peers().iter().filter(|peer| peer.matched_index.is_some()).any(is_there)
+        };
         let claim_state = ClaimState {
             place: claimant.place,
             take_over: claimant.take_over,
@@ -807,6 +810,7 @@ impl Ownership {
             has_objects,
             generated: claim.generated,
             live_terms: first_live_term.map(|first| (first, self.leadership.term)),
+            follower_place: file.map(|file| file.holder.place).filter(has_follower),
             challenge: claim.challenge.map(waited),
         };
         match claim_state.next_step(file) {

@@ -81,6 +81,7 @@ impl Fencer {
                 has_objects: false,
                 generated: None,
                 live_terms: None,
+                follower_place: None,
                 challenge: challenge
                     .map(|(id, since)| (id, started.saturating_duration_since(since))),
             };

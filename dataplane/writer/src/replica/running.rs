@@ -168,6 +168,7 @@ async fn start_raft(
         feature_level_max: config.feature_level_max,
         election_timeout_ms: millis(config.timing.election_min),
         settings: config.shared_settings(),
+        place: claimant(parts, identity, None).place.to_vec().into(),
         ..pb::ReplicaReport::default()
     };
     let raft_parts = RaftParts {

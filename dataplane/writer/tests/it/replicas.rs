@@ -10,6 +10,7 @@ mod install;
 mod members;
 mod objects;
 mod raft;
+mod restarts;
 mod survivor;
 mod upgrade;
 

@@ -8,12 +8,15 @@ use std::time::Duration;
 use pyramid_runtime::Entropy;
 use pyramid_state::{INCARNATION_LEN, Incarnation, generation};
 use pyramid_storage::cluster_file::{ClusterFile, ClusterHolder};
+use tokio::time::Instant;
+
+use super::CHECK_INTERVAL;
 
 /// A random value that identifies an incarnation or a challenge.
 pub(crate) type RandomId = [u8; INCARNATION_LEN];
 
 /// How long the holder has to respond to a challenge. It checks for one every
-/// [`CHECK_INTERVAL`](super::CHECK_INTERVAL).
+/// [`CHECK_INTERVAL`].
 pub(crate) const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The first bytes of the challenge of a recovery or a survivor.
@@ -37,9 +40,52 @@ pub(crate) struct ClaimState {
     /// The first term whose leader this process was in contact with, and the term that it leads
     /// now. This is `None` for a recovery.
     pub(crate) live_terms: Option<(u64, u64)>,
+    /// The holder's place, if the process that runs there now follows this leader.
+    pub(crate) follower_place: Option<[u8; 32]>,
     /// The challenge that this process has written or found, and how long it had been pending when
     /// `cluster.json` was read.
     pub(crate) challenge: Option<(RandomId, Duration)>,
+}
+
+/// Measures how long the challenge in `cluster.json` has been without a response. It follows all
+/// reads of a process, so a follower that becomes the leader waits only for the remaining time.
+#[derive(Debug, Default)]
+pub(super) struct ChallengeTimer {
+    /// The challenge in the last file, and when it was first seen.
+    pending: Option<(RandomId, Instant)>,
+    /// When the first read after the last successful one started.
+    unread_since: Option<Instant>,
+}
+
+impl ChallengeTimer {
+    pub(super) fn start_read(&mut self, started: Instant) {
+        self.unread_since.get_or_insert(started);
+    }
+
+    /// Records the success of the read that started at `started`.
+    ///
+    /// While this process could not read the file, the holder may have been unable to respond, so
+    /// the timer restarts. After a shorter outage, the holder has seen the challenge at its next
+    /// check.
+    pub(super) fn finish_read(&mut self, started: Instant) {
+        let unread_since = self.unread_since.take().unwrap_or(started);
+        if started.saturating_duration_since(unread_since) > CHECK_INTERVAL {
+            self.pending = None;
+        }
+    }
+
+    /// Records the challenge in a file that was read or written.
+    pub(super) fn record(&mut self, challenge: Option<RandomId>, now: Instant) {
+        if self.pending.map(|(id, _)| id) != challenge {
+            self.pending = challenge.map(|id| (id, now));
+        }
+    }
+
+    /// Returns how long the challenge had been pending when a read started at `read_at`.
+    pub(super) fn waited(&self, challenge: RandomId, read_at: Instant) -> Duration {
+        let pending = self.pending.filter(|(id, _)| *id == challenge);
+        pending.map_or(Duration::ZERO, |(_, since)| read_at.saturating_duration_since(since))
+    }
 }
 
 /// The next step of a claim.
@@ -130,10 +176,12 @@ pub(crate) fn is_running_elsewhere(holder: ClusterHolder, place: [u8; 32]) -> bo
 
 impl ClaimState {
     /// Returns whether a holder whose incarnation is in the log is an earlier leader that was
-    /// deposed while this process ran. Copied volumes start in a later term than the holder's.
+    /// deposed while this process ran, or whose data directory a follower has locked. Copied volumes
+    /// start in a later term than the holder's, and in other places.
     fn is_predecessor(&self, holder: ClusterHolder) -> bool {
         let terms = self.live_terms.zip(holder.term);
         terms.is_some_and(|((first, own), term)| (first..own).contains(&term))
+            || self.follower_place == Some(holder.place)
     }
 
     pub(crate) fn next_step(&self, file: Option<&ClusterFile>) -> Result<ClaimStep, ClaimConflict> {
@@ -220,6 +268,7 @@ mod tests {
             has_objects,
             generated,
             live_terms,
+            follower_place: None,
             challenge,
         }
     }
@@ -342,6 +391,25 @@ mod tests {
         let marked = recovery_challenge(id(8));
         assert_eq!([step(false, marked), step(true, id(8))], [Ok(ClaimStep::Challenge); 2]);
         assert_eq!(step(true, marked), Ok(ClaimStep::Wait(marked)));
+    }
+
+    #[test]
+    fn timer_restarts_only_for_another_challenge_or_an_outage() {
+        let (start, mut timer) = (Instant::now(), ChallengeTimer::default());
+        let mut read = |failed_ms: u64, at_ms: u64, challenge: Option<u8>| {
+            let at = start + Duration::from_millis(at_ms);
+            timer.start_read(start + Duration::from_millis(failed_ms));
+            timer.start_read(at);
+            timer.finish_read(at);
+            timer.record(challenge.map(id), at);
+            timer.waited(id(8), at).as_millis()
+        };
+        assert_eq!([read(0, 0, Some(8)), read(6_000, 6_000, Some(8))], [0, 6_000]);
+        assert_eq!([read(7_000, 12_000, Some(8)), read(13_000, 18_001, Some(8))], [12_000, 0]);
+        for (at_ms, other) in [(20_000, None), (30_000, Some(9))] {
+            assert_eq!(read(at_ms, at_ms, other), 0);
+            assert_eq!(read(at_ms + 1, at_ms + 1, Some(8)), 0);
+        }
     }
 
     #[test]

@@ -122,7 +122,8 @@ async fn survivor_is_refused_if_the_majority_returns_during_its_wait() {
     cluster.kill(1).await;
     wait_until("the request", async || cluster.request_survival(2).await.is_ok()).await;
     sleep(Duration::from_secs(5)).await;
-    // The last leader would resume without a challenge, so the other replica must win.
+    // In its old place, the last leader would spare the next one the challenge.
+    cluster.machines[0].disk = cluster.machines[0].disk.copy(1);
     cluster.configs[0].timing = RaftTiming::new(Duration::from_secs(3));
     cluster.start(0).await;
     cluster.start(1).await;

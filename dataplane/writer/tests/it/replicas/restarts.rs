@@ -1,0 +1,163 @@
+//! Tests of what follows a restart of all replicas: the wait for the claim, hiccups of the network,
+//! and the comparison with the object store.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pyramid_storage::object_names::ChunkName;
+use pyramid_writer::log::raft::RaftTiming;
+use pyramid_writer::task::Task;
+use tokio::time::{Instant, sleep};
+
+use super::{ALL_REPLICAS, CLEANUP_TASKS, Cluster, SHIPPING_TASKS, SNAPSHOT_TASKS};
+use crate::harness::DEADLINE;
+use crate::store::{chunk_bases, names};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// How long a hiccup lasts: a little longer than the leader's lease.
+const HICCUP: Duration = Duration::from_millis(1_300);
+
+/// The time between two hiccups, which is shorter than each timer under test.
+const HICCUP_INTERVAL: Duration = Duration::from_secs(3);
+
+impl Cluster {
+    /// Returns a cluster with one shipped record, whose replicas were killed. Replica 0 led last.
+    async fn killed(tasks: &'static [Task], flags: &[&str]) -> Self {
+        let mut cluster = Self::with_stream_a(tasks, flags).await;
+        cluster[0].ship("a", "0").await;
+        sleep(10 * SECOND).await;
+        for replica in ALL_REPLICAS {
+            cluster.kill(replica).await;
+        }
+        cluster
+    }
+
+    /// Returns a restarted cluster in which replica 1 leads, and needs replica 2. That one does not
+    /// campaign during a hiccup, like a paused process.
+    async fn without_last_leader(tasks: &'static [Task], flags: &[&str]) -> Self {
+        let mut cluster = Self::killed(tasks, flags).await;
+        cluster.configs[2].timing = RaftTiming::new(3 * SECOND);
+        cluster.start(1).await;
+        cluster.start(2).await;
+        assert_eq!(cluster.leader().await, 1);
+        cluster
+    }
+
+    /// Lets the lease of replica 1 lapse again and again within its term, until `is_done`.
+    async fn hiccup_until(&self, is_done: impl Fn() -> bool) {
+        let (started, term) = (Instant::now(), self[1].get_info().await.term);
+        while !is_done() {
+            assert!(started.elapsed() < DEADLINE, "the work starts over after each hiccup");
+            self.network.cut(1, 2);
+            sleep(HICCUP).await;
+            assert!(!self[1].get_info().await.leader);
+            self.network.heal();
+            self.leader_among(&[1]).await;
+            sleep(HICCUP_INTERVAL).await;
+        }
+        assert_eq!(self[1].get_info().await.term, term);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hiccups_do_not_restart_the_wait_for_the_claim() {
+    let mut cluster = Cluster::without_last_leader(SNAPSHOT_TASKS, &[]).await;
+    let (started, term) = (Instant::now(), cluster[1].get_info().await.term);
+    cluster[1].append("a", &["1"]).await;
+    let is_archived = || {
+        let keys = cluster.object_keys();
+        keys.iter().filter_map(|key| names().parse_archive(key)).any(|name| name.term == term)
+    };
+    cluster.hiccup_until(is_archived).await;
+    let took = started.elapsed().as_secs();
+    assert!((20..40).contains(&took), "{took} s");
+}
+
+#[tokio::test(start_paused = true)]
+async fn hiccups_neither_cancel_nor_repeat_an_upload() {
+    let mut cluster = Cluster::without_last_leader(SHIPPING_TASKS, &[]).await;
+    cluster[1].ship("a", "1").await;
+    // The put ends just before the lease lapses, while it has lapsed, and after several lapses.
+    for (base, put_ms) in (2..).zip([500, 1_200, 15_000]) {
+        cluster.store().slow_down_puts(".pyc", Duration::from_millis(put_ms));
+        cluster[1].append("a", &["x"]).await;
+        cluster[1].seal_only("a").await;
+        cluster.hiccup_until(|| chunk_bases(cluster.store()).contains(&base)).await;
+        cluster[1].wait_until_shipped("a").await;
+    }
+    assert_eq!(chunk_bases(cluster.store()), [0, 1, 2, 3, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hiccups_do_not_drop_the_snapshot_candidate() {
+    let flags = ["--chunk-age-ms", "1000"];
+    let mut cluster = Cluster::without_last_leader(SNAPSHOT_TASKS, &flags).await;
+    cluster.ship_and_publish(1, "1").await;
+    sleep(10 * SECOND).await;
+    let newest = |cluster: &Cluster| {
+        cluster.object_keys().into_iter().rfind(|key| names().parse_snapshot(key).is_some())
+    };
+    let before = newest(&cluster);
+    cluster.store().slow_down_puts(".pys", 15 * SECOND);
+    cluster[1].ship("a", "2").await;
+    cluster.hiccup_until(|| newest(&cluster) != before).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn hiccups_do_not_restart_the_orphan_age() {
+    let flags = ["--chunk-age-ms", "1000", "--orphan-age-seconds", "20"];
+    let mut cluster = Cluster::without_last_leader(CLEANUP_TASKS, &flags).await;
+    cluster.ship_and_publish(1, "1").await;
+    let chunk = cluster.object_keys().iter().find_map(|key| names().parse_chunk(key)).unwrap();
+    let orphan = names().chunk(&ChunkName { r: !chunk.r, ..chunk });
+    cluster.store().tamper(&orphan, Bytes::from_static(b"a failed upload"));
+    cluster.hiccup_until(|| !cluster.object_keys().contains(&orphan)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn hiccups_do_not_turn_back_the_running_time() {
+    let flags = ["--url-lifetime-seconds", "10"];
+    let mut cluster = Cluster::without_last_leader(CLEANUP_TASKS, &flags).await;
+    cluster[1].ship("a", "1").await;
+    // The Writer logs nothing, and so no time, while the chunks wait for their readers.
+    cluster[1].delete_stream("a").await;
+    cluster.hiccup_until(|| chunk_bases(cluster.store()).is_empty()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_the_claim_survives_changes_of_leader() {
+    let mut cluster = Cluster::killed(SHIPPING_TASKS, &[]).await;
+    for replica in ALL_REPLICAS {
+        cluster.machines[replica].disk = cluster.machines[replica].disk.copy(1);
+        cluster.start(replica).await;
+    }
+    let first = cluster.leader().await;
+    cluster[first].append("a", &["1"]).await;
+    cluster[first].seal_only("a").await;
+    let mut is_shipped = Vec::new();
+    for round in 1..=5 {
+        sleep(8 * SECOND).await;
+        is_shipped.push(chunk_bases(cluster.store()).contains(&1));
+        cluster.make_leader((first + round) % 3).await;
+    }
+    assert_eq!((is_shipped[1], is_shipped[4]), (false, true), "{is_shipped:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_leader_is_challenged_unless_it_follows_in_its_place() {
+    for is_moved in [false, true] {
+        let mut cluster = Cluster::killed(SHIPPING_TASKS, &[]).await;
+        cluster.configs[0].timing = RaftTiming::new(3 * SECOND);
+        if is_moved {
+            cluster.machines[0].disk = cluster.machines[0].disk.copy(1);
+        }
+        for replica in ALL_REPLICAS {
+            cluster.start(replica).await;
+        }
+        let (leader, started) = (cluster.leader_among(&[1, 2]).await, Instant::now());
+        cluster[leader].ship("a", "1").await;
+        let (took, expected) = (started.elapsed().as_secs(), if is_moved { 19..40 } else { 0..5 });
+        assert!(expected.contains(&took), "{took} s");
+    }
+}
