@@ -252,8 +252,8 @@ impl AppenderHandle {
         result.await.unwrap_or(Err(AppenderFailure::Unknown))
     }
 
-    /// Runs a command within the term, and retries for as long as the log is full. This suits commands that
-    /// reference an uploaded object, where starting over would upload the object again.
+    /// Runs a command within the term, and retries for as long as the log is full. This suits
+    /// commands that reference an uploaded object, where starting over would upload it again.
     ///
     /// # Errors
     ///

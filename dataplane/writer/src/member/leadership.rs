@@ -2,7 +2,7 @@
 //!
 //! A call is served within one [`Leadership`] and ends with it. A replica that knows no leader
 //! holds a new call until the election is decided, so that clients need not poll. A fenced
-//! replica serves no call, even as the leader.
+//! replica serves no call, even as the leader, and neither does one whose volume may be rolled back.
 
 use std::sync::Arc;
 
@@ -40,6 +40,10 @@ impl Member {
         if self.consensus.leader_term().is_none() || !self.consensus.is_status_current() {
             return Err(self.not_leader());
         }
+        if self.shipper.parts.may_be_rolled_back() {
+            let message = "the leader is comparing its volume with the object store; retry";
+            return Err(Refusal::new(Reason::Unavailable, message));
+        }
         if self.shipper.parts.has_seen_other_owner() || self.consensus.unchecked_fence().is_some() {
             let message = "the leader is checking whether another Writer uses its objects; retry";
             return Err(Refusal::new(Reason::Unavailable, message));
@@ -61,6 +65,7 @@ impl Member {
     pub(crate) fn may_serve_stale(&self) -> bool {
         self.consensus.leader().is_none()
             && self.view.read(|state, _| state.is_member(self.node_id))
+            && !self.shipper.parts.may_be_rolled_back()
             && self.check_fence().is_ok()
     }
 

@@ -12,7 +12,8 @@
 //! stopped. The new Writer takes over only if the challenge gets no response.
 //!
 //! A volume that was rolled back, for example from a backup, is detected by a snapshot or an archive
-//! object that is newer than the end of its log at startup.
+//! object that is newer than the end of its log at startup. It serves nothing until that comparison
+//! has succeeded or timed out ([`startup`]).
 //!
 //! With several replicas, each new leader claims the objects with a new incarnation. It does not
 //! challenge a predecessor that it was in contact with, or that has restarted as its follower.
@@ -26,6 +27,7 @@
 
 pub(crate) mod claim;
 mod follower;
+mod startup;
 mod volume;
 
 use std::pin::pin;
@@ -125,6 +127,17 @@ pub struct StoreFindings {
     /// followed a leader or has verified its volume.
     has_moved_on: AtomicBool,
     challenge: parking_lot::Mutex<ChallengeTimer>,
+    /// Whether the comparison at startup keeps this replica from serving; see [`startup`].
+    is_withheld: AtomicBool,
+    /// Whether a claim has found no rollback, which overrules `is_withheld`.
+    is_verified: AtomicBool,
+}
+
+impl StoreFindings {
+    /// Returns the findings of a replica that has just started.
+    pub(crate) fn new(is_replicated: bool) -> Self {
+        Self { is_withheld: AtomicBool::new(is_replicated), ..Self::default() }
+    }
 }
 
 /// Tracks this Writer's ownership of the cluster's objects, for one term.
@@ -691,7 +704,11 @@ impl Ownership {
             if self.logged_incarnation().is_none() {
                 self.check_volume().await?;
             }
-            // Another Writer may have stored snapshots, so wait for the challenge first. With
+            // A rollback is refused whatever the response, so it does not wait for a challenge.
+            if step == ClaimStep::Challenge && !claim.is_compared {
+                self.check_for_rollback().await?;
+            }
+            // The holder may store more until the challenge ends, so compare after that. With
             // --take-over its snapshots are deleted, so it must have lost ownership first.
             let is_ready = if self.parts.claimant.take_over {
                 step == ClaimStep::Done

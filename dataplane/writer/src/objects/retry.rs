@@ -47,6 +47,11 @@ impl<'a> ListPaginator<'a> {
         Self { store, prefix, after: None, is_done: false }
     }
 
+    /// Skips the objects up to this key.
+    pub(crate) fn starting_after(self, after: Option<ObjectKey>) -> Self {
+        Self { after, ..self }
+    }
+
     /// Lists the next page. Returns `None` after the last one.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<ListedObject>>, object_store::Error> {
         if self.is_done {

@@ -281,7 +281,7 @@ impl RunningMember {
             chunks: chunks.clone(),
             entropy: Arc::clone(entropy),
             claimant: claimant(parts, identity, data.opened.opened_at),
-            findings: StoreFindings::default(),
+            findings: StoreFindings::new(consensus.is_replicated()),
         };
         let shipper = ShipperHandle::new(bucket_parts, config.chunks);
         let appender = raft_thread.spawn(appender.run(usage_of(&shipper, &wal), shutdown.clone()));
@@ -395,6 +395,7 @@ impl RunningMember {
     /// only looks for a fence in that time, and then serves as a follower.
     async fn serve(&mut self, parts: &MemberParts, bucket_wait: Duration) -> Result<(), Error> {
         let member = Arc::clone(&self.member);
+        self.spawn(Arc::clone(&member.shipper.parts).compare_at_startup());
         let is_replicated = member.consensus.is_replicated();
         if is_replicated && parts.raft_port.is_none() {
             return Err(settings("--raft-listen")(

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pyramid_runtime::text::error_chain;
+use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::{Fault, FaultRates, StoreOperation};
 use pyramid_storage::{MemoryStore, cluster_file};
 use pyramid_writer::replica;
@@ -482,6 +483,48 @@ async fn rollback_check_is_deferred_while_store_is_down() {
     let (code, text) = failure(writer.wait_for_exit().await);
     assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_volume_is_refused_without_a_challenge() {
+    let (mut machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
+    let backup = machine.disk.copy(1);
+    writer.append("a", &["lost"]).await;
+    sleep(Duration::from_secs(5)).await;
+    machine.kill(writer).await;
+
+    machine.disk = backup;
+    let objects = machine.store.objects();
+    for _ in 0..2 {
+        let started = Instant::now();
+        let (code, text) = failure(try_start(&machine).await);
+        assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+        assert!(started.elapsed() < FAST_START_MAX, "{:?}", started.elapsed());
+    }
+    assert_eq!(machine.store.objects(), objects);
+}
+
+#[tokio::test(start_paused = true)]
+async fn start_lists_no_object_before_its_snapshot() {
+    let tasks = &[StoreMonitor, Archiver, Shipper, Checkpointer];
+    let (mut machine, mut writer) =
+        Machine::with_stream_a(tasks, &["--chunk-age-ms", "1000"]).await;
+    writer.ship("a", "0").await;
+    sleep(Duration::from_secs(10)).await;
+    writer.stop().await;
+
+    machine.tasks = &[];
+    let mut calls = Vec::new();
+    for old_objects in [0, 3_000] {
+        for r in 0..old_objects {
+            let key = names().archive(&ArchiveName { epoch: 0, first: 0, last: 0, term: 0, r });
+            machine.store.tamper(&key, Bytes::new());
+        }
+        let before = machine.store.calls();
+        machine.start(&[]).await.stop().await;
+        calls.push(machine.store.calls() - before);
+    }
+    assert_eq!(calls[0], calls[1]);
 }
 
 async fn wait_for_error(writer: &Writer, of: &str) {

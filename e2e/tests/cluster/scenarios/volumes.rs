@@ -257,6 +257,8 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     let original = writer.volume().await?;
     let copy = writer.copy_volume(&original, &claim_name(WRITER_ON_COPY)).await?;
     writer.start_second_writer(WRITER_ON_COPY, &copy).await?;
+    // This step must come first: the original must still run, and must not have stored newer objects.
+    writer.wait_refused(WRITER_ON_COPY).await?;
     let shop = Shop::new(cluster, "volume-lost").await?;
     let bound = "spec: {writerRef: {name: lost, namespace: pyramid-system}}\n";
     shop.apply(&format!("{}{bound}", example("stream")?)).await?;
@@ -268,9 +270,6 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     let before = writer.get(known).await?;
     ensure!(before.len() > 40, "{before:?}");
 
-    // This step must come first, because afterwards no running Writer would reject the copy's claim
-    // of the bucket.
-    writer.wait_refused(WRITER_ON_COPY).await?;
     writer.replace_claim().await?;
     let lost =
         ["Ready=False/VolumeLost", "StorageReady=False/VolumeLost", "Stalled=True/VolumeLost"];

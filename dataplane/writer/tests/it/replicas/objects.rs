@@ -254,6 +254,8 @@ async fn copy_of_all_volumes_is_refused() {
     let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     let leader = cluster.leader().await;
     cluster.ship_and_publish(leader, "0").await;
+    // A copy that lacks an object is refused without a challenge.
+    sleep(Duration::from_secs(10)).await;
     let owner = cluster.cluster_file().await;
     let mut copy = Cluster::new(SNAPSHOT_TASKS, &[]);
     copy.machines = cluster.machines.each_ref().map(Machine::copy);

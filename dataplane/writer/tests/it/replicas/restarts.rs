@@ -4,14 +4,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_storage::object_names::ChunkName;
+use pyramid_storage::object_store::{Fault, StoreOperation};
 use pyramid_writer::log::raft::RaftTiming;
 use pyramid_writer::task::Task;
 use tokio::time::{Instant, sleep};
 
 use super::{ALL_REPLICAS, CLEANUP_TASKS, Cluster, SHIPPING_TASKS, SNAPSHOT_TASKS};
-use crate::harness::DEADLINE;
-use crate::store::{chunk_bases, names};
+use crate::harness::{DEADLINE, read};
+use crate::store::{STORE_DOWN, chunk_bases, names};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -57,6 +61,28 @@ impl Cluster {
             sleep(HICCUP_INTERVAL).await;
         }
         assert_eq!(self[1].get_info().await.term, term);
+    }
+
+    /// Returns whether a replica, which may have exited, opens an append session or starts a read.
+    async fn serves(&self, replica: usize) -> bool {
+        let mut calls = self[replica].calls.clone();
+        if calls.append(tokio_stream::empty::<pb::AppendRequest>()).await.is_ok() {
+            return true;
+        }
+        let request = pb::ReadRequest { want_locations: true, ..read("a", 0) };
+        let Ok(items) = calls.read(request).await else { return false };
+        let first = items.into_inner().next().await.and_then(Result::ok);
+        matches!(first.and_then(|response| response.item), Some(Item::Start(_)))
+    }
+
+    async fn assert_silent(&self, replicas: &[usize], time: Duration) {
+        let started = Instant::now();
+        while started.elapsed() < time {
+            for &replica in replicas {
+                assert!(!self.serves(replica).await, "{replica} after {:?}", started.elapsed());
+            }
+            sleep(SECOND / 10).await;
+        }
     }
 }
 
@@ -160,4 +186,80 @@ async fn last_leader_is_challenged_unless_it_follows_in_its_place() {
         let (took, expected) = (started.elapsed().as_secs(), if is_moved { 19..40 } else { 0..5 });
         assert!(expected.contains(&took), "{took} s");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_volumes_serve_nothing_and_stay_refused() {
+    for listing_time in [Duration::ZERO, 4 * SECOND] {
+        let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &[]).await;
+        cluster[0].ship("a", "old").await;
+        sleep(5 * SECOND).await;
+        let backups = cluster.machines.each_ref().map(|machine| machine.disk.copy(1));
+        cluster[0].append("a", &["real"]).await;
+        sleep(5 * SECOND).await;
+        for (replica, backup) in ALL_REPLICAS.into_iter().zip(backups) {
+            cluster.kill(replica).await;
+            cluster.machines[replica].disk = backup;
+        }
+
+        let objects = cluster.store().objects();
+        for replica in ALL_REPLICAS {
+            cluster.store().fail_next(StoreOperation::List, Fault::Delay(listing_time));
+            cluster.start(replica).await;
+        }
+        cluster.assert_silent(&ALL_REPLICAS, 30 * SECOND).await;
+        assert_eq!(cluster.store().objects(), objects);
+        let has_exited = |replica: &usize| cluster[*replica].running.is_finished();
+        let exited: Vec<_> = ALL_REPLICAS.into_iter().filter(has_exited).collect();
+        assert!(exited.len() >= 2, "{exited:?}");
+        for &replica in &exited {
+            let (code, text) = cluster.failure_of(replica).await;
+            assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+        }
+
+        cluster.store().fail_at_random(STORE_DOWN, 1);
+        for &replica in &exited {
+            cluster.start(replica).await;
+        }
+        cluster.assert_silent(&ALL_REPLICAS, 15 * SECOND).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_without_the_store_serves_after_five_seconds() {
+    let mut cluster = Cluster::killed(SNAPSHOT_TASKS, &[]).await;
+    cluster.store().fail_at_random(STORE_DOWN, 1);
+    let started = Instant::now();
+    for replica in ALL_REPLICAS {
+        cluster.start(replica).await;
+    }
+    cluster.assert_silent(&ALL_REPLICAS, 3 * SECOND).await;
+    let leader = cluster.leader().await;
+    cluster[leader].append("a", &["1"]).await;
+    assert_eq!(started.elapsed().as_secs(), 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_behind_the_archive_catches_up_and_leads_at_once() {
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &[]).await;
+    cluster.wait_until_caught_up(2).await;
+    cluster.kill(2).await;
+    cluster[0].append("a", &["0"]).await;
+    sleep(5 * SECOND).await;
+    cluster.network.isolate(2);
+    cluster.start(2).await;
+    cluster.assert_silent(&[2], 15 * SECOND).await;
+    assert_eq!(cluster[2].get_info().await.fence, "");
+
+    // The listing from its start suffices.
+    cluster.network.heal();
+    cluster.wait_until_caught_up(2).await;
+    for _ in 0..10 {
+        cluster.store().fail_next(StoreOperation::List, Fault::Delay(DEADLINE));
+    }
+    let started = Instant::now();
+    cluster.make_leader(2).await;
+    cluster[2].append("a", &["1"]).await;
+    assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
+    cluster.assert_running();
 }

@@ -1,0 +1,167 @@
+//! Keeps a replica of a replicated Writer from serving until it has compared its log with the
+//! objects, because all volumes may have been restored from a backup.
+//!
+//! Every replica lists the objects once after its start, whatever its role, so a failover does not
+//! wait. Objects hold only committed entries. A replica that merely lags therefore receives the
+//! newest of them before it can lead, and one that was rolled back commits another entry instead.
+//!
+//! A single replica needs none of this, because it claims the objects before it serves.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use pyramid_protocol::LogId;
+use pyramid_runtime::Backoff;
+use pyramid_storage::cluster_file::ClusterFile;
+use tokio::time::{sleep, timeout};
+
+use super::claim::FileOwner;
+use super::volume::LogObject;
+use super::{BucketParts, CHECK_INTERVAL, Error, StopReason};
+use crate::objects::retry::retry_delay;
+
+/// How long after its start a replica serves nothing while the object store does not respond.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The backoff between attempts to list the objects.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), CHECK_INTERVAL);
+
+/// How a log relates to the last entry of an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Comparison {
+    /// The log has the entry, or had it.
+    Contained,
+    /// The log may still receive the entry.
+    Behind,
+    /// The log has committed other entries, so it never will.
+    Diverged,
+}
+
+/// Compares `entry` with a log of the same epoch. `own_term` is the term that the log has at the
+/// index of `entry`, if it holds that index.
+fn compare(entry: LogId, own_term: Option<u64>, applied: LogId) -> Comparison {
+    let is_applied = entry.index <= applied.index;
+    if own_term.map_or(is_applied, |term| term == entry.term) {
+        Comparison::Contained
+    } else if is_applied || applied.term > entry.term {
+        // Terms never fall within a log.
+        Comparison::Diverged
+    } else {
+        Comparison::Behind
+    }
+}
+
+impl BucketParts {
+    /// Returns whether this replica must serve nothing, because its volume may be rolled back.
+    pub(crate) fn may_be_rolled_back(&self) -> bool {
+        self.findings.is_withheld.load(Ordering::Relaxed)
+            && !self.findings.is_verified.load(Ordering::Relaxed)
+    }
+
+    /// Lets this replica serve once its log has the newest entry that the objects had at startup,
+    /// or while they cannot be listed. Fences it if its log has diverged from them.
+    pub(crate) async fn compare_at_startup(self: Arc<Self>) {
+        if !self.may_be_rolled_back() {
+            return;
+        }
+        let log_end = self.describe_log_end(self.wal.log_state().last.map(|last| last.index));
+        let mut reading = pin!(self.read_newest_object());
+        let mut found = timeout(COMPARE_TIMEOUT, &mut reading).await.ok();
+        if found.is_none() {
+            tracing::warn!(
+                "serving without the object store; a volume that was restored from a backup goes \
+                 unnoticed until it responds"
+            );
+            self.findings.is_withheld.store(false, Ordering::Relaxed);
+            found = Some(reading.await);
+        }
+        let mut progress = self.view.progress();
+        while let Some((file, Some(object))) = &found
+            && !self.findings.is_verified.load(Ordering::Relaxed)
+        {
+            progress.mark_unchanged();
+            let (comparison, owner) = self.compare_with(object, file.as_ref());
+            if comparison == Comparison::Contained {
+                break;
+            }
+            self.findings.is_withheld.store(true, Ordering::Relaxed);
+            // Any other file means another Writer or another store, which the claim reports.
+            if comparison == Comparison::Diverged && owner == Some(FileOwner::Own) {
+                self.fence(StopReason::RolledBack { key: object.key.clone(), log_end });
+                return;
+            }
+            // The view keeps the sender alive.
+            progress.changed().await.ok();
+        }
+        self.findings.is_withheld.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns `cluster.json` and the object with the newest entry. Retries until that succeeds.
+    async fn read_newest_object(&self) -> (Option<ClusterFile>, Option<LogObject>) {
+        let mut backoff = BACKOFF;
+        loop {
+            // The periodic checks of the store report a failure.
+            let requested = match self.try_read_newest_object().await {
+                Ok(found) => return found,
+                Err(error) => error.retry_after().unwrap_or_default(),
+            };
+            sleep(retry_delay(&mut backoff, &*self.entropy, requested)).await;
+        }
+    }
+
+    async fn try_read_newest_object(
+        &self,
+    ) -> Result<(Option<ClusterFile>, Option<LogObject>), Error> {
+        let file = self.read().await?.map(|(file, _)| file);
+        let objects = self.objects_after_snapshot().await?;
+        Ok((file, objects.into_iter().max_by_key(|object| (object.epoch, object.last.index))))
+    }
+
+    /// Returns how the log relates to `object`, and whose `file` is.
+    fn compare_with(
+        &self,
+        object: &LogObject,
+        file: Option<&ClusterFile>,
+    ) -> (Comparison, Option<FileOwner>) {
+        let (epoch, applied, own) =
+            self.view.read(|state, _| (state.epoch(), state.applied(), state.incarnation()));
+        let comparison = match applied {
+            Some(applied) if object.epoch == epoch => {
+                compare(object.last, self.term_at(object.last.index), applied)
+            }
+            Some(_) if object.epoch < epoch => Comparison::Contained,
+            Some(_) | None => Comparison::Behind,
+        };
+        (comparison, file.zip(own).map(|(file, own)| FileOwner::of(file, epoch, own)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Comparison::{Behind, Contained, Diverged};
+    use super::*;
+
+    #[test]
+    fn only_committed_entries_prove_a_rollback() {
+        let cases = [
+            // The entry is in the log, or was purged.
+            (Some(3), (3, 9), Contained),
+            (Some(3), (4, 11), Contained),
+            (None, (3, 10), Contained),
+            // The leader will send it, and may replace an uncommitted entry.
+            (None, (3, 9), Behind),
+            (Some(2), (2, 9), Behind),
+            (Some(4), (3, 9), Behind),
+            // A later leader did not have it.
+            (None, (4, 9), Diverged),
+            (Some(4), (4, 10), Diverged),
+            (Some(2), (2, 10), Diverged),
+        ];
+        for (own_term, (term, index), expected) in cases {
+            let (entry, applied) = (LogId { term: 3, index: 10 }, LogId { term, index });
+            assert_eq!(compare(entry, own_term, applied), expected, "{own_term:?}, {applied:?}");
+        }
+    }
+}
