@@ -42,9 +42,8 @@ const SLOW_FACTOR: u64 = 4;
 const SLOW_PERIOD: Duration = Duration::from_secs(5);
 
 /// How long a replica still announces a fault that only a leader can observe, after it has handed
-/// over. The time doubles with each such handover, up to [`PENALTY_MAX`].
-const PENALTY_MIN: Duration = Duration::from_secs(120);
-const PENALTY_MAX: Duration = Duration::from_secs(3_600);
+/// over.
+const PENALTY: Duration = Duration::from_secs(120);
 
 /// Transfers leadership to `target`, or else to the best follower, and waits until it leads.
 /// Returns its node id.
@@ -134,7 +133,6 @@ pub struct LeadershipMonitor {
     severity: (Severity, Instant),
     /// Since when a follower's disk has been much faster, and the last flushed entry at that time.
     slow_since: Option<(Instant, Option<LogId>)>,
-    penalty: Duration,
     /// When the faults from this replica's last period of leadership are forgotten.
     penalty_ends_at: Option<Instant>,
 }
@@ -151,7 +149,6 @@ impl LeadershipMonitor {
             wal,
             severity: (Severity::Healthy, now),
             slow_since: None,
-            penalty: PENALTY_MIN,
             penalty_ends_at: None,
         }
     }
@@ -199,8 +196,8 @@ impl LeadershipMonitor {
         if !self.consensus.report().faults.iter().any(|fault| kinds.contains(&fault.kind())) {
             return;
         }
-        if *self.penalty_ends_at.get_or_insert(Instant::now() + self.penalty) <= Instant::now() {
-            (self.penalty, self.penalty_ends_at) = ((self.penalty * 2).min(PENALTY_MAX), None);
+        if *self.penalty_ends_at.get_or_insert(Instant::now() + PENALTY) <= Instant::now() {
+            self.penalty_ends_at = None;
             kinds.into_iter().for_each(|kind| self.consensus.set_fault(kind, None));
         }
     }
