@@ -12,13 +12,11 @@ use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::text::error_chain;
 use pyramid_state::Incarnation;
 use pyramid_storage::cluster_file::ClusterFile;
-use pyramid_storage::object_store;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::claim::{FileOwner, RandomId};
 use super::{BucketParts, CHECK_INTERVAL, Error, StopReason};
 use crate::log::raft::{Members, PeerStatus};
-use crate::objects::retry::ListPaginator;
 
 /// How often a follower checks whether a read is due, and the shortest time between two reads.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,10 +34,6 @@ struct FollowerCheck {
     has_failed: bool,
     /// An incarnation that the leader does not know, and when this replica first found it.
     unknown: Option<(RandomId, Instant)>,
-    /// The epoch and index of the last published snapshot that was looked for.
-    checked_snapshot: Option<(u32, u64)>,
-    /// Whether the store lacks the newest snapshot, as a copy with the current `cluster.json` does.
-    lacks_snapshot: bool,
 }
 
 impl BucketParts {
@@ -66,29 +60,8 @@ impl BucketParts {
             {
                 let is_healthy = self.check_as_follower(&mut check).await && !is_awaited;
                 due_at = Instant::now() + if is_healthy { CHECK_INTERVAL } else { RETRY_INTERVAL };
-                if is_healthy {
-                    // After a failure, the next round tries again.
-                    drop(timeout(CHECK_INTERVAL, self.find_snapshot(&mut check)).await);
-                }
             }
         }
-    }
-
-    /// Looks once for each published snapshot. A later one counts too, because this replica may lag.
-    async fn find_snapshot(&self, check: &mut FollowerCheck) -> Result<(), object_store::Error> {
-        let published = self.view.snapshot().map(|it| (it.epoch, it.index));
-        if published == check.checked_snapshot && !check.lacks_snapshot {
-            return Ok(());
-        }
-        let (names, mut newest) = (&self.chunks.names, None);
-        let prefix = names.snapshots_prefix();
-        let mut pages = ListPaginator::new(&*self.chunks.store, &prefix);
-        while let Some(page) = pages.next().await? {
-            let stored = page.iter().filter_map(|object| names.parse_snapshot(&object.key));
-            newest = stored.map(|name| (name.epoch, name.index)).max().max(newest);
-        }
-        (check.checked_snapshot, check.lacks_snapshot) = (published, newest < published);
-        Ok(())
     }
 
     /// Adopts or dismisses the fences that other voters announce. Never returns.
@@ -157,8 +130,7 @@ impl BucketParts {
         };
         self.consensus.set_fault(FaultKind::StoreUnreachable, None);
         let owner = file.as_ref().map(|file| FileOwner::of(file, expected.0, expected.1));
-        let is_other_store =
-            check.lacks_snapshot || owner.is_none_or(|owner| owner == FileOwner::Outdated);
+        let is_other_store = owner.is_none_or(|owner| owner == FileOwner::Outdated);
         if owner != Some(FileOwner::Other) {
             check.unknown = None;
             let fault = is_other_store.then(|| Error::OtherStore.to_string());

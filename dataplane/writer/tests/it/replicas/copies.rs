@@ -94,12 +94,20 @@ async fn moved_replica_leads_once_its_address_is_set() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replica_on_an_outdated_store_is_named_and_cannot_continue() {
+async fn follower_on_a_copy_of_the_store_is_named_after_a_failover() {
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
+    cluster.restart_with_store(2, cluster.copy_store()).await;
+    cluster.make_leader(1).await;
+    wait_for_metric(&cluster[2], OTHER_STORE, 1.0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_on_an_outdated_store_cannot_continue() {
     let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     cluster.ship_and_publish(0, "0").await;
     cluster.restart_with_store(2, cluster.copy_store()).await;
     cluster[0].ship("a", "1").await;
-    wait_for_metric(&cluster[2], OTHER_STORE, 1.0).await;
+    cluster.wait_until_caught_up(2).await;
     cluster.kill(0).await;
     cluster.kill(1).await;
     let error = cluster.survive(2).await.error;
