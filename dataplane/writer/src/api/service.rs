@@ -173,7 +173,7 @@ impl Writer for WriterService {
             addresses: addresses.filter(|address| !address.is_empty()).collect(),
             own_address: own.map(|node| node.writer_address.clone()).unwrap_or_default(),
             leader: member.check_serving().is_ok(),
-            fenced: member.consensus.fence().is_some(),
+            fenced: member.consensus.out_of_service().is_some(),
         }))
     }
 }

@@ -450,7 +450,7 @@ impl Appender {
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => break,
-                // A fence ends the open calls. The next period serves only the claim that may end it.
+                // A fence ends the open calls.
                 Ok(()) = fences.changed() => {
                     if self.consensus.fence().is_some() {
                         self.end_term();

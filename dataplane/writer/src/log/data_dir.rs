@@ -3,7 +3,7 @@
 //! ```text
 //! lock       held while a process uses the directory
 //! identity   the replica that owns the directory; written once
-//! fence      why the replica must not serve; present only while it is fenced or removed
+//! fence      why the replica must not serve; present only while it is fenced
 //! wal/       the write-ahead log
 //!
 //! identity:

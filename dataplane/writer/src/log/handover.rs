@@ -252,6 +252,7 @@ impl LeadershipMonitor {
         let is_candidate = |peer: &&PeerStatus| {
             peer.is_voter
                 && peer.is_reachable
+                && !peer.report.fenced
                 && severity(&peer.report.faults) < Severity::CannotAppend
         };
         let can_vote = |id| peers.iter().any(|peer| peer.node_id == id && peer.is_reachable);

@@ -195,7 +195,7 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
     let peers = Peers::new(&identity, parts.seed, parts.clock, wal.clone(), Arc::clone(&view));
     let peers = Arc::new(peers);
     peers.update_report(|report| *report = parts.report);
-    parts.fence.into_iter().for_each(|fence| peers.raise_fence(fence));
+    peers.set_fence(parts.fence);
     let clients =
         ClientFactory::new(Arc::clone(&peers), port.as_ref().map(|it| Arc::clone(&it.connect)));
     let (mut log, flushed) = LogStore::new(wal.clone(), identity.node_id);
@@ -294,8 +294,8 @@ impl Consensus {
         let stored = stored.await.map_err(|error| self.shared.error(&error))?;
         self.set_members(&stored);
         // The only voter need not wait for the election timeout.
-        if self.members().is_quorum(|id| id == own.node_id) && !is_new && !self.shared.is_read_only
-        {
+        let is_only_voter = self.members().is_quorum(|id| id == own.node_id);
+        if is_only_voter && !is_new && !self.shared.is_read_only && !self.shared.peers.is_barred() {
             raft.trigger().elect(true).await.map_err(|error| self.shared.error(&error))?;
         }
         Ok(())

@@ -2,7 +2,7 @@
 //!
 //! A call is served within one [`Leadership`] and ends with it. A replica that knows no leader
 //! holds a new call until the election is decided, so that clients need not poll. A fenced
-//! replica serves no call, even as the leader, and neither does one whose volume may be rolled back.
+//! or removed replica serves no call, and neither does one whose volume may be rolled back.
 
 use std::sync::Arc;
 
@@ -44,12 +44,11 @@ impl Member {
             let message = "the leader is comparing its volume with the object store; retry";
             return Err(Refusal::new(Reason::Unavailable, message));
         }
-        if self.shipper.parts.has_seen_other_owner() || self.consensus.unchecked_fence().is_some() {
+        if self.shipper.parts.has_seen_other_owner() {
             let message = "the leader is checking whether another Writer uses its objects; retry";
             return Err(Refusal::new(Reason::Unavailable, message));
         }
-        // A fence may have been adopted since the first check.
-        self.check_fence()
+        Ok(())
     }
 
     /// Refuses if this replica is fenced, removed or read-only.
@@ -57,7 +56,11 @@ impl Member {
         if self.is_read_only {
             return Err(refusals::bad_request("this replica was started with --read-only"));
         }
-        self.consensus.fence().map_or(Ok(()), |fence| Err(refusals::fenced(&fence)))
+        let fenced =
+            self.consensus.fence().map(|it| format!("this Writer is fenced: {}", it.reason));
+        // Another replica may serve the call, or a new Writer at the same address.
+        let message = fenced.or_else(|| self.consensus.removal());
+        message.map_or(Ok(()), |message| Err(Refusal::new(Reason::Unavailable, message)))
     }
 
     /// Returns whether this replica may serve committed records while there is no leader. One that

@@ -146,13 +146,6 @@ pub(crate) fn redirect(address: String) -> Refusal {
     Refusal::new(Reason::NotLeader, message).with_detail(Detail::LeaderAddress(address))
 }
 
-/// Returns the refusal of a replica that is fenced or removed. Another replica may serve the call,
-/// or a new Writer at the same address.
-pub(crate) fn fenced(fence: &pb::Fence) -> Refusal {
-    let prefix = if fence.removed { "" } else { "this Writer is fenced: " };
-    Refusal::new(Reason::Unavailable, format!("{prefix}{}", fence.reason))
-}
-
 /// Returns the refusal of the replica `node_id`, which knows no leader, with the voters that cannot
 /// acknowledge.
 pub(crate) fn no_leader(node_id: u64, problems: &[(&PeerStatus, &str)]) -> Refusal {

@@ -22,8 +22,9 @@
 //! Followers read `cluster.json` too ([`follower`]),
 //! and a leader uploads nothing until they confirm that it writes to the store that they read.
 //!
-//! A conflict raises a [`Fence`], which a replica keeps across restarts. The others adopt it unless
-//! their own `cluster.json` refutes it. It ends when a later claim succeeds.
+//! A replica that finds a conflict stores a [`Fence`] and exits. No other replica takes its word for
+//! that, but it no longer leads or counts towards a majority. The fence ends when a later process
+//! finds a `cluster.json` that belongs to its log, and with which it did not find the conflict.
 
 pub(crate) mod claim;
 mod follower;
@@ -121,8 +122,8 @@ pub struct StoreFindings {
     /// Whether `file` differs from the read before it, which named no other owner. A bit may have
     /// been flipped in transit.
     is_file_unconfirmed: AtomicBool,
-    /// The conflict that it has found itself, as opposed to a fence that it has heard of.
-    conflict: parking_lot::Mutex<Option<(u64, StopReason)>>,
+    /// The conflict that this process has found, as opposed to a fence from before its start.
+    conflict: parking_lot::Mutex<Option<StopReason>>,
     /// Whether the snapshots may be newer than the log was at startup, because this process has
     /// followed a leader or has verified its volume.
     has_moved_on: AtomicBool,
@@ -348,12 +349,9 @@ impl Error {
 }
 
 impl BucketParts {
-    /// Returns the conflict that this replica has found itself, unless a later claim has ended it.
+    /// Returns the conflict that this process has found.
     pub fn conflict(&self) -> Option<StopReason> {
-        let (generation, why) = self.findings.conflict.lock().clone()?;
-        let confirmed =
-            self.view.read(|state, _| state.incarnation()).map(Incarnation::confirmed_generation);
-        (confirmed <= Some(generation)).then_some(why)
+        self.findings.conflict.lock().clone()
     }
 
     /// Returns whether the last `cluster.json` belongs to another Writer according to State. Only
@@ -374,15 +372,31 @@ impl BucketParts {
         self.findings.file.lock().as_ref().is_some_and(|file| file.holder.place == place)
     }
 
-    /// Fences the Writer until the log confirms a newer incarnation than all that are known now.
+    /// Fences this replica, for the rest of this process at least.
     fn fence(&self, why: StopReason) {
-        let own = self.view.read(|state, _| state.incarnation()).map(|own| own.current);
-        let found = self.findings.file.lock().as_ref().map(|file| file.incarnation);
-        let generation = own.into_iter().chain(found).map(generation).max().unwrap_or(0);
-        let store_incarnation = found.map(|it| it.to_vec().into()).unwrap_or_default();
-        let reason = why.to_string();
-        self.consensus.raise_fence(Fence { generation, reason, removed: false, store_incarnation });
-        *self.findings.conflict.lock() = Some((generation, why));
+        let found = self.findings.file.lock().clone().filter(|file| self.is_own(file));
+        let store_incarnation = found.map(|it| it.incarnation.to_vec().into()).unwrap_or_default();
+        // The lock makes the conflict and its fence appear together.
+        let mut conflict = self.findings.conflict.lock();
+        self.consensus.set_fence(Some(Fence { reason: why.to_string(), store_incarnation }));
+        *conflict = Some(why);
+    }
+
+    /// Ends a fence from before the start if `file` refutes it. One that this process has raised
+    /// stays, because `file` may be from a read that started earlier.
+    fn end_refuted_fence(&self, file: &ClusterFile) {
+        let Some(fence) = self.consensus.fence() else { return };
+        let is_refuted = self.is_own(file) && fence.store_incarnation != file.incarnation[..];
+        let conflict = self.findings.conflict.lock();
+        if is_refuted && conflict.is_none() {
+            self.consensus.set_fence(None);
+        }
+    }
+
+    /// Returns whether this log has written `file`, according to State.
+    fn is_own(&self, file: &ClusterFile) -> bool {
+        let (epoch, own) = self.view.read(|state, _| (state.epoch(), state.incarnation()));
+        own.is_some_and(|own| FileOwner::of(file, epoch, own) == FileOwner::Own)
     }
 
     /// Reads `cluster.json` once, and announces what it holds.
@@ -408,6 +422,9 @@ impl BucketParts {
         self.consensus.update_report(|report| report.store_incarnation = found);
         let challenge = file.and_then(|file| file.challenger);
         self.findings.challenge.lock().record(challenge, Instant::now());
+        if let Some(file) = file {
+            self.end_refuted_fence(file);
+        }
         let was_other = self.has_seen_other_owner();
         let mut last = self.findings.file.lock();
         let is_unconfirmed = !was_other && last.is_some() && last.as_ref() != file;
@@ -445,17 +462,6 @@ impl Ownership {
     pub async fn claim(&self) -> Result<(), Error> {
         self.wait_for_lease().await?;
         let mut claim = self.claim.lock().await;
-        let own = self.logged_incarnation().map(generation);
-        // Only a new incarnation ends a fence, and it shows whether a follower was right to raise it.
-        if self
-            .parts
-            .consensus
-            .fence_generation()
-            .is_some_and(|fenced| claim.is_done || claim.generated.is_some() && own <= Some(fenced))
-        {
-            // A second comparison would take this leader's own snapshots for a rollback.
-            *claim = ClaimProgress { is_compared: claim.is_compared, ..ClaimProgress::default() };
-        }
         if !claim.is_done {
             self.advance(&mut claim).await?;
             *self.claimed.lock() = self.logged_incarnation();
@@ -472,12 +478,8 @@ impl Ownership {
     /// Fails if ownership cannot be verified now.
     pub async fn check(&self) -> Result<(), Error> {
         self.claim().await?;
-        let logged = || self.parts.view.read(|state, _| state.incarnation());
-        let (own, started) = (logged(), Instant::now());
-        // Another task may claim the objects again during the reads, to end a follower's fence.
-        let is_own = |file: &ClusterFile| {
-            own.into_iter().chain(logged()).any(|it| it.accepts(file.incarnation))
-        };
+        let (own, started) = (self.parts.view.read(|state, _| state.incarnation()), Instant::now());
+        let is_own = |file: &ClusterFile| own.is_some_and(|own| own.accepts(file.incarnation));
         // Responding takes only one read and one write, because the network may be slow.
         let mut found = self.parts.read_once().await?;
         if found.as_ref().is_none_or(|(file, _)| !is_own(file)) {
@@ -527,7 +529,7 @@ impl Ownership {
     }
 
     /// Confirms that no other leader was elected before this call, and that State is current.
-    /// Waits while no majority responds, and fails once the term has ended.
+    /// Waits while no majority responds, and fails once the term has ended or this replica is fenced.
     pub(super) async fn read_barrier(&self) -> Result<(), Error> {
         let BucketParts { consensus, view, .. } = &*self.parts;
         if !consensus.is_replicated() {
@@ -539,7 +541,8 @@ impl Ownership {
         }
         // This replica may have lost leadership and won a later term.
         let term = view.read(|state, _| state.applied()).map(|applied| applied.term);
-        if term == Some(self.leadership.term) && !self.leadership.ended.is_cancelled() {
+        let has_ended = self.leadership.ended.is_cancelled() || consensus.fence().is_some();
+        if term == Some(self.leadership.term) && !has_ended {
             Ok(())
         } else {
             Err(Error::Log(AppenderFailure::NotLeader))
@@ -659,7 +662,7 @@ impl Ownership {
         }
     }
 
-    /// Fences the Writer and fails. If this replica has lost leadership, it only fails, because in that
+    /// Fences this replica and fails. If it has lost leadership, it only fails, because in that
     /// case the conflicting objects may come from the next leader.
     async fn stop<T>(&self, why: StopReason) -> Result<T, Error> {
         self.read_barrier().await?;
@@ -778,11 +781,10 @@ impl Ownership {
         Ok(())
     }
 
-    /// Generates an incarnation that is newer than `found`, the logged one and any fence.
+    /// Generates an incarnation that is newer than `found` and the logged one.
     fn next_incarnation(&self, found: Option<RandomId>) -> RandomId {
         let known = found.into_iter().chain(self.logged_incarnation()).map(generation);
-        let newest = known.chain(self.parts.consensus.fence_generation()).max();
-        new_incarnation(newest.unwrap_or(0).saturating_add(1), &*self.parts.entropy)
+        new_incarnation(known.max().unwrap_or(0).saturating_add(1), &*self.parts.entropy)
     }
 
     /// Decides the next step from a `file` that was read at `read_at`. Stops the Writer if the

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::text::error_chain;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::log::raft::Consensus;
 use crate::objects::ownership::{self, CHECK_INTERVAL};
@@ -19,7 +19,6 @@ const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 
 /// Checks the store during one term. Never returns.
 pub(super) async fn run(consensus: Consensus, period: Arc<LeaderPeriod>) {
-    let mut fences = consensus.watch_fences();
     loop {
         let store_error = check_store(&period).await;
         announce(&consensus, &period, store_error.as_ref());
@@ -34,9 +33,7 @@ pub(super) async fn run(consensus: Consensus, period: Arc<LeaderPeriod>) {
             None if has_changed => tracing::info!("the object store is available again"),
             Some(_) | None => {}
         }
-        // A fence calls for a new claim at once.
-        drop(timeout(CHECK_INTERVAL, fences.changed()).await);
-        fences.mark_unchanged();
+        sleep(CHECK_INTERVAL).await;
     }
 }
 

@@ -122,7 +122,7 @@ fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::R
     let others = peers.iter().filter(|peer| peer.is_voter && peer.can_acknowledge()).count();
     let own =
         member.is_some_and(|it| it.check_fence().is_ok() && !it.wal.usage().refuses_appends());
-    let fence = consensus.map(Consensus::fence);
+    let fence = consensus.map(Consensus::out_of_service);
     gauges! { scrape;
         "replicas" = members.as_ref().map(|it| count(it.voters.len())), "Number of voters of the Writer";
         "learners" = members.as_ref().map(|it| count(it.nodes.keys().filter(|id| !it.is_voter(**id)).count())),

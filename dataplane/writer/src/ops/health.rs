@@ -105,8 +105,8 @@ fn ready(sample: &HealthSample) -> ProbeResult {
 /// not have it too, and an unreachable object store never does, because it is usually unreachable
 /// for all replicas.
 fn unfitness(consensus: &Consensus) -> Option<String> {
-    if let Some(fence) = consensus.fence() {
-        return Some(fence.reason);
+    if let Some(reason) = consensus.out_of_service() {
+        return Some(reason);
     }
     if consensus.is_too_far_behind() {
         return Some("installing a snapshot".to_owned());

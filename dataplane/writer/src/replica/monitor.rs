@@ -8,7 +8,7 @@ use pyramid_protocol::Canary;
 use pyramid_protocol::pb::v1::{FaultKind, Fence};
 use pyramid_storage::Keks;
 use pyramid_storage::keys::UnwrapError;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::log::data_dir;
 use crate::member::Member;
@@ -21,9 +21,6 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often the other checks run.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long a replica that has found a conflict keeps running, so that the others hear of it.
-const FENCE_SPREAD_TIME: Duration = Duration::from_secs(10);
 
 /// Keeps the report of this replica current. Never returns.
 pub(super) async fn announce(member: Arc<Member>) {
@@ -98,7 +95,6 @@ pub(super) async fn complete_changes(member: Arc<Member>) {
 pub(super) async fn keep_fence(member: Arc<Member>, mut stored: Option<Fence>) -> StopReason {
     let (consensus, bucket) = (&member.consensus, &member.shipper.parts);
     let (mut fences, mut log_limiter) = (consensus.watch_fences(), LogLimiter::new());
-    let mut found_at = None;
     loop {
         fences.mark_unchanged();
         let conflict = bucket.conflict().filter(|_| !bucket.has_fenced_itself());
@@ -112,10 +108,7 @@ pub(super) async fn keep_fence(member: Arc<Member>, mut stored: Option<Fence>) -
                 Err(_) => {}
             }
         }
-        found_at = conflict.as_ref().and(found_at.or(Some(Instant::now())));
-        let has_spread = !consensus.is_replicated()
-            || found_at.is_some_and(|at| at.elapsed() >= FENCE_SPREAD_TIME);
-        if let Some(conflict) = conflict.filter(|_| has_spread && fence == stored) {
+        if let Some(conflict) = conflict.filter(|_| fence == stored) {
             return conflict;
         }
         // The sender lives as long as the member.
@@ -135,8 +128,7 @@ async fn store_fence(member: &Member, fence: Option<Fence>) -> std::io::Result<(
     if let Some(Fence { reason, .. }) = fence {
         tracing::error!(reason, "this replica serves nothing from now on");
     } else {
-        member.consensus.update_report(|report| report.fence = None);
-        tracing::info!("the fence has ended, because this Writer has claimed its objects");
+        tracing::info!("the fence has ended, because the objects belong to this Writer");
     }
     Ok(())
 }

@@ -50,8 +50,9 @@ pub(super) fn first_step() -> pb::Recovery {
 pub(super) fn check_survivor(member: &Member) -> Result<(), Refusal> {
     let consensus = &member.consensus;
     let is_own_attempt = member.shipper.parts.has_fenced_itself();
-    let message = if let Some(fence) = consensus.fence().filter(|it| it.removed || !is_own_attempt)
-    {
+    let message = if let Some(removal) = consensus.removal() {
+        removal
+    } else if let Some(fence) = consensus.fence().filter(|_| !is_own_attempt) {
         fence.reason
     } else if !consensus.is_replicated() {
         "this replica is already the only member".to_owned()

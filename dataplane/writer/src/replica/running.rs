@@ -360,7 +360,6 @@ impl RunningMember {
                 LeadershipMonitor::new(consensus.clone(), appender.clone(), wal.clone()).run(),
             );
             self.spawn(Arc::clone(&shipper.parts).follow_store());
-            self.spawn(Arc::clone(&shipper.parts).check_announced_fences());
         }
         if !tasks.contains(&Task::Checkpointer) {
             return;

@@ -44,8 +44,8 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
     let (raft, report, members) = (consensus.status(), consensus.report(), consensus.members());
     let peers = consensus.peers().into_iter().map(|peer| peer_info(peer, &report)).collect();
     let own = members.nodes.get(&member.node_id).cloned().unwrap_or_default();
-    let fence = consensus.fence().unwrap_or_default();
-    let data_state = if fence.removed { DataState::Removed } else { DataState::Member };
+    let data_state =
+        if consensus.removal().is_some() { DataState::Removed } else { DataState::Member };
     let state = member.view.read(|state, _| state.clone());
     let drain_state = match state.drained_index() {
         None => pb::DrainState::Unspecified,
@@ -78,7 +78,7 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
         feature_level: state.feature_level(),
         feature_level_max: report.feature_level_max,
         faults: report.faults,
-        fence: fence.reason,
+        fence: consensus.out_of_service().unwrap_or_default(),
         wal_bytes: usage.used_bytes,
         wal_bytes_max: usage.max_bytes,
         free_disk_bytes: member.free_disk_bytes(),
@@ -93,7 +93,10 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
 fn peer_info(peer: PeerStatus, own: &pb::ReplicaReport) -> pb::PeerInfo {
     let report = &peer.report;
     let different = report.settings.iter().filter(|setting| !own.settings.contains(setting));
-    let problem = peer.problem().filter(|_| peer.is_stalled).map(|text| format!("it {text}"));
+    let problem = peer
+        .problem()
+        .filter(|_| peer.is_stalled || (peer.is_reachable && report.fenced))
+        .map(|text| format!("it {text}"));
     pb::PeerInfo {
         node_id: peer.node_id,
         can_acknowledge: peer.can_acknowledge(),

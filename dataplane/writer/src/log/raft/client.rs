@@ -107,7 +107,7 @@ impl ClientFactory {
     fn handle_failure(&self, node_id: u64, status: &Status) {
         if status.code() == Code::PermissionDenied {
             self.pool.reconnect(node_id);
-            self.peers.receive_refusal(status);
+            self.peers.receive_refusal(node_id, status);
         }
     }
 

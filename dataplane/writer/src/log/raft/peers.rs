@@ -18,7 +18,7 @@ use pyramid_runtime::{Clock, millis};
 use pyramid_state::NODE_IDS_PER_EPOCH;
 use pyramid_state::view::View;
 use pyramid_wal::{Wal, WalIdentity, WalUsage};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
@@ -45,9 +45,6 @@ pub(super) const NO_SPACE: &str = "the replica's log is full or stalled";
 /// The metadata that marks the refusal of a sender that was removed.
 const REMOVED_KEY: &str = "pyramid-removed";
 
-/// The value of [`REMOVED_KEY`] for a sender from an older epoch.
-const OLDER_EPOCH: &str = "epoch";
-
 /// The state that the Raft client, the Raft service and [`Consensus`](super::Consensus) share.
 pub(super) struct Peers {
     pub(super) cluster_id: Bytes,
@@ -70,10 +67,10 @@ pub(super) struct Peers {
     report: Mutex<(ReplicaReport, Bytes)>,
     /// See [`RaftHeader::cannot_commit`].
     cannot_commit: AtomicBool,
-    /// The fence with the highest generation that this replica has found or adopted.
+    /// The fence that this replica has found, in this process or before a restart.
     pub(super) fence: watch::Sender<Option<Fence>>,
-    /// Notified when a peer announces another fence than before.
-    pub(super) fence_announced: Notify,
+    /// Whether this replica has applied its own removal.
+    is_removed: AtomicBool,
 }
 
 /// The last known state of one replica.
@@ -91,8 +88,8 @@ pub(super) struct PeerRecord {
     pub(super) waiting: Option<(Option<u64>, Instant)>,
     /// Whether the peer's State had another hash than this replica's at the last common index.
     pub(super) is_diverged: bool,
-    /// The peer's last fence that this replica has compared with its own object store.
-    pub(super) checked_fence: Option<Fence>,
+    /// When the peer last refused a call because it has applied this replica's removal.
+    reported_removal_at: Option<Instant>,
     /// The index of the snapshot that the peer needs, and when the last attempt failed. There is no
     /// time while an attempt is under way.
     snapshot: Option<(u64, Option<Instant>)>,
@@ -197,7 +194,7 @@ impl Peers {
             report: Mutex::default(),
             cannot_commit: AtomicBool::new(false),
             fence: watch::Sender::default(),
-            fence_announced: Notify::new(),
+            is_removed: AtomicBool::new(false),
         }
     }
 
@@ -223,10 +220,19 @@ impl Peers {
         self.is_address_confirmed.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether this process is known not to be a [copy](super::address), or needs no votes.
+    /// Returns whether this replica is not barred, and is known not to be a [copy](super::address)
+    /// or needs no votes.
     pub(super) fn may_lead(&self) -> bool {
-        self.is_address_confirmed.load(Ordering::Relaxed)
-            || self.members().is_quorum(|id| id == self.own.node_id)
+        !self.is_barred()
+            && (self.is_address_confirmed.load(Ordering::Relaxed)
+                || self.members().is_quorum(|id| id == self.own.node_id))
+    }
+
+    /// Returns whether this replica must not lead because it is removed or fenced. A single replica
+    /// checks its fence by claiming the objects, which needs its log.
+    pub(super) fn is_barred(&self) -> bool {
+        let is_fenced = self.fence.borrow().is_some();
+        self.is_removed() || (is_fenced && self.members().nodes.len() > 1)
     }
 
     /// Returns the header of a message to `receiver`.
@@ -266,13 +272,25 @@ impl Peers {
             let (epoch, is_removed) = self
                 .view
                 .read(|state, _| (state.epoch(), state.removed_node_ids().contains(&node_id)));
-            let is_older = header.epoch < epoch && node_id <= u64::from(epoch) * NODE_IDS_PER_EPOCH;
-            if is_older || is_removed {
+            if header.epoch < epoch && node_id <= u64::from(epoch) * NODE_IDS_PER_EPOCH {
+                // Only `cluster.json` shows whether this epoch has replaced the sender's, or was
+                // started on a copy of the store.
+                return Err(Status::permission_denied(format!(
+                    "replica {} is in epoch {epoch}, of which replica {node_id} is not a member",
+                    self.own.node_id
+                )));
+            }
+            if is_removed && header.epoch == epoch && header.receiver.as_ref() == Some(&self.own) {
                 let mut status =
                     Status::permission_denied(format!("replica {node_id} was removed"));
-                let cause = if is_older { OLDER_EPOCH } else { "1" };
-                status.metadata_mut().insert(REMOVED_KEY, MetadataValue::from_static(cause));
+                status.metadata_mut().insert(REMOVED_KEY, MetadataValue::from_static("1"));
                 return Err(status);
+            }
+            if is_removed {
+                return Err(Status::permission_denied(format!(
+                    "the address belongs to replica {}, which does not accept replica {node_id}",
+                    self.own.node_id
+                )));
             }
         }
         self.receive(header, |sender| match known {
@@ -328,73 +346,40 @@ impl Peers {
             if report.store_checks != record.report.store_checks {
                 record.store_checked_at = Some(contact.at);
             }
-            if report.fence != record.report.fence {
-                self.fence_announced.notify_one();
-            }
             record.report = Arc::new(report);
         });
         Ok(sender)
     }
 
-    /// Records that this replica was removed, if a peer's refusal says so.
-    pub(super) fn receive_refusal(&self, status: &Status) {
-        match status.metadata().get(REMOVED_KEY) {
-            Some(cause) if cause == OLDER_EPOCH => self.raise_removal(format!(
-                "replica {} belongs to an older epoch, because its Writer has continued without \
-                 it; its volume may hold the only copy of some records; start it with --read-only \
-                 to read them before you reuse the volume",
-                self.own.node_id
-            )),
-            Some(_) => self.set_removed(),
-            None => {}
+    /// Records that the peer `node_id` considers this replica removed, if its refusal says so.
+    pub(super) fn receive_refusal(&self, node_id: u64, status: &Status) {
+        if status.metadata().contains_key(REMOVED_KEY) {
+            self.update(node_id, |record| record.reported_removal_at = Some(Instant::now()));
         }
+    }
+
+    /// Returns a peer that has reported this replica's removal at `since` or later.
+    pub(super) fn removal_reporter(&self, since: Instant) -> Option<u64> {
+        let records = self.records.lock();
+        records.iter().find(|(_, it)| it.reported_removal_at >= Some(since)).map(|(id, _)| *id)
     }
 
     pub(super) fn set_removed(&self) {
-        self.raise_removal(format!(
-            "replica {} was removed from its Writer; stop it and delete its data directory, after \
-             which `pyramid replica add` can add the machine again",
-            self.own.node_id
-        ));
+        self.is_removed.store(true, Ordering::Relaxed);
     }
 
-    fn raise_removal(&self, reason: String) {
-        self.raise_fence(Fence { generation: u64::MAX, reason, removed: true, ..Fence::default() });
+    pub(super) fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Relaxed)
     }
 
-    /// Records a fence unless one of a higher or the same generation is known.
-    pub(super) fn raise_fence(&self, fence: Fence) {
-        let is_new = self.fence.send_if_modified(|known| {
-            let is_new = known.as_ref().is_none_or(|known| known.generation < fence.generation);
-            is_new.then(|| *known = Some(fence.clone())).is_some()
+    /// Raises or ends this replica's fence, and announces whether it has one.
+    pub(super) fn set_fence(&self, fence: Option<Fence>) {
+        self.update_report(|report| report.fenced = fence.is_some());
+        self.fence.send_if_modified(|known| {
+            let is_changed = *known != fence;
+            *known = fence;
+            is_changed
         });
-        if is_new && !fence.removed {
-            self.update_report(|report| report.fence = Some(fence));
-        }
-    }
-
-    /// Returns the fence, unless a later claim has ended it.
-    pub(super) fn standing_fence(&self) -> Option<Fence> {
-        let fence = self.fence.borrow().clone()?;
-        (!self.has_ended(&fence)).then_some(fence)
-    }
-
-    fn has_ended(&self, fence: &Fence) -> bool {
-        let incarnation = self.view.read(|state, _| state.incarnation());
-        incarnation.is_some_and(|it| it.confirmed_generation() > fence.generation)
-    }
-
-    /// Returns the fences that the other members announce and that have not ended, by node id.
-    pub(super) fn announced_fences(&self) -> BTreeMap<u64, Fence> {
-        let announced =
-            |(id, record): (&u64, &PeerRecord)| Some((*id, record.report.fence.clone()?));
-        let mut fences: BTreeMap<_, _> = self.records.lock().iter().filter_map(announced).collect();
-        fences.retain(|id, fence| {
-            *id != self.own.node_id
-                && self.members().nodes.contains_key(id)
-                && !self.has_ended(fence)
-        });
-        fences
     }
 
     pub(super) fn report(&self) -> ReplicaReport {

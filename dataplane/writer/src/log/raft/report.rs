@@ -1,5 +1,5 @@
 //! What a replica announces to the others in its [`ReplicaReport`]: the faults that keep it from
-//! leading, a fence, and the hash of its State.
+//! leading, whether it is fenced, and the hash of its State.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -87,57 +87,47 @@ impl Consensus {
         Duration::from_micros(self.shared.log.flush_us.load(Ordering::Relaxed))
     }
 
-    /// Returns the fence or the removal that keeps this replica from serving, if there is one.
+    /// Returns the fence that keeps this replica from serving, if there is one.
     #[must_use]
     pub fn fence(&self) -> Option<Fence> {
-        self.shared.peers.standing_fence()
+        self.shared.peers.fence.borrow().clone()
     }
 
-    /// Watches the fences that this replica finds or adopts, including those that have ended.
+    /// Watches this replica's fence.
     pub(crate) fn watch_fences(&self) -> watch::Receiver<Option<Fence>> {
         self.shared.peers.fence.subscribe()
     }
 
-    /// Returns the generation that a claim must exceed to end the fences of all members.
-    pub(crate) fn fence_generation(&self) -> Option<u64> {
-        let announced = self.shared.peers.announced_fences().into_values();
-        announced.chain(self.fence()).map(|fence| fence.generation).max()
+    /// Raises or ends this replica's fence.
+    pub(crate) fn set_fence(&self, fence: Option<Fence>) {
+        self.shared.peers.set_fence(fence);
     }
 
-    /// Returns a voter and its fence, if this replica has neither adopted nor dismissed that yet.
-    pub(crate) fn unchecked_fence(&self) -> Option<(u64, Fence)> {
-        let peers = &self.shared.peers;
-        peers.announced_fences().into_iter().find(|(id, fence)| {
-            self.members().is_voter(*id) && peers.record(*id).checked_fence.as_ref() != Some(fence)
-        })
-    }
-
-    /// Waits until a peer announces another fence than before.
-    pub(crate) async fn fence_announced(&self) {
-        self.shared.peers.fence_announced.notified().await;
-    }
-
-    /// Adopts the fence of a voter, unless this replica's store refutes it and the voters without a
-    /// fence are a majority.
-    pub(crate) fn settle_fence(&self, replica: u64, fence: Fence, is_refuted: bool) {
-        let (peers, fenced) = (&self.shared.peers, self.shared.peers.announced_fences());
-        if is_refuted && self.members().is_quorum(|id| !fenced.contains_key(&id)) {
-            tracing::warn!(
-                replica,
-                "ignoring the fence of a replica that has read another object store"
-            );
+    /// Returns the message for a replica that was removed.
+    ///
+    /// The leader stops replicating to it at once, so it usually learns of that from a peer. That
+    /// peer may run on a copy. Its word therefore counts only while this replica finds no leader, is
+    /// not stored, and does not keep this replica from campaigning.
+    pub(crate) fn removal(&self) -> Option<String> {
+        let source = if self.shared.peers.is_removed() {
+            "its log".to_owned()
         } else {
-            peers.raise_fence(fence.clone());
-        }
-        peers.update(replica, |record| record.checked_fence = Some(fence));
+            format!("replica {}", self.shared.peers.removal_reporter(self.election_overdue_at()?)?)
+        };
+        Some(format!(
+            "replica {} was removed from its Writer, according to {source}; if the leader does not \
+             list it, stop it and delete its data directory, after which `pyramid replica add` can \
+             add the machine again",
+            self.node_id()
+        ))
     }
 
-    /// Fences this replica, and announces that to the others.
-    pub(crate) fn raise_fence(&self, fence: Fence) {
-        self.shared.peers.raise_fence(fence);
+    /// Returns why this replica serves nothing, if it is fenced or removed.
+    pub(crate) fn out_of_service(&self) -> Option<String> {
+        self.fence().map(|fence| fence.reason).or_else(|| self.removal())
     }
 
-    /// Records that this replica is no longer a member.
+    /// Records that this replica has applied its own removal.
     pub(crate) fn set_removed(&self) {
         self.shared.peers.set_removed();
     }

@@ -207,7 +207,9 @@ impl Raft for RaftService {
         let pb::TransferLeaderRequest { header, vote, to, last_log } = request.into_inner();
         let sender = self.receive(header)?;
         if to == self.peers.own.node_id && !self.peers.may_lead() {
-            return Err(Status::failed_precondition("the replica has not confirmed its address"));
+            return Err(Status::failed_precondition(
+                "the replica is fenced or removed, or has not confirmed its address",
+            ));
         }
         let last_log = last_log.map(wire::decode_log_id);
         let request = TransferLeaderRequest::new(wire::decode_vote(vote)?, to, last_log);

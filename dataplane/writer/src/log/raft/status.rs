@@ -3,7 +3,7 @@
 //!
 //! openraft's leader keeps its role in a minority, and its followers keep naming a dead leader.
 //! Here a leader counts only while it can commit: it has committed an entry of its term, and a
-//! majority responds and stores its entries.
+//! majority responds, stores its entries and is not fenced.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -108,10 +108,14 @@ impl PeerStatus {
     /// The [`problem`](Self::problem) of a peer that is unreachable.
     pub const SILENT: &str = "does not respond";
 
-    /// Returns whether the peer stores new entries, or will as soon as it has space.
+    /// Returns whether the peer stores new entries, or will as soon as it has space. A fenced one
+    /// stores them too, but does not count.
     #[must_use]
     pub fn is_replicating(&self) -> bool {
-        self.is_reachable && self.needed_snapshot.is_none() && !self.is_stalled
+        self.is_reachable
+            && !self.report.fenced
+            && self.needed_snapshot.is_none()
+            && !self.is_stalled
     }
 
     /// Returns whether the peer stores new entries now.
@@ -125,6 +129,8 @@ impl PeerStatus {
     pub fn problem(&self) -> Option<&'static str> {
         if !self.is_reachable {
             Some(Self::SILENT)
+        } else if self.report.fenced {
+            Some("is fenced")
         } else if self.needed_snapshot.is_some() {
             Some("must first install a snapshot")
         } else if self.is_stalled {
@@ -322,6 +328,8 @@ impl Consensus {
             // wake-ups per second.
             config.tick(self.is_replicated() || self.leader_term().is_none());
             config.elect(self.may_campaign());
+            // The heartbeats of a leader that was fenced would keep the others from electing one.
+            config.heartbeat(!self.shared.peers.is_barred());
             tokio::select! {
                 biased;
                 changed = metrics.changed() => {
@@ -337,12 +345,10 @@ impl Consensus {
     /// Calls the other members whenever there has been no leader for a while. A learner does not
     /// campaign, and would otherwise never learn that it was removed. Never returns.
     pub(super) async fn ping_while_leaderless(self) {
-        let RaftTiming { election_min, election_max, .. } = self.shared.timing;
         loop {
-            sleep(election_min).await;
-            let since = self.status().leaderless_since;
-            if since.is_some_and(|since| since.elapsed() >= election_max * 2) && !self.is_removed()
-            {
+            sleep(self.shared.timing.election_min).await;
+            let is_overdue = self.election_overdue_at().is_some_and(|at| at <= Instant::now());
+            if is_overdue && self.removal().is_none() {
                 let members = self.members();
                 let others = members.nodes.values().filter(|node| node.id != self.node_id());
                 join_all(others.map(|node| self.ping(node))).await;
@@ -350,14 +356,15 @@ impl Consensus {
         }
     }
 
-    fn is_removed(&self) -> bool {
-        self.fence().is_some_and(|fence| fence.removed)
+    /// Returns when an election should have ended, if this replica has no leader.
+    pub(super) fn election_overdue_at(&self) -> Option<Instant> {
+        Some(self.status().leaderless_since? + self.shared.timing.election_max * 2)
     }
 
     /// Returns whether this replica may start an election now. It waits longer than usual if it has
     /// a worse fault than the last leader, or if that leader sends its heartbeats less often.
     fn may_campaign(&self) -> bool {
-        if self.shared.is_read_only || self.is_removed() || !self.shared.peers.may_lead() {
+        if self.shared.is_read_only || !self.shared.peers.may_lead() {
             return false;
         }
         let Some(leader) = self.shared.peers.last_leader() else { return true };
@@ -442,7 +449,7 @@ impl Consensus {
     }
 
     /// Returns whether the leader of `term` has committed an entry of that term, and a majority
-    /// still responds and stores its entries.
+    /// still responds and stores its entries. Fenced replicas do not count.
     fn can_commit(&self, term: u64) -> bool {
         if !self.is_replicated() {
             return true;
@@ -458,6 +465,7 @@ impl Consensus {
         let has_lease = members.is_quorum(|id| id == own_id)
             || acknowledged.is_some_and(|at| openraft::Instant::elapsed(&at.into_inner()) < lease);
         has_lease
+            && !self.shared.peers.is_barred()
             && committed.is_some_and(|committed| committed.term == term)
             && self.has_quorum_of(&self.peers(), PeerStatus::is_replicating)
     }

@@ -1,8 +1,7 @@
 //! A replica that does not lead reads `cluster.json` too, and changes nothing.
 //!
 //! It thereby learns whether it could lead, confirms that the leader writes to the same store, and
-//! notices a fence even if there is no leader or the leader cannot reach the store. Every replica
-//! also reads the file before it adopts the fence of another one, which may have the wrong store.
+//! notices a fence even if there is no leader or the leader cannot reach the store.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +11,7 @@ use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::text::error_chain;
 use pyramid_state::Incarnation;
 use pyramid_storage::cluster_file::ClusterFile;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::claim::{FileOwner, RandomId};
 use super::{BucketParts, CHECK_INTERVAL, Error, StopReason};
@@ -23,9 +22,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The time between reads while they fail or find something unexpected.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long a replica tries to refute another one's fence before it adopts it.
-const REFUTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a follower remembers between two reads.
 #[derive(Default)]
@@ -61,29 +57,6 @@ impl BucketParts {
                 let is_healthy = self.check_as_follower(&mut check).await && !is_awaited;
                 due_at = Instant::now() + if is_healthy { CHECK_INTERVAL } else { RETRY_INTERVAL };
             }
-        }
-    }
-
-    /// Adopts or dismisses the fences that other voters announce. Never returns.
-    ///
-    /// A fence is refuted if `cluster.json` belongs to this log, and the sender has read another
-    /// one. The leader then claims the objects again, which ends the fence on the sender and makes
-    /// its `cluster.json` an outdated one.
-    pub(crate) async fn check_announced_fences(self: Arc<Self>) {
-        loop {
-            while let Some((replica, fence)) = self.consensus.unchecked_fence() {
-                let is_refuted = match timeout(REFUTE_TIMEOUT, self.read_once()).await {
-                    Ok(Ok(Some((file, _)))) if fence.store_incarnation != file.incarnation[..] => {
-                        self.expected().is_some_and(|(epoch, own)| {
-                            FileOwner::of(&file, epoch, own) == FileOwner::Own
-                        })
-                    }
-                    Ok(_) | Err(_) => false,
-                };
-                self.consensus.settle_fence(replica, fence, is_refuted);
-            }
-            // The sender of a fence may also become a voter later.
-            drop(timeout(CHECK_INTERVAL, self.consensus.fence_announced()).await);
         }
     }
 

@@ -167,20 +167,29 @@ async fn fence_outlasts_restarts_and_only_a_read_only_start_shows_the_records() 
     let request = pb::RecoverRequest { cluster_id: CLUSTER.to_vec().into(), ..Default::default() };
     recovered.admin.recover(request).await.unwrap();
     for replica in ALL_REPLICAS {
-        cluster.wait_for_report(replica, "a recovery has assigned these objects").await;
+        let (code, text) = cluster.failure_of(replica).await;
+        assert_eq!(code, ExitCode::Fenced as u8);
+        assert!(text.contains("a recovery has assigned these objects"), "{text}");
     }
-    assert_eq!(cluster.readiness().await, [false; 3]);
-    assert_eq!(cluster.first_failure().await.0, ExitCode::Fenced as u8);
     wait_until("the recovery", async || recovered.get_info().await.leader).await;
 
     cluster.store().fail_at_random(STORE_DOWN, 1);
     for replica in ALL_REPLICAS {
-        if cluster.running[replica].is_some() {
-            cluster.power_off(replica).await;
-        }
+        cluster.machines[replica].disk = cluster.machines[replica].disk.after_power_cut(|_| false);
         cluster.start(replica).await;
     }
+    let terms = async |cluster: &Cluster| {
+        let mut terms = [0; 3];
+        for replica in ALL_REPLICAS {
+            terms[replica] = cluster[replica].get_info().await.term;
+        }
+        terms
+    };
+    sleep(Duration::from_millis(100)).await;
+    let before = terms(&cluster).await;
     sleep(Duration::from_secs(30)).await;
+    assert_eq!(terms(&cluster).await, before, "a fenced replica does not campaign");
+    assert_eq!(cluster.readiness().await, [false; 3]);
     for replica in ALL_REPLICAS {
         assert_eq!(cluster[replica].session_refusal().await, Reason::Unavailable);
         assert!(cluster.read_refusal(replica).await.unwrap().starts_with("this Writer is fenced"));

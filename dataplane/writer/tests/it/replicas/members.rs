@@ -133,18 +133,16 @@ async fn removed_replica_learns_of_it_and_serves_nothing() {
     cluster.change(&[], &[2]).await.unwrap();
     cluster.start(2).await;
     let term = cluster[0].get_info().await.term;
-    for replica in [1, 2] {
+    // The word of a peer is not stored, so a replica asks again after a restart.
+    for replica in [1, 2, 1, 2] {
         wait_until("the removal", async || {
             cluster[replica].get_info().await.data_state() == DataState::Removed
         })
         .await;
-        sleep(Duration::from_secs(1)).await;
-        cluster.power_off(replica).await;
-        cluster.network.isolate(replica);
-        cluster.start(replica).await;
         assert!(cluster.read_refusal(replica).await.unwrap().contains("was removed"));
+        cluster.power_off(replica).await;
+        cluster.start(replica).await;
     }
-    cluster.network.heal();
     assert!(cluster.change(&[1], &[]).await.unwrap_err().contains("data of a former member"));
     assert_eq!(cluster[0].get_info().await.term, term);
 }

@@ -71,27 +71,24 @@ async fn survivor_keeps_its_whole_log_and_marks_what_is_uncertain() {
 
 #[tokio::test(start_paused = true)]
 async fn old_majority_that_returns_serves_nothing() {
-    for is_store_down in [false, true] {
-        let mut cluster = Cluster::with_stream_a(TASKS, &[]).await;
-        cluster[0].append("a", &["0"]).await;
-        cluster.wait_until_caught_up(2).await;
-        cluster.kill(0).await;
-        cluster.kill(1).await;
-        assert_eq!(cluster.survive(2).await.error, "");
-        // Either the store or the survivor tells them.
-        if is_store_down {
-            cluster.store().fail_at_random(STORE_DOWN, 1);
-        } else {
-            cluster.network.isolate(2);
-        }
-        cluster.start(0).await;
-        cluster.start(1).await;
-        for _ in 0..80 {
-            sleep(Duration::from_millis(100)).await;
-            assert!(!cluster[0].get_info().await.leader && !cluster[1].get_info().await.leader);
-        }
-        cluster[2].append("a", &["1"]).await;
+    let mut cluster = Cluster::with_stream_a(TASKS, &[]).await;
+    cluster[0].append("a", &["0"]).await;
+    cluster.wait_until_caught_up(2).await;
+    cluster.kill(0).await;
+    cluster.kill(1).await;
+    assert_eq!(cluster.survive(2).await.error, "");
+    for replica in [0, 1] {
+        cluster.start(replica).await;
+        assert_eq!(cluster.failure_of(replica).await.0, ExitCode::Fenced as u8);
     }
+    cluster.store().fail_at_random(STORE_DOWN, 1);
+    cluster.start(0).await;
+    cluster.start(1).await;
+    for _ in 0..80 {
+        sleep(Duration::from_millis(100)).await;
+        assert!(!cluster[0].get_info().await.leader && !cluster[1].get_info().await.leader);
+    }
+    cluster[2].append("a", &["1"]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -149,11 +146,9 @@ async fn old_replica_is_advised_to_read_its_volume() {
     cluster.start(2).await;
     assert_eq!(cluster.survive(2).await.error, "");
     cluster.start(0).await;
-    cluster.wait_for_report(0, "belongs to an older epoch").await;
-    let info = cluster[0].get_info().await;
-    assert!(info.fence.contains("--read-only") && !info.fence.contains("delete"), "{info:?}");
-    assert_eq!(info.data_state(), pb::DataState::Removed);
-    assert_eq!(cluster.failure_of(0).await.0, ExitCode::Fenced as u8);
+    let (code, text) = cluster.failure_of(0).await;
+    assert_eq!(code, ExitCode::Fenced as u8);
+    assert!(text.contains("--read-only") && !text.contains("delete"), "{text}");
     cluster.configs[0].read_only = true;
     cluster.start(0).await;
     assert_eq!(cluster[0].values("a", 0).await, [(0, "only here".to_owned())]);

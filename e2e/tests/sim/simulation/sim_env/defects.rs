@@ -27,7 +27,8 @@ const OBSERVATION_PERIOD: Duration = Duration::from_secs(20);
 /// The time limit for shipping while a majority is healthy. It includes a challenge.
 const SHIPPING_DELAY_MAX: Duration = Duration::from_secs(45);
 
-/// The time within which replicas that reach the object store notice a fence.
+/// How long a Writer acknowledges appends after a recovery has fenced it, if its replicas reach the
+/// object store. Each one finds that out by itself; see "Fencing" in docs/replication.md.
 const FENCE_DELAY_MAX: Duration = Duration::from_secs(6);
 
 /// The size of the record with which the Writer is probed. It needs a large packet.
@@ -130,9 +131,12 @@ impl SimEnv {
         }
         self.writer.restart(CrashKind::LostCache);
         refused(FENCE_DELAY_MAX).await?;
+        let mut members = self.writer.iter().filter_map(SimMachine::member).peekable();
         ensure!(
-            self.writer.leader().is_some(),
-            "the test needs a leader{}",
+            members.peek().is_some()
+                && members.all(|member| member.consensus.fence().is_some())
+                && self.writer.leader().is_none(),
+            "every replica must be fenced, and none may lead{}",
             self.writer.describe()
         );
         Ok(())
