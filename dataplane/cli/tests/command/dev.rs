@@ -371,6 +371,26 @@ fn unreachable_store_only_warns() {
 }
 
 #[test]
+fn torn_tail_is_logged_as_a_warning() {
+    let mut dev = DevProcess::start_with(&["--segment-bytes", "16MiB"]);
+    assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
+    let path = dev.data_dir().join("wal/0000000000000000.wal");
+    let mut segment = std::fs::read(&path).unwrap();
+    let used = segment.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+    segment[used.next_multiple_of(4096)] = 1;
+    std::fs::write(&path, segment).unwrap();
+
+    let started = dev.dev().stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut running = ChildGuard(started.unwrap());
+    drop(OutputLines::new(running.0.stdout.take().unwrap()).next());
+    drop(running.0.kill());
+    let mut log = String::new();
+    running.0.stderr.take().unwrap().read_to_string(&mut log).unwrap();
+    let is_warning = |line: &str| line.contains("WARN") && line.contains("an incomplete write");
+    assert!(log.lines().any(is_warning), "{log}");
+}
+
+#[test]
 fn changing_the_object_store_fails_startup() {
     let mut dev = DevProcess::start();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));

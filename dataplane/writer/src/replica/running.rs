@@ -141,6 +141,14 @@ pub(super) async fn load(parts: &MemberParts, identity: WalIdentity) -> Result<L
         report = ?opened.report,
         "opened the write-ahead log"
     );
+    if let Some(torn) = opened.report.torn {
+        tracing::warn!(
+            at_lsn = torn.at_lsn,
+            truncated_bytes = torn.truncated_bytes,
+            "truncated an incomplete write at the end of the log; this is expected after a crash, \
+             and otherwise the disk may have lost acknowledged records"
+        );
+    }
     let driver = driver.into_iter().map(|driver| driver.run(SIMULATED_FLUSH_TIME)).collect();
     let view =
         Arc::new(View::new(checkpoints.newest.map(|newest| newest.image).unwrap_or_default()));
