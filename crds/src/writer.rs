@@ -345,7 +345,7 @@ pub struct ObjectStorage {
         .message("objectStorage.bucket must not contain consecutive dots or be an IP address"))]
     pub bucket: String,
     /// The key prefix for all objects. Defaults to "NAMESPACE/NAME". Immutable. The objects of a
-    /// new Writer never collide with those of a previous Writer with the same name.
+    /// previous Writer below it keep a new one from being founded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 256),

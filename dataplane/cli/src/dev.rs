@@ -260,7 +260,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let mut served_on = vec![listen.writer, listen.admin];
     served_on.extend(replicas.iter().map(|replica| replica.writer));
     let certificates = DevCertificates::open(&dir.path, &served_on, Arc::new(SystemClock))?;
-    let store = SelectedStore::choose(args.store.clone(), &dir, args.claim.take_over)?;
+    let store = SelectedStore::choose(args.store.clone(), &dir)?;
     let count = u8::try_from(replicas.len())?;
     let config = args.config(&dir.path, &store.url, replicas.first().map(|it| (it, count)))?;
     config.object_store.warning().iter().for_each(|warning| print_notice(warning));
@@ -380,20 +380,20 @@ impl StartupContext<'_> {
     /// Prepares the Writer and probes its object store. Also returns its first replica's addresses.
     async fn open_writer(&self, config: Config) -> anyhow::Result<(WriterMode, Addresses)> {
         let Self { args, dir, store, label, identities, replicas } = self;
+        let is_first_start = !config.read_only && !dev_dir::has_log(&dir.path);
         let Some(&ReplicaInfo { writer, admin, raft, ops, .. }) = replicas.first() else {
             let ops = Some(args.ops_listen);
             let opened = Environment::open(&config, args.listen, args.admin_listen, ops).await;
             let (environment, addresses) =
                 opened.map_err(|error| hint_port_in_use(error.into()))?;
-            store.check(&*environment.store, None, label).await?;
+            store.check(&environment.store, None, label, is_first_start).await?;
             return Ok((WriterMode::InProcess(Box::new((config, environment))), addresses));
         };
         let objects = config.object_store.open().await;
         let objects = objects.with_context(|| format!("--object-store {label}"))?;
         // The replicas probe the store too, but the supervisor would restart them after a refusal.
         let probe = config.object_store.probe(&objects, &config.object_prefix)?;
-        let is_first_start = !config.read_only && !dev_dir::has_log(&dir.path);
-        store.check(&*objects, probe.filter(|_| is_first_start), label).await?;
+        store.check(&objects, probe.filter(|_| is_first_start), label, is_first_start).await?;
         let (_, admins) = dev_dir::addresses(writer, admin, replicas);
         let supervisor = Supervisor {
             data_dir: dir.path.clone(),

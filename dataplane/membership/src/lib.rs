@@ -63,7 +63,8 @@ pub struct MemberChange {
 /// # Errors
 ///
 /// Fails like [`MemberChange::run`]. Refuses if the replicas belong to a cluster that has other
-/// addresses or has lost a volume. Bootstrapping that again could start a second history.
+/// addresses or has lost a volume. Bootstrapping that again could start a second history. Empty
+/// replicas refuse if their prefix in the object store holds a cluster, or cannot be listed.
 pub async fn bootstrap(
     cluster_id: [u8; 16],
     replicas: &[NewReplica],

@@ -660,20 +660,27 @@ pub struct Cluster {
 pub async fn clusters(store: Arc<dyn ObjectStore>, prefix: &str) -> Result<Vec<Cluster>, Error> {
     let store = StoreReader::new(store);
     let dir = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-    let mut found = Vec::new();
+    let mut found = Vec::<Cluster>::new();
     let mut after: Option<ObjectKey> = None;
     while found.len() < CLUSTERS_MAX {
         let listing = store.list(&dir, after.as_ref()).await.map_err(Error::Store)?;
-        let Some(first) = listing.objects.first() else { break };
-        let (segment, is_dir) = first_segment(&dir, &first.key);
-        if is_dir && let Ok(id) = segment.parse() {
-            let has_cluster_file = has_cluster_file(&store, prefix, id).await?;
-            found.push(Cluster { id, has_cluster_file });
+        let Some(last) = listing.objects.last() else { break };
+        for object in &listing.objects {
+            let (segment, is_dir) = first_segment(&dir, &object.key);
+            if is_dir
+                && let Ok(id) = segment.parse::<ClusterId>()
+                && found.last().is_none_or(|previous| previous.id != id)
+            {
+                let has_cluster_file = has_cluster_file(&store, prefix, id).await?;
+                found.push(Cluster { id, has_cluster_file });
+            }
         }
-        // Skip the rest of this directory: '0' sorts right after '/'.
+        // Skip the rest of the last directory: '0' sorts right after '/'.
+        let (segment, is_dir) = first_segment(&dir, &last.key);
         let skip_to = if is_dir { format!("{dir}{segment}0").parse().ok() } else { None };
-        after = Some(skip_to.unwrap_or_else(|| first.key.clone()));
+        after = Some(skip_to.unwrap_or_else(|| last.key.clone()));
     }
+    found.truncate(CLUSTERS_MAX);
     Ok(found)
 }
 

@@ -4,7 +4,7 @@
 //! at first. Once the directory has an identity, it loads the newest checkpoint and the log after
 //! it, starts Raft, applies the committed entries, wins an election, and accepts requests. An empty
 //! directory waits for `Admin.Bootstrap`, or for `Admin.Recover` if the cluster has lost its
-//! volume. It never guesses its identity.
+//! volume. It never guesses its identity, and founds no cluster beside an existing one.
 //!
 //! A replica of a replicated Writer does not wait for an election. It redirects requests until it
 //! is the leader. All replicas but the first get their identity from `Admin.Adopt`.
@@ -45,6 +45,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::error::Error;
 use self::error::settings;
+pub use self::lifecycle::check_prefix_is_unused;
 use self::lifecycle::{Lifecycle, initial_phase};
 use self::running::{MemberParts, wait_for_failure};
 use crate::api::admin::Bootstrapper;

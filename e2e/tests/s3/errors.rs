@@ -111,10 +111,17 @@ async fn shipping_error(env: &TestEnv) -> anyhow::Result<String> {
     Ok(env.api.call_admin(call).await?.shipping_error)
 }
 
+/// Founds a Writer, which needs a working store, and kills it.
+async fn founded(seed: u64) -> TestEnv {
+    let mut env = TestEnv::bootstrap(Bucket::http().await, seed, &[]).await.unwrap();
+    env.kill_writer().await.unwrap();
+    env
+}
+
 /// Checks that the Writer serves despite its broken store, logs the reason at startup and on
 /// upload, and returns it from the Admin service.
 async fn expect_shipping_error(env: &mut TestEnv, why: &str) {
-    env.start().await.unwrap();
+    env.start_writer().await.unwrap();
     env.put_stream(STREAM, 1 << 20).await.unwrap();
     env.append(STREAM, &values(0)).await.unwrap();
     env.api.seal(STREAM).await.unwrap();
@@ -148,9 +155,9 @@ async fn expect_shipped(env: &TestEnv) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bucket_created_late_receives_the_chunks() {
-    let mut bucket = Bucket::http().await;
-    bucket.name = format!("{}-late", bucket.name);
-    let mut env = TestEnv::prepare(bucket, 41).await.unwrap();
+    let mut env = founded(41).await;
+    env.bucket.name.push_str("-late");
+    env.spec.set("--object-store", format!("s3://{}", env.bucket.name));
     let why = format!("the bucket {} does not exist at {}", env.bucket.name, env.proxy.url());
     expect_shipping_error(&mut env, &why).await;
     env.bucket.server.create_bucket(&env.bucket.name).await.unwrap();
@@ -160,7 +167,7 @@ async fn bucket_created_late_receives_the_chunks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_secret_can_be_fixed_without_a_restart() {
     let wrong = Credentials { secret_key: "wrong".to_owned(), ..Credentials::writer() };
-    let mut env = TestEnv::prepare(Bucket::http().await, 42).await.unwrap();
+    let mut env = founded(42).await;
     let dir = env.bucket.credentials("changing", &wrong);
     env.spec.set("--store-credentials", dir.display());
     expect_shipping_error(&mut env, "the secret key does not match the access key").await;

@@ -9,12 +9,14 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use pyramid_storage::ObjectStore;
 use pyramid_storage::object_store::{Error, Occasion, Probe, ProbeError, check_access};
 use pyramid_writer::config::ObjectArgs;
+use pyramid_writer::replica::check_prefix_is_unused;
 use tokio::time::timeout;
 
 use super::DevDir;
@@ -146,9 +148,8 @@ pub(crate) struct SelectedStore {
 }
 
 impl SelectedStore {
-    /// Selects the store and fails if it differs from the recorded one. `take_over` skips this
-    /// check, so that a copy of the store can be used.
-    pub(crate) fn choose(args: Args, dir: &DevDir, take_over: bool) -> anyhow::Result<Self> {
+    /// Selects the store and fails if it differs from the recorded one.
+    pub(crate) fn choose(args: Args, dir: &DevDir) -> anyhow::Result<Self> {
         let Args { object_store, objects } = args;
         let recorded = name(object_store.as_deref(), &objects.object_prefix)?;
         let url = object_store.unwrap_or_else(|| format!("file:{}", dir.objects.display()));
@@ -157,19 +158,12 @@ impl SelectedStore {
         let is_plain_http =
             objects.store_endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
         let store = Self { url, objects, directory, is_plain_http, recorded_name: recorded };
-        if !take_over {
-            store.ensure_unchanged(&dir.path)?;
-        }
+        store.ensure_unchanged(&dir.path)?;
         Ok(store)
     }
 
     fn ensure_unchanged(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let previous = match read_store_file(data_dir)?.into_iter().next() {
-            Some(previous) => previous,
-            None if !dev_dir::has_log(data_dir) => return Ok(()),
-            // The directory predates the `object-store` file.
-            None => DEFAULT_STORE.to_owned(),
-        };
+        let Some(previous) = read_store_file(data_dir)?.into_iter().next() else { return Ok(()) };
         // An earlier version recorded relative paths unchanged.
         if previous == self.recorded_name
             || (!is_default(&previous) && absolute_url(&previous)? == self.recorded_name)
@@ -185,10 +179,10 @@ impl SelectedStore {
         };
         bail!(
             "cannot use object store {}: data directory {} stores its chunks in {previous}; {flag} \
-             as before, choose another --data-dir, or add --take-over if the chunks were copied \
-             or none was stored yet",
+             as before, choose another --data-dir, or delete {} if you have moved the objects",
             self.recorded_name,
-            data_dir.display()
+            data_dir.display(),
+            data_dir.join(STORE_FILE).display()
         );
     }
 
@@ -200,15 +194,38 @@ impl SelectedStore {
     /// Checks that the store accepts requests. An unreachable store is only a warning, because the
     /// WAL holds appends until it returns. A refusal is an error, because it needs manual action.
     ///
-    /// `probe`, if given, also tests the store's properties.
+    /// The first start also needs to see that the prefix is unused. The Writer would refuse too, but
+    /// only after the store has been recorded. `probe`, if given, also tests the store's properties.
     pub(crate) async fn check(
+        &self,
+        store: &Arc<dyn ObjectStore>,
+        probe: Option<Probe>,
+        label: &str,
+        is_first_start: bool,
+    ) -> anyhow::Result<()> {
+        let outage = self.find_outage(&**store, probe).await;
+        let outage = outage.with_context(|| format!("--object-store {label}"))?;
+        if is_first_start {
+            let checked =
+                Box::pin(check_prefix_is_unused(store, &self.objects.object_prefix)).await;
+            checked.map_err(|refusal| anyhow!("--object-store {label}: {}", refusal.message))?;
+        } else if let Some(reason) = outage {
+            print_notice(&format!(
+                "--object-store {label} is unreachable: {reason}; retrying, and accepting appends \
+                 until the log is full"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns why the store is unreachable, if it is.
+    async fn find_outage(
         &self,
         store: &dyn ObjectStore,
         probe: Option<Probe>,
-        label: &str,
-    ) -> anyhow::Result<()> {
+    ) -> Result<Option<String>, ProbeError> {
         if self.directory.is_some() {
-            return Ok(());
+            return Ok(None);
         }
         let checking = async {
             match probe {
@@ -216,19 +233,15 @@ impl SelectedStore {
                 None => check_access(store, &self.objects.object_prefix).await.map(drop),
             }
         };
-        let reason = match timeout(PROBE_TIMEOUT, Box::pin(checking)).await {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(ProbeError::Store(Error::Unavailable { reason, .. }))) => reason,
-            Ok(Err(error)) => return Err(error).with_context(|| format!("--object-store {label}")),
-            Err(_elapsed) => {
-                format!("the server sent no response within {} s", PROBE_TIMEOUT.as_secs())
-            }
-        };
-        print_notice(&format!(
-            "--object-store {label} is unreachable: {reason}; retrying, and accepting appends \
-             until the log is full"
-        ));
-        Ok(())
+        match timeout(PROBE_TIMEOUT, Box::pin(checking)).await {
+            Ok(Ok(())) => Ok(None),
+            Ok(Err(ProbeError::Store(Error::Unavailable { reason, .. }))) => Ok(Some(reason)),
+            Ok(Err(error)) => Err(error),
+            Err(_elapsed) => Ok(Some(format!(
+                "the server sent no response within {} s",
+                PROBE_TIMEOUT.as_secs()
+            ))),
+        }
     }
 }
 
@@ -239,7 +252,7 @@ mod tests {
 
     fn choose(dir: &DevDir, url: Option<&str>, prefix: &str) -> anyhow::Result<SelectedStore> {
         let objects = ObjectArgs { object_prefix: prefix.to_owned(), ..ObjectArgs::default() };
-        SelectedStore::choose(Args { object_store: url.map(str::to_owned), objects }, dir, false)
+        SelectedStore::choose(Args { object_store: url.map(str::to_owned), objects }, dir)
     }
 
     #[tokio::test]
@@ -257,8 +270,10 @@ mod tests {
             assert!(error.contains("stores its chunks in s3://orders"), "{error}");
             assert!(error.contains("pass --object-store as before"), "{error}");
         }
-        let args = Args { object_store: None, objects: ObjectArgs::default() };
-        SelectedStore::choose(args, &dir, true).unwrap();
+        // The error advises this for objects that were moved.
+        fs::write(dir.path.join(IDENTITY_FILE), "").unwrap();
+        fs::remove_file(dir.path.join(STORE_FILE)).unwrap();
+        choose(&dir, Some("s3://other"), "").unwrap();
     }
 
     #[tokio::test]
@@ -305,15 +320,5 @@ mod tests {
         let only_prefix = ObjectArgs { object_prefix: "eu".to_owned(), ..none() };
         record(dir.path(), None, &only_prefix).unwrap();
         check(None, none(), (None, only_prefix));
-    }
-
-    #[tokio::test]
-    async fn directory_without_a_record_uses_the_default_store() {
-        let temporary = tempfile::tempdir().unwrap();
-        let dir = DevDir::open(temporary.path()).await.unwrap();
-        fs::write(temporary.path().join(IDENTITY_FILE), "").unwrap();
-        choose(&dir, None, "").unwrap();
-        let error = choose(&dir, Some("s3://orders"), "").unwrap_err().to_string();
-        assert!(error.contains("omit --object-store as before"), "{error}");
     }
 }

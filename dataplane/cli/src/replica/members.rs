@@ -37,7 +37,8 @@ certificate init --help`.
 
 List the replicas in the same order in every flag; they get the ids 1, 2, 3 in that order. Clients
 are redirected to the --writer addresses. The command succeeds once all replicas have the log, the
-key and the object store. It is safe to interrupt and to repeat.")]
+key and the object store. It is safe to interrupt and to repeat. Empty replicas refuse it if their
+object store already holds a cluster below the prefix; `pyramid recover` restores that one.")]
 pub(super) struct BootstrapArgs {
     /// Comma-separated host:port addresses at which the replicas reach each other. Default: the
     /// --writer addresses with the next port, such as 7401.

@@ -349,8 +349,33 @@ fn refusing_store_fails_startup() {
 }
 
 #[test]
-fn unreachable_store_only_warns() {
+fn new_directory_needs_to_see_an_unused_prefix() {
+    let first = DevProcess::start().with_orders(&["tea"]);
+    first.run(["stream", "seal", "orders", "--wait"]).ok();
+    let objects = format!("file:{}", path_str(&first.data_dir().join("objects")));
+    for replicas in ["1", "3"] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut second = dev_command(&dir.path().join("data"));
+        second.args(["--object-store", &objects, "--replicas", replicas]);
+        let error = run(&mut second).expect_failure(1);
+        assert!(error.contains("already holds cluster") && error.contains("`pyramid recover`"));
+        assert!(!dir.path().join("data/object-store").exists(), "another prefix can be chosen");
+    }
+    DevProcess::start_with(&["--object-store", &objects, "--object-prefix", "afresh"])
+        .with_orders(&[]);
+
     let dir = tempfile::tempdir().unwrap();
+    let mut start = dev_with_endpoint(dir.path(), &format!("http://{CLOSED_ADDRESS}"));
+    let error = run(&mut start).expect_failure(1);
+    assert!(error.contains("a new cluster is founded only once"), "{error}");
+}
+
+#[test]
+fn unreachable_store_only_warns_a_founded_writer() {
+    let mut founded = DevProcess::start();
+    assert_eq!(founded.signal(Signal::SIGTERM), Some(0));
+    std::fs::remove_file(founded.data_dir().join("object-store")).unwrap();
+    let dir = &founded.dir;
     let mut start = dev_with_endpoint(dir.path(), &format!("http://{CLOSED_ADDRESS}"));
     let mut dev = ChildGuard(start.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
     let lines = OutputLines::new(dev.0.stdout.take().unwrap());

@@ -3,10 +3,15 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_runtime::text::error_chain;
+use pyramid_storage::object_store::check_access;
+use pyramid_storage::{ObjectStore, verify};
 use pyramid_wal::WalIdentity;
 use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::admin::{BootstrapCall, BootstrapKind, FIRST_NODE_ID};
@@ -15,6 +20,10 @@ use crate::member::{Member, MemberPhase};
 use crate::replica::error::Error;
 use crate::replica::recovery::{self, RecoveryRequest};
 use crate::replica::running::{MemberParts, RunningMember};
+
+/// How long a bootstrap waits for the object store's first responses. The operator waits 5 s for
+/// the call, and must get the refusal to show it.
+const STORE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A data directory, and the member that runs on it unless it is empty.
 pub(super) struct Lifecycle {
@@ -48,6 +57,19 @@ impl Lifecycle {
         later: &mut mpsc::Receiver<BootstrapCall>,
     ) -> Result<(), Error> {
         let BootstrapCall { cluster_id, kind, reply } = call;
+        let MemberParts { config, store, .. } = &self.parts;
+        if matches!(kind, BootstrapKind::NewCluster)
+            && self.directory.contents() == DataDirState::Empty
+        {
+            let checking = Box::pin(check_prefix_is_unused(store, &config.object_prefix));
+            let Some(checked) = self.shutdown.run_until_cancelled(checking).await else {
+                return Ok(());
+            };
+            if let Err(refusal) = checked {
+                drop(reply.send(Err(refusal)));
+                return Ok(());
+            }
+        }
         let member = self.running.as_ref().map(|running| &*running.member);
         // If the caller has disconnected before the reply, it retries.
         match bootstrap(&mut self.directory, cluster_id, kind, member, &self.parts)? {
@@ -83,6 +105,43 @@ pub(super) fn initial_phase(contents: DataDirState) -> MemberPhase {
         DataDirState::Member(identity) => MemberPhase::Starting(identity),
         DataDirState::Empty => MemberPhase::Empty,
     }
+}
+
+/// Checks that no cluster has objects below `prefix`, before a new one is founded. An empty volume
+/// does not prove that the Writer is new, because its volumes may have been lost.
+///
+/// # Errors
+///
+/// Refuses with `ALREADY_EXISTS` if there is a cluster, and with `UNAVAILABLE` if the store cannot
+/// be listed.
+pub async fn check_prefix_is_unused(
+    store: &Arc<dyn ObjectStore>,
+    prefix: &str,
+) -> Result<(), Refusal> {
+    let unknown = |cause: &str| {
+        let message = format!(
+            "a new cluster is founded only once the object store has shown that it holds none: \
+             {cause}"
+        );
+        Refusal::new(Reason::Unavailable, message)
+    };
+    let access = timeout(STORE_RESPONSE_TIMEOUT, check_access(&**store, prefix)).await;
+    let access = access.map_err(|_| unknown("the object store did not respond in time"))?;
+    let is_empty = access.map_err(|error| unknown(&error_chain(&error)))?;
+    if is_empty {
+        return Ok(());
+    }
+    let clusters = verify::clusters(Arc::clone(store), prefix).await;
+    let clusters = clusters.map_err(|error| unknown(&error_chain(&error)))?;
+    let Some(cluster) = clusters.first() else { return Ok(()) };
+    let message = format!(
+        "the object store already holds cluster {} below this prefix; to keep its records, restore \
+         its volumes, or run `pyramid recover` with its key (on Kubernetes, set \
+         recoverFrom.clusterID); to start afresh, use another --object-prefix (create the Writer \
+         with another objectStorage.prefix), or delete the objects in the directory of that cluster",
+        cluster.id
+    );
+    Err(Refusal::new(Reason::AlreadyExists, message))
 }
 
 /// Responds to the calls that arrive during a recovery.

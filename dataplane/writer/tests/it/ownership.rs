@@ -4,10 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use pyramid_protocol::pb::v1::{DataState, Reason};
+use pyramid_runtime::SystemEntropy;
 use pyramid_runtime::text::error_chain;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::{Fault, FaultRates, StoreOperation};
 use pyramid_storage::{MemoryStore, cluster_file};
+use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::replica;
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Shipper, StoreMonitor};
 use tokio::time::{Instant, sleep};
@@ -101,16 +104,68 @@ fn superseded_failure() -> (u8, String) {
     (77, text)
 }
 
+/// Gives an empty volume the identity of the first replica, as a bootstrap does that has found the
+/// prefix unused.
+fn write_identity(machine: &Machine) {
+    let wal = replica::wal_config(&machine.dir.config(&[]), &machine.disk);
+    let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
+    directory.bootstrap(CLUSTER, 1, &SystemEntropy, &wal).unwrap();
+}
+
 #[tokio::test(start_paused = true)]
-async fn second_bootstrap_loses_to_the_running_writer() {
+async fn bootstrap_refuses_a_prefix_that_holds_a_cluster() {
+    let (machine, mut writer) = with_shipped_record(TASKS).await;
+    assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1), "a founded cluster may repeat it");
+    writer.stop().await;
+    let empty = Machine::with_store(TASKS, &machine.store);
+    let mut other = empty.start(&[]).await;
+    let start = format!("the object store already holds cluster {}", names().cluster_id());
+    for cluster_id in [CLUSTER, [8; 16]] {
+        let refusal = other.bootstrap(cluster_id).await.unwrap_err();
+        assert_eq!((refusal.reason(), refusal.retry), (Reason::AlreadyExists, false));
+        assert!(refusal.message.starts_with(&start), "{refusal:?}");
+        // The chunks alone count too.
+        machine.store.lose(&names().cluster_file());
+    }
+    assert_eq!(other.get_info().await.data_state(), DataState::Empty);
+    other.stop().await;
+
+    // Neither a cluster below another prefix nor an unrelated object is an obstacle.
+    machine.store.tamper(&"afresh/notes/a".parse().unwrap(), Bytes::new());
+    empty.bootstrap(&["--object-prefix", "afresh"]).await.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn bootstrap_waits_until_the_prefix_can_be_listed() {
+    let machine = Machine::new(TASKS);
+    let mut writer = machine.start(&[]).await;
+    machine.store.fail_at_random(STORE_DOWN, 1);
+    let failed = writer.bootstrap(CLUSTER).await.unwrap_err();
+    machine.store.clear_faults();
+    machine.store.fail_next(StoreOperation::List, Fault::Delay(Duration::from_millis(4_001)));
+    let late = writer.bootstrap(CLUSTER).await.unwrap_err();
+    for (refusal, cause) in [(failed, "injected failure"), (late, "did not respond in time")] {
+        assert_eq!((refusal.reason(), refusal.retry), (Reason::Unavailable, true));
+        assert!(refusal.message.contains(cause), "{refusal:?}");
+    }
+    assert_eq!(writer.get_info().await.data_state(), DataState::Empty);
+
+    machine.store.fail_next(StoreOperation::List, Fault::Delay(Duration::from_millis(3_900)));
+    assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1));
+    machine.store.fail_at_random(STORE_DOWN, 1);
+    assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1), "a repetition needs no store");
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_bootstrap_loses_to_the_running_writer() {
     let store = Arc::new(MemoryStore::new());
     let (first, second) = (Machine::with_store(TASKS, &store), Machine::with_store(TASKS, &store));
     let mut writer = bootstrap_with_record(&first).await;
     let file = cluster_file_of(&store);
     // Bootstrap the same cluster again, while the store holds only cluster.json.
-    let mut other = second.start(&[]).await;
-    other.bootstrap(CLUSTER).await.unwrap_err();
-    assert_eq!(failure(other.wait_for_exit().await), in_use_failure());
+    write_identity(&second);
+    assert_eq!(failure(try_start(&second).await), in_use_failure());
     assert_eq!(cluster_file_of(&store), file);
     writer.seal("a").await;
     assert_eq!(writer.values("a", 0).await, [(0, "0".to_owned())]);
@@ -400,9 +455,8 @@ async fn new_volume_does_not_adopt_objects_of_missing_volume() {
     writer.seal("a").await;
     let objects = store.objects();
 
-    let mut other = second.start(&[]).await;
-    other.bootstrap(CLUSTER).await.unwrap_err();
-    let (code, text) = failure(other.wait_for_exit().await);
+    write_identity(&second);
+    let (code, text) = failure(try_start(&second).await);
     let prefix = "use the object store: the log on this volume has no record of ";
     let end =
         "the original volume is missing; restore it, or recover the Writer from the object store";

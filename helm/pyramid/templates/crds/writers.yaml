@@ -235,8 +235,7 @@ spec:
                   prefix:
                     description: >-
                       The key prefix for all objects. Defaults to "NAMESPACE/NAME". Immutable. The
-                      objects of a new Writer never collide with those of a previous Writer with the same
-                      name.
+                      objects of a previous Writer below it keep a new one from being founded.
                     maxLength: 256
                     minLength: 1
                     pattern: ^[A-Za-z0-9_-][A-Za-z0-9._-]*(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*/?$

@@ -212,6 +212,10 @@ impl StatusInputs<'_> {
             );
         }
         if members.is_empty() {
+            if let WriterAction::Wait(WaitReason::Retry(refusal)) = self.step {
+                let message = format!("Cannot found the Writer: {}", truncate_detail(refusal));
+                return (False, reasons::BOOTSTRAPPING, message);
+            }
             return no(reasons::BOOTSTRAPPING, "Waiting for the replicas");
         }
         if is_adopting(members) {

@@ -122,6 +122,20 @@ fn new_writer_is_not_ready_before_it_has_its_voters() {
 }
 
 #[test]
+fn refused_bootstrap_is_shown_in_the_ready_condition() {
+    let mut new = Deployment::new(1);
+    new.writer.spec.replicas = 3;
+    new.writer.status.as_mut().unwrap().members.clear();
+    let refusal = "the object store already holds cluster 07".to_owned();
+    let status = new.status_after(&WriterAction::Wait(WaitReason::Retry(refusal)));
+    assert_eq!(state(&status, "Ready"), "False/Bootstrapping");
+    assert_eq!(
+        message(&status, "Ready"),
+        "Cannot found the Writer: the object store already holds cluster 07"
+    );
+}
+
+#[test]
 fn dead_node_degrades_but_leaves_the_writer_ready() {
     let mut three = Deployment::new(3);
     three.reconcile();
