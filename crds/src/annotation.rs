@@ -32,13 +32,15 @@ pub const APPROVED_NAMESPACES: &str = "pyramid.dev/approved-namespaces";
 /// if the Streams that declared them no longer exist.
 pub const PURGE_STREAMS: &str = "pyramid.dev/purge-streams";
 /// Writer annotation that approves a recovery from the bucket, which abandons the volumes and what is
-/// not archived. The value is `status.outage.token`, so it works once. [`ALLOW_LOSS`] and
-/// [`FROM_CHUNKS`] may follow it, each after a comma.
+/// not archived. The value is `status.outage.token`, so it works once. [`ALLOW_LOSS`],
+/// [`FROM_CHUNKS`] and [`TAKE_OVER`] may follow it, each after a comma.
 pub const RECOVER: &str = "pyramid.dev/recover";
 /// The option of [`RECOVER`] that accepts missing objects and records that are left out.
 pub const ALLOW_LOSS: &str = "allow-loss";
 /// The option of [`RECOVER`] that rebuilds the streams from their chunks alone.
 pub const FROM_CHUNKS: &str = "from-chunks";
+/// The option of [`RECOVER`] that fences a running Writer, and accepts a missing `cluster.json`.
+pub const TAKE_OVER: &str = "take-over";
 /// Writer annotation that stops all appends while its value is [`TRUE`], for a planned move.
 pub const DRAIN: &str = "pyramid.dev/drain";
 /// Writer annotation that approves continuing from one surviving replica after the quorum was lost.

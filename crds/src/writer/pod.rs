@@ -23,7 +23,7 @@ const ANNOTATIONS_RULE: &str = concat!(
     "self.all(key, !key.matches(",
     "'^(pyramid[.]dev|[^/]*security[.](alpha|beta)[.]kubernetes[.]io)/'))"
 );
-/// The Writer's own variables include some that give up data, such as `PYRAMID_TAKE_OVER`. The AWS
+/// The Writer's own variables include some for emergencies, such as `PYRAMID_READ_ONLY`. The AWS
 /// variables would add an endpoint, which `objectStorage` forbids.
 const VARIABLE_RULE: &str =
     "self == 'PYRAMID_LOG' || !self.matches('^(PYRAMID_|AWS_ENDPOINT_URL(_S3)?$)')";

@@ -296,15 +296,15 @@ pub struct DeletionArgs {
 #[derive(Clone, Copy, Debug, Default, ClapArgs)]
 #[command(next_help_heading = "Recovery options")]
 pub struct ClaimArgs {
-    /// Take ownership of objects that were copied or that belong to another Writer. The other
-    /// Writer stops, and records that are missing from this volume are lost. Remove this flag after
-    /// the first start.
-    #[arg(long, env = "PYRAMID_TAKE_OVER")]
-    pub take_over: bool,
+    /// Write cluster.json again if the object store has lost it. The Writer still refuses to start
+    /// if the store has a snapshot or an archive object that this volume lacks. Remove this flag
+    /// after the first start.
+    #[arg(long, env = "PYRAMID_RESTORE_CLUSTER_FILE")]
+    pub restore_cluster_file: bool,
     /// Serve the records of this volume and nothing else, even if the replica is fenced or has no
     /// majority. It contacts no other replica and changes no object. The last records may never have
     /// been acknowledged.
-    #[arg(long, env = "PYRAMID_READ_ONLY", conflicts_with = "take_over")]
+    #[arg(long, env = "PYRAMID_READ_ONLY", conflicts_with = "restore_cluster_file")]
     pub read_only: bool,
 }
 
@@ -317,8 +317,8 @@ pub struct Config {
     pub object_store: StoreSettings,
     /// The prefix of all object keys.
     pub object_prefix: String,
-    /// Whether to claim objects that belong to another Writer, or to none.
-    pub take_over: bool,
+    /// Whether to write `cluster.json` again if it is missing.
+    pub restore_cluster_file: bool,
     /// The identifier that `GetInfo` reports, or an empty string.
     pub instance_id: String,
     /// Whether to serve only reads, from this volume alone.
@@ -404,7 +404,7 @@ impl ReplicaArgs {
             data_dir,
             object_store,
             object_prefix,
-            take_over: claim.take_over,
+            restore_cluster_file: claim.restore_cluster_file,
             instance_id: instance_id.unwrap_or_default(),
             read_only: claim.read_only,
             feature_level_max: raft.feature_level_max(),

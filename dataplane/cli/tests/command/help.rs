@@ -238,7 +238,7 @@ fn dev_help_groups_its_flags() {
         "Chunk, disk and memory options: --chunk-bytes --chunk-age-ms --archive-interval-ms \
          --wal-bytes-max --segment-bytes --memory-bytes-max",
         "Deletion options: --url-lifetime-seconds --delete-wait-seconds --orphan-age-seconds",
-        "Recovery options: --take-over --read-only",
+        "Recovery options: --restore-cluster-file --read-only",
         "Log options: --log --log-format",
     ];
     for help_flag in ["-h", "--help"] {

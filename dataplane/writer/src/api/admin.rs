@@ -164,9 +164,10 @@ impl Admin for AdminService {
             expected_epoch,
             allow_loss,
             from_chunks,
+            take_over,
         } = request.into_inner();
         let options = recover::Options {
-            take_over: false,
+            take_over,
             allow_loss,
             from_chunks,
             release_streams,

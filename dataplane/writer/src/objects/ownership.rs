@@ -15,6 +15,9 @@
 //! object that is newer than the end of its log at startup. It serves nothing until that comparison
 //! has succeeded or timed out ([`startup`]).
 //!
+//! No flag overrides these refusals. A history gets shorter only with a new epoch, which a recovery
+//! or a survivor starts.
+//!
 //! With several replicas, each new leader claims the objects with a new incarnation. It does not
 //! challenge a predecessor that it was in contact with, or that has restarted as its follower.
 //! To a deposed leader, its successor looks like another Writer. A leader therefore passes a read
@@ -91,6 +94,11 @@ const WITNESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long shutdown waits for the object store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The two ways in which a Writer with a refused volume can continue.
+const NEW_EPOCH_ADVICE: &str = "start a new epoch: `pyramid recover` into a new directory keeps what \
+    the object store has, and `pyramid replica continue-from` keeps what a single replica has, once \
+    that runs with --read-only";
+
 /// The contents and version of `cluster.json`, or `None` if the file does not exist.
 pub(crate) type FileVersion = Option<(ClusterFile, Version)>;
 
@@ -162,8 +170,8 @@ pub struct Claimant {
     pub place: [u8; 32],
     /// The id of the volume.
     pub disk_id: [u8; 16],
-    /// Whether the Writer was started with `--take-over`.
-    pub take_over: bool,
+    /// Whether the Writer was started with `--restore-cluster-file`.
+    pub restores_file: bool,
     /// The last index at the first open since the last verification; see
     /// [`pyramid_wal::InitialState::opened_at`].
     pub opened_at: Option<u64>,
@@ -190,10 +198,8 @@ struct ClaimProgress {
 pub enum StopReason {
     /// Two Writers share a cluster id and an object store. An administrator must choose one.
     #[error(
-        "another Writer uses these objects, according to {key}; copy the objects to another \
-         --object-prefix, or stop that Writer permanently; then start this one with --take-over; \
-         without that flag every start is refused from now on, even while the other Writer is \
-         stopped"
+        "another Writer uses these objects, according to {key}, so this volume is refused from now \
+         on; use that Writer, or stop it permanently and {NEW_EPOCH_ADVICE}"
     )]
     OtherWriter {
         /// The key of `cluster.json`.
@@ -202,8 +208,7 @@ pub enum StopReason {
     /// Another Writer has used the objects and has stopped. An administrator must choose one.
     #[error(
         "another Writer has used these objects since this volume did, according to {key}, so the \
-         volume lacks the newer data; restore the newer volume, or copy the objects to another \
-         --object-prefix if this is a copy; starting with --take-over discards the newer data"
+         volume lacks the newer data; restore the newer volume, or {NEW_EPOCH_ADVICE}"
     )]
     Superseded {
         /// The key of `cluster.json`.
@@ -212,9 +217,7 @@ pub enum StopReason {
     /// The volume lacks acknowledged records. The correct volume must be restored.
     #[error(
         "the volume was rolled back: the object store holds {key}, which is newer than the log on \
-         this volume was at startup ({log_end}); restore the newer volume, run `pyramid recover` \
-         into a new directory, or copy the objects to another --object-prefix if this is a copy; \
-         starting with --take-over discards the newer data"
+         this volume was at startup ({log_end}); restore the newer volume, or {NEW_EPOCH_ADVICE}"
     )]
     RolledBack {
         /// The key of a snapshot or an archive object.
@@ -235,8 +238,8 @@ pub enum StopReason {
     /// A recovery has assigned the objects to a new Writer and started a new epoch.
     #[error(
         "a recovery has assigned these objects to a new Writer with epoch {epoch}, according to \
-         {key}, and this volume can never reclaim them, not even with --take-over; use the new \
-         Writer instead; to read records that only this volume holds, start it with --read-only"
+         {key}, and this volume can never reclaim them; use the new Writer instead; to read \
+         records that only this volume holds, start it with --read-only"
     )]
     Recovered {
         /// The key of `cluster.json`.
@@ -270,8 +273,8 @@ pub enum Error {
     /// The store is the wrong one. An administrator must mount or configure the correct one.
     #[error(
         "the object store has no cluster.json, or outdated objects, so it is not the original \
-         store; check --object-store and --object-prefix, restore the original store, or start with \
-         --take-over if this store is a copy made for this volume"
+         store; check --object-store and --object-prefix; if the current cluster.json is lost, \
+         delete any older one and start once with --restore-cluster-file"
     )]
     OtherStore,
     /// The followers read another store than this leader writes to.
@@ -363,7 +366,7 @@ impl BucketParts {
         drop(last);
         let (epoch, own) = self.view.read(|state, _| (state.epoch(), state.incarnation()));
         let found = own.map(|own| FileOwner::of(&file, epoch, own));
-        matches!(found, Some(FileOwner::Recovery | FileOwner::Other)) && !self.claimant.take_over
+        matches!(found, Some(FileOwner::Recovery | FileOwner::Other))
     }
 
     /// Returns whether the last `cluster.json` is from an attempt to continue from this replica.
@@ -687,7 +690,7 @@ impl Ownership {
         let (epoch, own) = self.parts.view.read(|state, _| (state.epoch(), state.incarnation()));
         let is_outdated =
             own.is_some_and(|own| FileOwner::of(file, epoch, own) == FileOwner::Outdated);
-        if is_outdated && !(self.parts.claimant.take_over && file.epoch <= epoch) {
+        if is_outdated {
             return Err(Error::OtherStore);
         }
         if file.epoch > epoch {
@@ -711,13 +714,8 @@ impl Ownership {
             if step == ClaimStep::Challenge && !claim.is_compared {
                 self.check_for_rollback().await?;
             }
-            // The holder may store more until the challenge ends, so compare after that. With
-            // --take-over its snapshots are deleted, so it must have lost ownership first.
-            let is_ready = if self.parts.claimant.take_over {
-                step == ClaimStep::Done
-            } else {
-                !matches!(step, ClaimStep::Challenge | ClaimStep::Wait(_))
-            };
+            // The holder may store more until the challenge ends, so compare after that.
+            let is_ready = !matches!(step, ClaimStep::Challenge | ClaimStep::Wait(_));
             if is_ready && !claim.is_compared {
                 self.compare_with_objects().await?;
                 claim.is_compared = true;
@@ -730,10 +728,10 @@ impl Ownership {
                         return Err(Error::Challenged);
                     }
                 }
-                ClaimStep::Generate { before, take_over } => {
+                ClaimStep::Generate { before } => {
                     let current = self.next_incarnation(before);
                     claim.generated = Some(current);
-                    self.log_incarnation(Incarnation { current, before }, take_over).await?;
+                    self.log_incarnation(Incarnation { current, before }, false).await?;
                 }
                 ClaimStep::Write(incarnation) => {
                     let mut own = self.cluster_file_as_holder(incarnation);
@@ -823,7 +821,7 @@ impl Ownership {
         };
         let claim_state = ClaimState {
             place: claimant.place,
-            take_over: claimant.take_over,
+            restores_file: claimant.restores_file,
             is_recovery: false,
             own,
             has_objects,

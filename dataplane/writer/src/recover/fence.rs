@@ -75,7 +75,7 @@ impl Fencer {
             }
             let claim_state = ClaimState {
                 place,
-                take_over,
+                restores_file: false,
                 is_recovery: true,
                 own: None,
                 has_objects: false,
@@ -85,7 +85,8 @@ impl Fencer {
                 challenge: challenge
                     .map(|(id, since)| (id, started.saturating_duration_since(since))),
             };
-            match claim_state.next_step(file) {
+            // With --take-over, there is no holder to challenge.
+            match claim_state.next_step(file.filter(|_| !take_over)) {
                 Ok(ClaimStep::Challenge) => {
                     if let Some((file, version)) = found {
                         let challenger = Some(recovery_challenge(self.generate()));

@@ -169,7 +169,6 @@ async fn try_recover(
         threads: *threads,
         buffer_bytes: config.memory.uploads,
     };
-    let options = Options { take_over: config.take_over, ..options };
     let (progress, mut changes) = watch::channel(RecoveryProgress::default());
     let publish = |progress: RecoveryProgress| {
         status.send_modify(|recovery| recovery.step = progress.to_string());

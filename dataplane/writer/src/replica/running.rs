@@ -228,11 +228,10 @@ pub(super) fn chunks(
 /// `cluster.json` is not encrypted.
 fn claimant(parts: &MemberParts, identity: WalIdentity, opened_at: Option<u64>) -> Claimant {
     let place = [identity.disk_id.as_slice(), parts.lock_location.as_bytes()].concat();
-    let take_over = parts.config.take_over;
     Claimant {
         place: Sha256::digest(place).into(),
         disk_id: identity.disk_id,
-        take_over,
+        restores_file: parts.config.restore_cluster_file,
         opened_at,
     }
 }

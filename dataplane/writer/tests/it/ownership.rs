@@ -31,6 +31,13 @@ const FAST_START_MAX: Duration = Duration::from_secs(5);
 /// Flags that make unreferenced objects eligible for deletion within seconds.
 const SHORT_AGES: [&str; 4] = ["--url-lifetime-seconds", "1", "--orphan-age-seconds", "1"];
 
+const RESTORE: [&str; 1] = ["--restore-cluster-file"];
+
+/// How the message of each refused volume ends.
+const ADVICE: &str = "start a new epoch: `pyramid recover` into a new directory keeps what the object \
+    store has, and `pyramid replica continue-from` keeps what a single replica has, once that runs \
+    with --read-only";
+
 fn cluster_file_of(store: &MemoryStore) -> Bytes {
     let key = names().cluster_file();
     let found = store.objects().into_iter().find(|(found, _)| *found == key);
@@ -83,10 +90,8 @@ fn failure(ended: Result<(), replica::Error>) -> (u8, String) {
 /// Returns the failure of a Writer whose objects another running Writer uses.
 fn in_use_failure() -> (u8, String) {
     let text = format!(
-        "use the object store: another Writer uses these objects, according to {}; copy the \
-         objects to another --object-prefix, or stop that Writer permanently; then start this one \
-         with --take-over; without that flag every start is refused from now on, even while the \
-         other Writer is stopped",
+        "use the object store: another Writer uses these objects, according to {}, so this volume \
+         is refused from now on; use that Writer, or stop it permanently and {ADVICE}",
         names().cluster_file()
     );
     (77, text)
@@ -96,9 +101,8 @@ fn in_use_failure() -> (u8, String) {
 fn superseded_failure() -> (u8, String) {
     let text = format!(
         "use the object store: another Writer has used these objects since this volume did, \
-         according to {}, so the volume lacks the newer data; restore the newer volume, or copy \
-         the objects to another --object-prefix if this is a copy; starting with --take-over \
-         discards the newer data",
+         according to {}, so the volume lacks the newer data; restore the newer volume, or \
+         {ADVICE}",
         names().cluster_file()
     );
     (77, text)
@@ -380,70 +384,59 @@ async fn lost_challenge_responses_do_not_change_the_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn takeover_stops_the_running_writer() {
-    let (machine, writer) = with_shipped_record(TASKS).await;
-    let copy = machine.copy();
-    assert_eq!(failure(try_start(&copy).await), in_use_failure());
-    let mut other = copy.start(&["--take-over"]).await;
-    assert_eq!(failure(writer.wait_for_exit().await), in_use_failure());
-    assert_eq!(failure(try_start(&machine).await), in_use_failure());
-    other.ship("a", "1").await;
-    assert_eq!(other.values("a", 0).await.len(), 2);
-    other.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn takeover_reclaims_objects_from_a_copy() {
-    let (machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
-    let copy = machine.copy();
-    writer.stop().await;
-    let mut other = copy.start(&[]).await;
-    for value in ["x", "y", "z"] {
-        other.ship("a", value).await;
-    }
-    publish_snapshot(&mut other, &machine.store).await;
-    other.stop().await;
-
-    assert_eq!(failure(try_start(&machine).await), superseded_failure());
-    let mut writer = machine.start(&["--take-over"]).await;
-    for value in ["1", "2"] {
-        writer.ship("a", value).await;
-        writer.stop().await;
-        // Only the first start needs --take-over.
-        writer = machine.start(&[]).await;
-    }
-    let values = [(0, "0".to_owned()), (1, "1".to_owned()), (2, "2".to_owned())];
-    assert_eq!(writer.values("a", 0).await, values);
-    writer.stop().await;
-    assert_eq!(failure(try_start(&copy).await), superseded_failure());
-}
-
-#[tokio::test(start_paused = true)]
-async fn copy_with_its_own_bucket_starts_with_takeover() {
+async fn lost_cluster_file_is_restored_only_on_request() {
     let (machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
-    let mut copy = machine.copy();
-    // The objects are copied later than the volume.
-    writer.append("a", &["original"]).await;
-    publish_snapshot(&mut writer, &machine.store).await;
-    copy.store = Arc::new(MemoryStore::new());
-    for (key, bytes) in machine.store.objects() {
-        copy.store.tamper(&key, bytes);
-    }
-    let mut other = copy.start(&["--take-over"]).await;
-    for value in ["1", "2"] {
-        writer.append("a", &["original"]).await;
-        other.append("a", &[value]).await;
-        writer.seal("a").await;
-        other.seal("a").await;
-        other.stop().await;
-        // Only the first start needs --take-over.
-        other = copy.start(&[]).await;
-    }
-    let values = [(0, "0".to_owned()), (1, "1".to_owned()), (2, "2".to_owned())];
-    assert_eq!(other.values("a", 0).await, values);
-    assert_eq!(writer.values("a", 0).await.len(), 4);
-    other.stop().await;
+    writer.append("a", &["1"]).await;
     writer.stop().await;
+    machine.store.lose(&names().cluster_file());
+    let writer = machine.start(&[]).await;
+    wait_for_error(&writer, "start once with --restore-cluster-file").await;
+    writer.stop().await;
+
+    for (flags, value) in [(&RESTORE[..], "2"), (&[][..], "3")] {
+        let mut writer = machine.start(flags).await;
+        writer.ship("a", value).await;
+        assert_eq!(writer.get_info().await.epoch, 0);
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn outdated_cluster_file_must_be_deleted_to_be_restored() {
+    let (machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
+    writer.stop().await;
+    let (key, outdated) = (names().cluster_file(), cluster_file_of(&machine.store));
+    machine.start(&[]).await.stop().await;
+    machine.store.tamper(&key, outdated.clone());
+    let writer = machine.start(&RESTORE).await;
+    wait_for_error(&writer, "delete any older one").await;
+    writer.stop().await;
+    assert_eq!(cluster_file_of(&machine.store), outdated);
+
+    machine.store.lose(&key);
+    let mut writer = machine.start(&RESTORE).await;
+    writer.ship("a", "1").await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn restoring_the_cluster_file_never_shortens_the_history() {
+    let (mut machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
+    let (backup, copy) = (machine.disk.after_kill(), machine.copy());
+    assert_eq!(failure(try_start_with(&copy, &RESTORE).await), in_use_failure());
+    writer.append("a", &["1"]).await;
+    writer.stop().await;
+
+    machine.disk = backup;
+    for is_file_lost in [false, true] {
+        if is_file_lost {
+            machine.store.lose(&names().cluster_file());
+        }
+        let objects = machine.store.objects();
+        let (code, text) = failure(try_start_with(&machine, &RESTORE).await);
+        assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+        assert_eq!(machine.store.objects(), objects);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -498,15 +491,9 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
         "use the object store: the volume was rolled back: the object store holds {key}, which is \
          newer than the log on this volume was at startup (the log ended at entry "
     );
-    let then = " of epoch 0); restore the newer volume, run `pyramid recover` ";
-    assert!(code == 77 && text.starts_with(&prefix) && text.contains(then), "{code}: {text}");
+    let end = format!(" of epoch 0); restore the newer volume, or {ADVICE}");
+    assert!(code == 77 && text.starts_with(&prefix) && text.ends_with(&end), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
-
-    // The administrator accepts the loss.
-    machine.start(&["--take-over"]).await.stop().await;
-    let mut writer = machine.start(&[]).await;
-    assert_eq!(writer.values("a", 0).await.len(), 3);
-    writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -372,8 +372,8 @@ async fn running_writer_is_fenced_only_with_takeover() {
     assert_eq!(ended.exit_code(), 77, "{text}");
     assert!(text.contains("a recovery has assigned these objects to a new Writer"), "{text}");
     assert_eq!(stream_summaries(&report.unwrap()), [("a", 0, 5, vec![])]);
-    // The old epoch is over, so even --take-over is refused.
-    let config = machine.dir.config(&["--take-over"]);
+    // The old epoch is over, so no flag brings the old Writer back.
+    let config = machine.dir.config(&["--restore-cluster-file"]);
     let refused = machine.try_start(config).await.map(drop).expect_err("the old Writer is refused");
     assert_eq!(error_chain(&refused), text);
     assert_serves(&next, &["0", "1", "2", "3", "4"]).await;

@@ -319,6 +319,7 @@ impl ActionExecutor<'_> {
             expected_epoch: lost.map(|lost| lost.epoch.cast_unsigned()),
             allow_loss: has_option(annotation::ALLOW_LOSS),
             from_chunks: has_option(annotation::FROM_CHUNKS),
+            take_over: has_option(annotation::TAKE_OVER),
         };
         self.use_approval().await?;
         let started = replica.recover(request).await;

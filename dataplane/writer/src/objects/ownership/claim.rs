@@ -27,8 +27,8 @@ const RECOVERY_PREFIX: &[u8] = b"recovery";
 pub(crate) struct ClaimState {
     /// The hash that identifies this process's data directory and machine.
     pub(crate) place: [u8; 32],
-    /// Whether an administrator assigned the objects to this Writer with `--take-over`.
-    pub(crate) take_over: bool,
+    /// Whether an administrator has confirmed that a missing `cluster.json` was lost.
+    pub(crate) restores_file: bool,
     /// Whether a recovery or a survivor claims the objects, as opposed to a leader.
     pub(crate) is_recovery: bool,
     /// The incarnation in the log.
@@ -99,8 +99,6 @@ pub(crate) enum ClaimStep {
     Generate {
         /// The incarnation to replace, or `None` if `cluster.json` is missing.
         before: Option<RandomId>,
-        /// Whether the log accepts it only because of `--take-over`.
-        take_over: bool,
     },
     /// Write this incarnation, which is already in the log, to `cluster.json`.
     Write(RandomId),
@@ -185,18 +183,15 @@ impl ClaimState {
     }
 
     pub(crate) fn next_step(&self, file: Option<&ClusterFile>) -> Result<ClaimStep, ClaimConflict> {
-        let Self { place, take_over, own, has_objects, generated, challenge, .. } = *self;
+        let Self { place, restores_file, own, has_objects, generated, challenge, .. } = *self;
         let is_generated = own.is_some_and(|own| generated == Some(own.current));
         let Some(file) = file else {
-            if has_objects && !take_over {
+            if has_objects && !restores_file {
                 return Err(ClaimConflict::NoFile);
             }
-            return Ok(match own {
-                // An earlier process may have logged the incarnation without writing it to
-                // `cluster.json`.
-                Some(own) if is_generated || !has_objects => ClaimStep::Write(own.current),
-                Some(_) | None => ClaimStep::Generate { before: None, take_over },
-            });
+            // The logged incarnation was never written, or its file was lost.
+            let first = ClaimStep::Generate { before: None };
+            return Ok(own.map_or(first, |own| ClaimStep::Write(own.current)));
         };
         let (found, holder) = (file.incarnation, file.holder);
         let is_known = match own {
@@ -204,12 +199,11 @@ impl ClaimState {
             // The cluster was bootstrapped before, but nothing else was stored.
             None => !has_objects,
         };
-        // A takeover applies to one incarnation, so only one of two racing Writers wins.
-        if !is_known && (!take_over || is_generated) {
+        if !is_known {
             let is_running = is_running_elsewhere(holder, place);
             return Err(if is_running { ClaimConflict::InUse } else { ClaimConflict::Superseded });
         }
-        if holder.place != place && !take_over && !self.is_predecessor(holder) {
+        if holder.place != place && !self.is_predecessor(holder) {
             match (challenge, file.challenger) {
                 // A clean shutdown leaves the challenge in place, so its removal is a response.
                 (Some((open, _)), found) if found != Some(open) => {
@@ -235,7 +229,7 @@ impl ClaimState {
                 ClaimStep::Confirm(own.confirmed())
             }
             Some(own) if own.current == found && is_generated => ClaimStep::Done,
-            Some(_) | None => ClaimStep::Generate { before: Some(found), take_over: !is_known },
+            Some(_) | None => ClaimStep::Generate { before: Some(found) },
         })
     }
 }
@@ -262,7 +256,7 @@ mod tests {
         let (place, generated, live_terms, challenge) = (LOCAL_PLACE, None, None, None);
         ClaimState {
             place,
-            take_over: false,
+            restores_file: false,
             is_recovery: false,
             own,
             has_objects,
@@ -291,7 +285,7 @@ mod tests {
     }
 
     fn generate(before: Option<u8>) -> Result<ClaimStep, ClaimConflict> {
-        Ok(ClaimStep::Generate { before: before.map(id), take_over: false })
+        Ok(ClaimStep::Generate { before: before.map(id) })
     }
 
     #[test]
@@ -441,22 +435,13 @@ mod tests {
     }
 
     #[test]
-    fn takeover_replaces_unknown_or_missing_file_once() {
-        let copy = ClaimState { take_over: true, ..initial_state(own_incarnation(1, None), true) };
-        for (file, before) in [(None, None), (Some(file_with_remote_holder(5)), Some(id(5)))] {
-            let step = copy.next_step(file.as_ref());
-            assert_eq!(step, Ok(ClaimStep::Generate { before, take_over: true }));
-            let own = Some(Incarnation { current: id(6), before });
-            let generated = ClaimState { own, generated: Some(id(6)), ..copy };
-            assert_eq!(generated.next_step(file.as_ref()), Ok(ClaimStep::Write(id(6))));
-            // Another Writer replaced the file first.
-            let other = file_with_remote_holder(7);
-            assert_eq!(generated.next_step(Some(&other)), Err(ClaimConflict::InUse));
-        }
-        assert_eq!(
-            copy.next_step(Some(&file_with_remote_holder(1))),
-            generate(Some(1)),
-            "no challenge is needed"
-        );
+    fn restoring_the_file_overrides_no_other_check() {
+        let state =
+            ClaimState { restores_file: true, ..initial_state(own_incarnation(1, None), true) };
+        assert_eq!(state.next_step(None), Ok(ClaimStep::Write(id(1))));
+        assert_eq!(state.next_step(Some(&file(1))), generate(Some(1)));
+        assert_eq!(state.next_step(Some(&file(5))), Err(ClaimConflict::Superseded));
+        assert_eq!(state.next_step(Some(&file_with_remote_holder(5))), Err(ClaimConflict::InUse));
+        assert_eq!(state.next_step(Some(&file_with_remote_holder(1))), Ok(ClaimStep::Challenge));
     }
 }

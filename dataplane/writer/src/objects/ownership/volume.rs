@@ -69,31 +69,21 @@ impl BucketParts {
 }
 
 impl Ownership {
-    /// Fences the Writer if the log lacks an object. With `--take-over`, returns those objects.
-    pub(super) async fn check_for_rollback(&self) -> Result<Vec<ObjectKey>, Error> {
+    /// Fences the Writer if the log lacks an object.
+    pub(super) async fn check_for_rollback(&self) -> Result<(), Error> {
         let newer = self.newer_objects().await?;
         // The objects of a later leader are also newer than this log, without any rollback.
         self.read_barrier().await?;
-        if let Some(newest) = newer.last().filter(|_| !self.parts.claimant.take_over) {
+        if let Some(newest) = newer.last() {
             let (key, log_end) = (newest.clone(), self.parts.describe_log_end(self.log_end()));
             return self.stop(StopReason::RolledBack { key, log_end }).await;
         }
-        Ok(newer)
+        Ok(())
     }
 
     /// Compares the volume with the snapshots and the archive. Runs once per claim.
     pub(super) async fn compare_with_objects(&self) -> Result<(), Error> {
-        let newer = self.check_for_rollback().await?;
-        // These objects would block the next start, and a recovery would use them.
-        for key in &newer {
-            tracing::warn!(
-                %key,
-                "deleting an object that is newer than the log on this volume because of \
-                 --take-over"
-            );
-            let deletion = self.parts.chunks.store.delete(key);
-            with_timeout(call_timeout(0), deletion).await?.map_err(Error::Compare)?;
-        }
+        self.check_for_rollback().await?;
         // After the first upload, objects may be newer than the log was at this startup.
         self.parts.findings.has_moved_on.store(true, Ordering::Relaxed);
         self.parts.findings.is_verified.store(true, Ordering::Relaxed);

@@ -32,9 +32,12 @@ impl Cluster {
     async fn rehearse_recovery(&self) -> Machine {
         let mut machine = self.machines[0].copy();
         (machine.disk, machine.store) = (SimDisk::new(), self.copy_store());
-        let mut recovered = machine.start(&["--take-over"]).await;
-        let request =
-            pb::RecoverRequest { cluster_id: CLUSTER.to_vec().into(), ..Default::default() };
+        let mut recovered = machine.start(&[]).await;
+        let request = pb::RecoverRequest {
+            cluster_id: CLUSTER.to_vec().into(),
+            take_over: true,
+            ..Default::default()
+        };
         recovered.admin.recover(request).await.unwrap();
         wait_until("the recovery", async || recovered.get_info().await.leader).await;
         recovered.stop().await;
@@ -109,7 +112,6 @@ async fn copy_of_a_volume_does_not_lead_the_peers_of_the_original() {
 
         // The copy of replica 2 takes the place of replica 0 in the harness.
         let first = std::mem::replace(&mut cluster.machines[0], copy);
-        cluster.configs[0].take_over = true;
         cluster.start_at(0, "copy:7401".to_owned()).await;
         cluster.start(1).await;
         for _ in 0..100 {
@@ -119,7 +121,7 @@ async fn copy_of_a_volume_does_not_lead_the_peers_of_the_original() {
         cluster.wait_for_report(0, "does not lead to it").await;
 
         cluster.kill(0).await;
-        (cluster.machines[0], cluster.configs[0].take_over) = (first, false);
+        cluster.machines[0] = first;
         cluster.start(0).await;
         assert_eq!(cluster.texts().await, ["0", "1"]);
     }

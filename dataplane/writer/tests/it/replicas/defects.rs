@@ -163,8 +163,12 @@ async fn fence_outlasts_restarts_and_only_a_read_only_start_shows_the_records() 
     cluster[0].append("a", &["unshipped"]).await;
     let mut other = cluster.machines[0].copy();
     other.disk = SimDisk::new();
-    let mut recovered = other.start(&["--take-over"]).await;
-    let request = pb::RecoverRequest { cluster_id: CLUSTER.to_vec().into(), ..Default::default() };
+    let mut recovered = other.start(&[]).await;
+    let request = pb::RecoverRequest {
+        cluster_id: CLUSTER.to_vec().into(),
+        take_over: true,
+        ..Default::default()
+    };
     recovered.admin.recover(request).await.unwrap();
     for replica in ALL_REPLICAS {
         let (code, text) = cluster.failure_of(replica).await;

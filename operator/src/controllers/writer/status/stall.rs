@@ -98,10 +98,11 @@ impl StatusInputs<'_> {
             self.recovery_error().unwrap_or_else(|| "the attempt was interrupted".to_owned());
         format!(
             "Failed to recover cluster {} from the bucket: {error}. Fix the cause, or append ,{} or \
-             ,{} to the token for the flag of that name, and approve another attempt{again}",
+             ,{} or ,{} to the token for the flag of that name, and approve another attempt{again}",
             self.observed.cluster_id.map(|id| id.to_string()).unwrap_or_default(),
             annotation::ALLOW_LOSS,
             annotation::FROM_CHUNKS,
+            annotation::TAKE_OVER,
         )
     }
 

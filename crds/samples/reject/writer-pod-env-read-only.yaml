@@ -5,4 +5,4 @@ metadata:
   name: billing
 spec:
   objectStorage: {bucket: acme-events}
-  pod: {env: [{name: PYRAMID_TAKE_OVER, value: x}]}
+  pod: {env: [{name: PYRAMID_READ_ONLY, value: x}]}
