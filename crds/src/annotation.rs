@@ -44,7 +44,8 @@ pub const TAKE_OVER: &str = "take-over";
 /// Writer annotation that stops all appends while its value is [`TRUE`], for a planned move.
 pub const DRAIN: &str = "pyramid.dev/drain";
 /// Writer annotation that approves continuing from one surviving replica after the quorum was lost.
-/// The value is `POD@TOKEN`, with the token of [`RECOVER`].
+/// The value is `POD@TOKEN`, with the token of [`RECOVER`]. For a single replica that was refused,
+/// [`ALLOW_LOSS`] may follow it after a comma.
 pub const CONTINUE_FROM: &str = "pyramid.dev/continue-from";
 /// Writer annotation that lists the UIDs of volume claims, separated by commas or spaces. Their data
 /// is deleted, and their replicas get new volumes.

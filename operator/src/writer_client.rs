@@ -307,9 +307,13 @@ impl ReplicaClient {
         &self,
         cluster_id: [u8; 16],
         epoch: u32,
+        allow_loss: bool,
     ) -> Result<(), AdminError> {
-        let request =
-            pb::ContinueFromSurvivorRequest { cluster_id: cluster_id.to_vec().into(), epoch };
+        let request = pb::ContinueFromSurvivorRequest {
+            cluster_id: cluster_id.to_vec().into(),
+            epoch,
+            allow_loss,
+        };
         let mut rpc = self.rpc();
         self.call(AdminCall::ContinueFromSurvivor, rpc.continue_from_survivor(request))
             .await

@@ -302,8 +302,8 @@ pub struct ClaimArgs {
     #[arg(long, env = "PYRAMID_RESTORE_CLUSTER_FILE")]
     pub restore_cluster_file: bool,
     /// Serve the records of this volume and nothing else, even if the replica is fenced or has no
-    /// majority. It contacts no other replica and changes no object. The last records may never have
-    /// been acknowledged.
+    /// majority. It contacts no other replica and changes no object, unless you run `pyramid replica
+    /// continue-from`. The last records may never have been acknowledged.
     #[arg(long, env = "PYRAMID_READ_ONLY", conflicts_with = "restore_cluster_file")]
     pub read_only: bool,
 }

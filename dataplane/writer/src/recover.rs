@@ -14,12 +14,14 @@
 //! killed at any point can therefore be run again. Of two concurrent recoveries, one fails with
 //! [`Error::Superseded`].
 //!
-//! A replica that has survived the loss of its majority continues with its own log; see `survivor`.
+//! A replica that has survived the loss of its majority continues with its own log, and so can a
+//! single replica that was refused; see `survivor`.
 
 mod audit;
 mod chain;
 mod epoch;
 mod fence;
+mod fork;
 mod rebuild;
 mod replay;
 mod report;

@@ -52,8 +52,9 @@ pub enum BootstrapKind {
     Adopt(u64),
     /// The cluster already exists, and the replica recovers its data from the object store.
     Recover(recover::Options),
-    /// The replica has survived the majority of this epoch, and continues alone in the next one.
-    Survive(u32),
+    /// The replica has survived the majority of this epoch, or is a single one that was refused. It
+    /// continues alone in the next epoch.
+    Survive { epoch: u32, allow_loss: bool },
 }
 
 /// The id of the node that bootstraps a cluster.
@@ -400,8 +401,9 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::ContinueFromSurvivorRequest>,
     ) -> Result<Response<pb::ContinueFromSurvivorResponse>, Status> {
-        let pb::ContinueFromSurvivorRequest { cluster_id, epoch } = request.into_inner();
-        self.request_bootstrap(&cluster_id, BootstrapKind::Survive(epoch)).await?;
+        let pb::ContinueFromSurvivorRequest { cluster_id, epoch, allow_loss } =
+            request.into_inner();
+        self.request_bootstrap(&cluster_id, BootstrapKind::Survive { epoch, allow_loss }).await?;
         Ok(Response::new(pb::ContinueFromSurvivorResponse {}))
     }
 

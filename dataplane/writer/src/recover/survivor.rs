@@ -7,8 +7,11 @@
 //! its whole log, because the old leader may have
 //! acknowledged any entry. Readers learn that only the part which it knows to be committed is
 //! safe. An attempt that is interrupted anywhere can be repeated.
+//!
+//! A single replica whose volume was refused continues in the same way. The bucket may then hold
+//! another history after a [`Fork`], which is given up only if the administrator accepts the loss.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -38,10 +41,8 @@ use crate::objects::ownership::survivor_place;
 use crate::objects::retry::ListPaginator;
 use crate::objects::settings::ShipperSettings;
 use crate::recover::fence::{Fencer, RecoveryFence};
+use crate::recover::fork::{self, Fork, READ_BYTES_MAX};
 use crate::recover::{self, TRIES_MAX};
-
-/// The maximum bytes of entries that are read at a time.
-const READ_BYTES_MAX: u64 = 8 << 20;
 
 /// The reason why a survivor cannot continue. It is then still a member of the old epoch.
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +57,12 @@ pub(crate) enum Error {
          history; continue from a more advanced replica, or run `pyramid recover`"
     )]
     OtherHistory { key: ObjectKey },
+    #[error(
+        "the object store holds changes that this volume lacks, starting with {key}; to keep them, \
+         run `pyramid recover` into a new directory, which --dry-run previews; to give them up, \
+         repeat this with --allow-loss (on Kubernetes, append ,allow-loss to a new token)"
+    )]
+    Loss { key: ObjectKey },
     #[error(
         "{key} is missing or outdated, so this replica does not reach the Writer's object store; \
          check --object-store and --object-prefix"
@@ -89,6 +96,15 @@ impl From<recover::Error> for Error {
     }
 }
 
+impl From<fork::Error> for Error {
+    fn from(error: fork::Error) -> Self {
+        match error {
+            fork::Error::Log(error) => Self::Log(error),
+            fork::Error::Bucket(error) => Self::Bucket(error),
+        }
+    }
+}
+
 /// A replica whose Raft node has stopped.
 pub(crate) struct Survivor {
     pub(crate) identity: WalIdentity,
@@ -99,6 +115,8 @@ pub(crate) struct Survivor {
     pub(crate) entropy: Arc<dyn Entropy>,
     pub(crate) settings: ShipperSettings,
     pub(crate) feature_level_max: u32,
+    /// Whether a single replica may give up what only the bucket has.
+    pub(crate) allow_loss: bool,
 }
 
 /// What a survivor's log holds.
@@ -110,6 +128,8 @@ struct SurvivingLog {
     last: LogId,
     /// The log index, stream id and base offset of each seal between the two.
     uncertain_seals: BTreeSet<(u64, u64, u64)>,
+    /// The number of records at the end of each stream whose offsets another Writer may have used.
+    disputed_records: BTreeMap<StreamId, u64>,
 }
 
 impl Survivor {
@@ -125,7 +145,7 @@ impl Survivor {
         let (wal, view, level_max) =
             (self.wal.clone(), Arc::clone(&self.view), self.feature_level_max);
         let replay = self.chunks.threads.spawn_blocking(move || replay(&wal, &view, level_max));
-        let log = replay.await.map_err(io::Error::other)??;
+        let mut log = replay.await.map_err(io::Error::other)??;
         let is_complete = self.view.snapshot().is_none_or(|it| it.complete_at <= log.last.index);
         if !is_complete || !log.whole.is_member(self.identity.node_id) {
             return Err(Error::Incomplete);
@@ -135,18 +155,52 @@ impl Survivor {
         set_step("comparing the log with the object store");
         let place = survivor_place(&self.identity.disk_id);
         check_owner(&fencer, &log.whole, place).await?;
-        self.check_objects(&fencer.chunks, &log).await?;
+        self.compare(&fencer.chunks, &log).await?;
         set_step("fencing the other replicas; waiting 20 seconds for them to respond");
         let fence = fencer.fence(place, log.whole.epoch(), false).await?;
         set_step("starting the new epoch");
-        self.check_objects(&fencer.chunks, &log).await?;
+        let fork = self.compare(&fencer.chunks, &log).await?;
         fencer.check(&fence).await?;
+        let archive_from = fork.as_ref().map(|fork| fork.archive_from);
+        if let Some(Fork { later_records, other_archive, other_snapshots, .. }) = fork {
+            log.disputed_records = later_records;
+            if let Some(key) = other_archive {
+                tracing::warn!(%key, "giving up the archive of another history from this object on");
+            }
+            // A later recovery would start from these snapshots. They hold no records.
+            for key in &other_snapshots {
+                tracing::warn!(%key, "deleting a snapshot of another history");
+                fencer.chunks.store.delete(key).await.map_err(recover::Error::Store)?;
+            }
+        }
         let entries = self.epoch_entries(&log, fence);
-        self.archive(&fencer.chunks, fence.epoch, &entries)
+        self.archive(&fencer.chunks, fence.epoch, archive_from, &entries)
             .await
             .map_err(recover::Error::Upload)?;
         self.append(entries).await?;
         Ok(log.streams())
+    }
+
+    /// Checks that continuing loses nothing that the administrator has not given up. Returns the fork
+    /// of a single replica.
+    async fn compare(
+        &self,
+        chunks: &ChunkStore,
+        log: &SurvivingLog,
+    ) -> Result<Option<Fork>, Error> {
+        self.check_objects(chunks, log).await?;
+        if !log.is_single() {
+            return Ok(None);
+        }
+        let (oldest, next) = self.view.snapshot().map_or((0, 0), |it| (it.epoch, it.index + 1));
+        let epochs = oldest..log.whole.epoch().saturating_add(1);
+        let fork =
+            Box::pin(Fork::find(chunks, &self.wal, epochs, next..log.whole.next_index())).await?;
+        let other = fork.other_archive.as_ref().or(fork.other_snapshots.first()).cloned();
+        match other.filter(|_| !self.allow_loss) {
+            Some(key) => Err(Error::Loss { key }),
+            None => Ok(Some(fork)),
+        }
     }
 
     /// Checks that the log can have produced every object, and that its chunks and its
@@ -179,7 +233,13 @@ impl Survivor {
         while let Some(page) = pages.next().await.map_err(recover::Error::Store)? {
             for key in page.into_iter().map(|object| object.key) {
                 if is_foreign(&key) {
-                    return Err(Error::OtherHistory { key });
+                    let snapshot = names.parse_snapshot(&key);
+                    if !log.is_single() || snapshot.is_some_and(|it| it.epoch > log.whole.epoch()) {
+                        return Err(Error::OtherHistory { key });
+                    }
+                    if !self.allow_loss {
+                        return Err(Error::Loss { key });
+                    }
                 }
                 missing.remove(&key);
             }
@@ -209,11 +269,13 @@ impl Survivor {
             .collect()
     }
 
-    /// Archives the rest of the log, and then the `entries` that follow it.
+    /// Archives the log from the index `from` or else from the end of the archive, and then the
+    /// `entries` that follow it.
     async fn archive(
         &self,
         chunks: &ChunkStore,
         epoch: u32,
+        from: Option<u64>,
         entries: &[LogEntry],
     ) -> Result<(), UploadError> {
         let mut uploader = ArchiveUploader {
@@ -225,7 +287,10 @@ impl Survivor {
             timeouts: 0,
         };
         let end = self.view.read(|state, _| state.next_index());
-        let mut next = uploader.first_missing(epoch).await?;
+        let mut next = match from {
+            Some(from) => from,
+            None => uploader.first_missing(epoch).await?,
+        };
         while next < end {
             next = uploader.upload(epoch, next..end).await?.0.last + 1;
         }
@@ -287,10 +352,15 @@ fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
         }
     }
     let last = last.unwrap_or(LogId { term: 0, index: 0 });
-    Ok(SurvivingLog { known, whole: view.image().state, last, uncertain_seals })
+    let (whole, disputed_records) = (view.image().state, BTreeMap::new());
+    Ok(SurvivingLog { known, whole, last, uncertain_seals, disputed_records })
 }
 
 impl SurvivingLog {
+    fn is_single(&self) -> bool {
+        self.whole.membership().into_iter().flat_map(|(_, it)| &it.nodes).count() == 1
+    }
+
     fn has_entry(
         &self,
         (epoch, index, term): (u32, u64, u64),
@@ -317,7 +387,9 @@ impl SurvivingLog {
     }
 
     fn safe_offset(&self, id: StreamId) -> Offset {
-        self.known.stream(id).map_or(Offset::START, |stream| stream.next)
+        let next = |state: &State| state.stream(id).map_or(0, |stream| stream.next.get());
+        let disputed = self.disputed_records.get(&id).copied().unwrap_or(0);
+        Offset::new(next(&self.known).min(next(&self.whole).saturating_sub(disputed)))
     }
 
     fn uncertain_streams(&self) -> Vec<UncertainStream> {
@@ -333,9 +405,14 @@ impl SurvivingLog {
     }
 
     fn streams(&self) -> Vec<pb::RecoveredStream> {
+        let risk = if self.is_single() {
+            "another Writer may have used them for other records"
+        } else {
+            "may never have been acknowledged"
+        };
         let streams = self.whole.streams_by_name("", None).map(|stream| {
             let (safe, next) = (self.safe_offset(stream.id), stream.next);
-            let doubt = format!("offsets {safe} to {next} (exclusive) are kept, but may never have been acknowledged");
+            let doubt = format!("offsets {safe} to {next} (exclusive) are kept, but {risk}");
             pb::RecoveredStream {
                 name: stream.name.to_string(),
                 first_offset: stream.first.get(),

@@ -168,7 +168,10 @@ fn bootstrap(
     parts: &MemberParts,
 ) -> Result<Bootstrapped, Error> {
     let refuse = |reason, message: &str| Ok(Bootstrapped::Refused(Refusal::new(reason, message)));
-    if parts.config.read_only {
+    // A single replica that is refused exits, so it can be reached only with --read-only.
+    let is_single_survivor = matches!(kind, BootstrapKind::Survive { .. })
+        && member.is_some_and(|member| !member.consensus.is_replicated());
+    if parts.config.read_only && !is_single_survivor {
         return refuse(Reason::Invalid, "this replica was started with --read-only");
     }
     if let (DataDirState::Member(identity), Some(member)) = (directory.contents(), member) {
@@ -181,25 +184,27 @@ fn bootstrap(
                 Reason::Foreign,
                 &format!("this replica is already node {}", identity.node_id),
             ),
-            BootstrapKind::Survive(epoch)
+            BootstrapKind::Survive { epoch, allow_loss }
                 if member.view.read(|state, _| state.epoch()) <= epoch =>
             {
                 let allowed = recovery::check_survivor(member);
                 Ok(allowed.map_or_else(Bootstrapped::Refused, |()| {
-                    Bootstrapped::Recover(RecoveryRequest::Survivor(identity))
+                    Bootstrapped::Recover(RecoveryRequest::Survivor { identity, allow_loss })
                 }))
             }
             BootstrapKind::NewCluster
             | BootstrapKind::Adopt(_)
             | BootstrapKind::Recover(_)
-            | BootstrapKind::Survive(_) => Ok(Bootstrapped::Member(identity)),
+            | BootstrapKind::Survive { .. } => Ok(Bootstrapped::Member(identity)),
         };
     }
     let node_id = match kind {
         BootstrapKind::Recover(options) => {
             return Ok(Bootstrapped::Recover(RecoveryRequest::Bucket(cluster_id, options)));
         }
-        BootstrapKind::Survive(_) => return refuse(Reason::Invalid, "this replica has no data"),
+        BootstrapKind::Survive { .. } => {
+            return refuse(Reason::Invalid, "this replica has no data");
+        }
         BootstrapKind::Adopt(_) if parts.raft_port.is_none() => {
             return refuse(
                 Reason::Invalid,

@@ -38,7 +38,7 @@ pub(super) enum RecoveryRequest {
     /// The objects of this cluster, for an empty directory.
     Bucket([u8; 16], Options),
     /// This replica's own log.
-    Survivor(WalIdentity),
+    Survivor { identity: WalIdentity, allow_loss: bool },
 }
 
 /// Returns the status of a recovery that has just been requested.
@@ -46,16 +46,20 @@ pub(super) fn first_step() -> pb::Recovery {
     pb::Recovery { step: "starting".to_owned(), ..pb::Recovery::default() }
 }
 
-/// Checks that a replica has lost its majority, as far as it can tell by itself.
+/// Checks that a replica has lost its majority, as far as it can tell by itself, or that it is a
+/// single one that was refused.
 pub(super) fn check_survivor(member: &Member) -> Result<(), Refusal> {
     let consensus = &member.consensus;
+    if !consensus.is_replicated() && consensus.fence().is_some() {
+        return Ok(());
+    }
     let is_own_attempt = member.shipper.parts.has_fenced_itself();
     let message = if let Some(removal) = consensus.removal() {
         removal
     } else if let Some(fence) = consensus.fence().filter(|_| !is_own_attempt) {
         fence.reason
     } else if !consensus.is_replicated() {
-        "this replica is already the only member".to_owned()
+        "this replica is already the only member, and was not refused".to_owned()
     } else if let Some(leader) = consensus.leader().filter(|_| !is_own_attempt) {
         format!("replica {leader} leads a majority; replace the lost replicas instead")
     } else {
@@ -84,12 +88,15 @@ pub(super) async fn run(
         RecoveryRequest::Bucket(cluster_id, options) => {
             Ok(recover(cluster_id, options, directory, parts, status).await)
         }
-        RecoveryRequest::Survivor(identity) => survive(identity, parts, status).await,
+        RecoveryRequest::Survivor { identity, allow_loss } => {
+            survive(identity, allow_loss, parts, status).await
+        }
     }
 }
 
 async fn survive(
     identity: WalIdentity,
+    allow_loss: bool,
     parts: &MemberParts,
     status: &watch::Sender<pb::Recovery>,
 ) -> Result<pb::Recovery, Error> {
@@ -102,9 +109,10 @@ async fn survive(
         entropy: Arc::clone(&parts.entropy),
         settings: parts.config.chunks,
         feature_level_max: parts.config.feature_level_max,
+        allow_loss,
     };
     let set_step = |step: &str| status.send_modify(|recovery| step.clone_into(&mut recovery.step));
-    let outcome = survivor.run(set_step).await;
+    let outcome = Box::pin(survivor.run(set_step)).await;
     data.log.close().await?;
     Ok(outcome.map_or_else(
         |error| {

@@ -3,6 +3,7 @@
 mod archive;
 mod keys;
 mod losses;
+mod refused;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

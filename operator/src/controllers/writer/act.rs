@@ -332,8 +332,12 @@ impl ActionExecutor<'_> {
         ordinal: usize,
         epoch: u32,
     ) -> Result<(), Error> {
+        let approval = self.parent.writer.annotations().get(annotation::CONTINUE_FROM);
+        let allow_loss =
+            approval.is_some_and(|it| it.split(',').any(|it| it == annotation::ALLOW_LOSS));
         self.use_approval().await?;
-        let started = self.replica(ordinal)?.continue_from_survivor(cluster_id.0, epoch).await;
+        let started =
+            self.replica(ordinal)?.continue_from_survivor(cluster_id.0, epoch, allow_loss).await;
         self.report_recovery(started, ordinal, "from its own log").await
     }
 

@@ -18,8 +18,10 @@ const TASKS: &[Task] = &[StoreMonitor, KeyRotation, Shipper, Archiver];
 
 impl Cluster {
     async fn request_survival(&mut self, replica: usize) -> Result<(), Refusal> {
-        let request =
-            pb::ContinueFromSurvivorRequest { cluster_id: CLUSTER.to_vec().into(), epoch: 0 };
+        let request = pb::ContinueFromSurvivorRequest {
+            cluster_id: CLUSTER.to_vec().into(),
+            ..Default::default()
+        };
         self[replica].admin.continue_from_survivor(request).await.map(drop).map_err(refusal)
     }
 

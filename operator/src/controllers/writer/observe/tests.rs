@@ -279,6 +279,11 @@ fn approval_needs_the_token_of_the_outage() {
     for (key, value, approved) in [
         (annotation::RECOVER, "7", Approval::Recover),
         (annotation::CONTINUE_FROM, "billing-writer-2@7", Approval::ContinueFrom { ordinal: 2 }),
+        (
+            annotation::CONTINUE_FROM,
+            "billing-writer-0@7,allow-loss",
+            Approval::ContinueFrom { ordinal: 0 },
+        ),
     ] {
         assert_eq!(approval(key, value, Some("7")), Some(approved));
         assert_eq!((approval(key, value, Some("8")), approval(key, value, None)), (None, None));

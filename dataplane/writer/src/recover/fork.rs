@@ -1,0 +1,155 @@
+//! Finds where the log of a refused single replica leaves the history in the bucket.
+//!
+//! Two copies of a volume count the same terms, so the name of an object does not show which of them
+//! wrote it. The entries are compared instead. The search starts at the replica's newest snapshot,
+//! which every later owner has too, because it would have been refused without it.
+//!
+//! Another Writer may have given the offsets after the fork to other records, whether or not it has
+//! archived them. Only the records before the fork are therefore safe.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+
+use pyramid_protocol::StreamId;
+use pyramid_state::entry::Entry;
+use pyramid_storage::ObjectKey;
+use pyramid_wal::{LogEntry, Wal};
+use tokio::sync::watch;
+
+use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
+use super::types::{self, RecoveryProgress};
+use crate::objects::archive::{self, EntryDigest};
+use crate::objects::chunks::ChunkStore;
+use crate::objects::retry::ListPaginator;
+
+/// The maximum bytes of entries that are read at a time.
+pub(super) const READ_BYTES_MAX: u64 = 8 << 20;
+
+/// The side of the comparison that could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error(transparent)]
+    Log(#[from] io::Error),
+    #[error(transparent)]
+    Bucket(#[from] types::Error),
+}
+
+/// The end of what a log shares with the bucket.
+pub(super) struct Fork {
+    /// The log index from which the new epoch must archive the log. A recovery then ignores the
+    /// objects of the other history.
+    pub(super) archive_from: u64,
+    /// The number of records of each stream after the fork, including those of refused appends.
+    pub(super) later_records: BTreeMap<StreamId, u64>,
+    /// The first archive object that is not a part of the log.
+    pub(super) other_archive: Option<ObjectKey>,
+    /// The snapshots of the other history.
+    pub(super) other_snapshots: Vec<ObjectKey>,
+}
+
+impl Fork {
+    /// Compares the entries `indexes` of the log with the archive of `epochs`, which ends with the
+    /// epoch of the log.
+    pub(super) async fn find(
+        chunks: &ChunkStore,
+        wal: &Wal,
+        epochs: Range<u32>,
+        indexes: Range<u64>,
+    ) -> Result<Self, Error> {
+        let listed = archive::list(chunks).await.map_err(types::Error::Store)?;
+        let objects = archive::continuing(&listed, epochs.clone(), indexes.start);
+        let progress = watch::Sender::new(RecoveryProgress::default());
+        let scanner = BucketScanner::new(chunks.clone(), progress);
+        let mut reader = ArchiveReader::new(&scanner, objects);
+        let (mut shared_end, mut other) = (indexes.start, None);
+        while let Some(ReadArchive { listed, key, opened }) = reader.next().await? {
+            let (first, end) = (listed.name.first.max(indexes.start), listed.name.last + 1);
+            if first > shared_end {
+                other = Some((shared_end, key));
+                break;
+            }
+            let entries = opened.map(|(archive, _)| archive.entries).unwrap_or_default();
+            let archived: Vec<_> = entries
+                .into_iter()
+                .filter(|entry| entry.id.index >= first)
+                .map(|entry| archive::digest(entry.id.term, &entry.head))
+                .collect();
+            let (wal, range) = (wal.clone(), first..end.min(indexes.end));
+            let own = chunks.threads.spawn_blocking(move || digests(&wal, range));
+            let own = own.await.map_err(io::Error::other)??;
+            let same = archived.iter().zip(&own).take_while(|(a, b)| a == b).count() as u64;
+            if first + same < end {
+                (shared_end, other) = (first + same, Some((first, key)));
+                break;
+            }
+            shared_end = shared_end.max(end);
+        }
+        let (archive_from, other_archive) = other.unzip();
+        let archive_from = archive_from.unwrap_or(shared_end);
+        let (wal, range) = (wal.clone(), shared_end..indexes.end);
+        let counting = chunks.threads.spawn_blocking(move || count_records(&wal, range));
+        let later_records = counting.await.map_err(io::Error::other)??;
+        let other_snapshots = snapshots_from(chunks, epochs.end - 1, archive_from).await?;
+        Ok(Self { archive_from, later_records, other_archive, other_snapshots })
+    }
+}
+
+/// Lists the snapshots of `epoch` that include the entry at `index`.
+async fn snapshots_from(
+    chunks: &ChunkStore,
+    epoch: u32,
+    index: u64,
+) -> Result<Vec<ObjectKey>, types::Error> {
+    let (prefix, mut found) = (chunks.names.snapshots_prefix(), Vec::new());
+    let mut pages = ListPaginator::new(&*chunks.store, &prefix);
+    while let Some(page) = pages.next().await.map_err(types::Error::Store)? {
+        found.extend(page.into_iter().map(|object| object.key).filter(|key| {
+            chunks
+                .names
+                .parse_snapshot(key)
+                .is_some_and(|it| it.epoch == epoch && it.index >= index)
+        }));
+    }
+    Ok(found)
+}
+
+fn digests(wal: &Wal, range: Range<u64>) -> io::Result<Vec<EntryDigest>> {
+    let mut digests = Vec::new();
+    visit(wal, range, |entry| {
+        digests.push(archive::digest(entry.id.term, &entry.payload));
+        Ok(())
+    })?;
+    Ok(digests)
+}
+
+fn count_records(wal: &Wal, range: Range<u64>) -> io::Result<BTreeMap<StreamId, u64>> {
+    let mut counts = BTreeMap::<StreamId, u64>::new();
+    visit(wal, range, |entry| {
+        let entry = Entry::decode_up_to(&entry.payload, u32::MAX).map_err(io::Error::other)?;
+        if let Entry::Batch { ops, .. } = entry {
+            for op in ops {
+                *counts.entry(op.stream_id).or_default() += u64::from(op.record_count);
+            }
+        }
+        Ok(())
+    })?;
+    Ok(counts)
+}
+
+/// Passes each entry of `range` to `visitor`. This call blocks.
+fn visit(
+    wal: &Wal,
+    mut range: Range<u64>,
+    mut visitor: impl FnMut(&LogEntry) -> io::Result<()>,
+) -> io::Result<()> {
+    while !range.is_empty() {
+        let entries = wal.entries(range.clone(), Some(READ_BYTES_MAX))?;
+        let Some(last) = entries.last() else {
+            return Err(io::Error::other(format!("log index {} is missing", range.start)));
+        };
+        range.start = last.id.index + 1;
+        entries.iter().try_for_each(&mut visitor)?;
+    }
+    Ok(())
+}
