@@ -228,12 +228,18 @@ impl WalCore {
     /// Returns the size of the log from `needed_from` to the end of the last block built. Purged
     /// data in the same segment is excluded; otherwise a budget below one segment would always be
     /// full.
+    #[must_use]
+    pub(crate) fn log_bytes(&self, needed_from: u64) -> u64 {
+        self.tail.position.saturating_sub(needed_from.max(self.files.start_lsn()))
+    }
+
+    /// Returns how much of the budget is used, which is at least [`Self::log_bytes`].
     ///
     /// Once the budget allows no more files, all space that appends cannot use counts as used. The
     /// log thus comes under pressure, which triggers a purge, before appends run out of space.
     #[must_use]
     pub(crate) fn used_bytes(&self, needed_from: u64) -> u64 {
-        let needed = self.tail.position.saturating_sub(needed_from.max(self.files.start_lsn()));
+        let needed = self.log_bytes(needed_from);
         let left =
             self.files.append_bytes_remaining(self.tail.end - self.tail.position, &self.config);
         let unusable = left.map(|left| self.config.append_bytes_max().saturating_sub(left));

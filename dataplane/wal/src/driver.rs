@@ -41,6 +41,7 @@ pub(crate) struct WalShared {
     /// The LSN below which the log is durable.
     pub(crate) flushed_lsn: AtomicU64,
     pub(crate) fatal: watch::Sender<Option<FatalError>>,
+    pub(crate) log_bytes: AtomicU64,
     pub(crate) used_bytes: AtomicU64,
     pub(crate) is_disk_full: AtomicBool,
     pub(crate) lacks_space: AtomicBool,
@@ -85,6 +86,12 @@ impl std::fmt::Debug for WalState {
 }
 
 impl WalShared {
+    /// Publishes the size of the log from the LSN `needed_from` on.
+    pub(crate) fn set_usage(&self, core: &WalCore, needed_from: u64) {
+        self.log_bytes.store(core.log_bytes(needed_from), Ordering::Relaxed);
+        self.used_bytes.store(core.used_bytes(needed_from), Ordering::Relaxed);
+    }
+
     pub(crate) fn new(
         config: Config,
         seed: u32,
@@ -113,6 +120,7 @@ impl WalShared {
             flushed: watch::Sender::new(last),
             flushed_lsn: AtomicU64::new(0),
             fatal: watch::Sender::new(None),
+            log_bytes: AtomicU64::new(0),
             used_bytes: AtomicU64::new(0),
             is_disk_full: AtomicBool::new(false),
             lacks_space: AtomicBool::new(false),
@@ -335,8 +343,7 @@ impl WalDriver {
                 let count = inner.callbacks.partition_point(|(at, _)| *at <= sequence);
                 durable.extend(inner.callbacks.drain(..count));
             }
-            let used_bytes = self.core.used_bytes(inner.log.needed_from());
-            self.shared.used_bytes.store(used_bytes, Ordering::Relaxed);
+            self.shared.set_usage(&self.core, inner.log.needed_from());
         }
         self.shared.flushed_lsn.store(flushed.end_lsn, Ordering::Release);
         self.shared

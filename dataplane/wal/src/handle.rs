@@ -191,10 +191,10 @@ impl Wal {
         };
         let files = SegmentFiles::new(recovered.segments, &recovered.spares);
         let core = WalCore::new(config, *identity, start, files);
-        let used_bytes = core.used_bytes(log.needed_from());
+        let needed_from = log.needed_from();
         let seed = block::seed(&identity.wal_id);
         let shared = Arc::new(WalShared::new(config, seed, log, recovered.files));
-        shared.used_bytes.store(used_bytes, Ordering::Relaxed);
+        shared.set_usage(&core, needed_from);
         shared.space.send_replace(core.space());
         shared.flushed_lsn.store(core.end_lsn(), Ordering::Relaxed);
         let driver = WalDriver::new(core, Arc::clone(&shared), disk);
@@ -423,7 +423,24 @@ impl Wal {
             used_bytes: shared.used_bytes.load(Ordering::Relaxed),
             max_bytes: shared.config.append_bytes_max(),
             is_disk_full: shared.is_disk_full.load(Ordering::Relaxed),
+            is_lowered: false,
         }
+    }
+
+    /// Returns how much of a budget of `max_bytes` this log would use, or [`Wal::usage`] if that is
+    /// not smaller than its own. Unusable space in this log's files does not count against another
+    /// budget, because no purge could free it.
+    #[must_use]
+    pub fn usage_within(&self, max_bytes: u64) -> WalUsage {
+        let own = self.usage();
+        let used_bytes = self.log.shared.log_bytes.load(Ordering::Relaxed);
+        if max_bytes < own.max_bytes { WalUsage { used_bytes, max_bytes, ..own } } else { own }
+    }
+
+    /// Returns the size of a segment.
+    #[must_use]
+    pub fn segment_bytes(&self) -> u64 {
+        self.log.shared.config.segment_bytes
     }
 
     /// Returns whether the disk is full, or no new file has been created since it was. Appends may

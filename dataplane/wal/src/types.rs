@@ -235,6 +235,9 @@ pub struct WalUsage {
     pub max_bytes: u64,
     /// Whether the disk was full when the log last created a spare or wrote a block.
     pub is_disk_full: bool,
+    /// Whether the budget was lowered, and the log has not shrunk to it yet. Such a log is under
+    /// pressure, but not over its budget.
+    pub is_lowered: bool,
 }
 
 impl WalUsage {
@@ -264,7 +267,7 @@ impl WalUsage {
     /// Returns whether appends have used all that they may of the budget.
     #[must_use]
     pub fn is_over_budget(&self) -> bool {
-        self.is_above(REFUSE_PERCENT)
+        !self.is_lowered && self.is_above(REFUSE_PERCENT)
     }
 
     /// Returns the priority for building chunks and snapshots, which are needed to purge the log.
@@ -289,7 +292,8 @@ impl WalUsage {
     /// Returns a key that orders usages from the emptiest to the fullest.
     #[must_use]
     pub fn fullness(&self) -> impl Ord + use<> {
-        (self.is_disk_full, u128::from(self.used_bytes) * 1000 / u128::from(self.max_bytes.max(1)))
+        let permille = u128::from(self.used_bytes) * 1000 / u128::from(self.max_bytes.max(1));
+        (self.is_disk_full, self.is_over_budget(), permille)
     }
 
     fn is_above(&self, percent: u64) -> bool {
@@ -317,14 +321,29 @@ mod tests {
 
     #[test]
     fn higher_utilization_of_the_two_budgets_applies() {
-        let log = WalUsage { used_bytes: 100, max_bytes: 1_000, is_disk_full: false };
+        let log =
+            WalUsage { used_bytes: 100, max_bytes: 1_000, is_disk_full: false, is_lowered: false };
         let used = [0, 5, 45, 50].map(|memory_bytes| log.with_memory(memory_bytes, 50).used_bytes);
         assert_eq!(used, [100, 105, 900, 1_000]);
     }
 
     #[test]
+    fn lowered_budget_hides_no_full_log() {
+        let full =
+            WalUsage { used_bytes: 91, max_bytes: 100, is_disk_full: false, is_lowered: false };
+        let lowered = WalUsage { max_bytes: 10, is_lowered: true, ..full };
+        assert!(lowered.is_under_pressure() && !lowered.refuses_appends());
+        assert!(full.fullness() > lowered.fullness());
+    }
+
+    #[test]
     fn background_priority_rises_before_appends_are_throttled() {
-        let usage = |used_bytes| WalUsage { used_bytes, max_bytes: 1_000, is_disk_full: false };
+        let usage = |used_bytes| WalUsage {
+            used_bytes,
+            max_bytes: 1_000,
+            is_disk_full: false,
+            is_lowered: false,
+        };
         assert_eq!([0, 500].map(|used| usage(used).background_priority()), [Priority::Low; 2]);
         assert_eq!(
             [501, 2_000].map(|used| usage(used).background_priority()),

@@ -245,6 +245,7 @@ pub struct LimitArgs {
 
     /// Maximum disk space for the write-ahead log (at least 1 MiB). One segment is reserved as a
     /// spare. Appends are throttled when the rest is 70% full, and refused when it is 90% full.
+    /// The smallest value among the voters applies to all.
     /// Default: 60% of the volume, at most 32 GiB.
     #[arg(long, env = "PYRAMID_WAL_BYTES_MAX", value_name = "SIZE",
         value_parser = size::within(WAL_BYTES_MIN..=u64::MAX))]

@@ -10,6 +10,7 @@ pub mod permissions;
 pub(crate) mod refusals;
 pub(crate) mod stats;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -156,15 +157,19 @@ impl Member {
     }
 
     /// Returns the refusal for a full log. It names the replicas that lack space, because the leader
-    /// also refuses on behalf of the followers that it needs.
+    /// also refuses on behalf of the followers that it needs, and of the smallest voter.
     pub(crate) fn wal_full(&self, usage: WalUsage) -> Refusal {
         let mut refusal = refusals::wal_full(usage);
         let peers = self.consensus.peers().into_iter();
         let peers = peers.filter(|it| it.is_voter && it.is_replicating() && !it.can_acknowledge());
-        let is_full =
-            self.consensus.is_replicated() && self.shipper.local_usage().refuses_appends();
-        let ids = is_full.then_some(self.node_id).into_iter().chain(peers.map(|it| it.node_id));
-        let names: Vec<String> = ids.map(|id| format!("replica {id}")).collect();
+        let mut ids: BTreeSet<u64> = peers.map(|it| it.node_id).collect();
+        let local = self.shipper.local_usage();
+        if self.consensus.is_replicated() && local.refuses_appends() {
+            let smallest = self.consensus.smallest_budget();
+            let smallest = smallest.filter(|it| it.bytes == local.max_bytes && !local.is_disk_full);
+            ids.insert(smallest.map_or(self.node_id, |it| it.node_id));
+        }
+        let names: Vec<String> = ids.iter().map(|id| format!("replica {id}")).collect();
         if !names.is_empty() {
             refusal.message = format!("on {}, {}", names.join(" and "), refusal.message);
         }

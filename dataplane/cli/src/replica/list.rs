@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::members::{LOST_ID, has_lost_its_id};
 use crate::admin::replicas::no_leader_advice;
 use crate::connection::WriterTarget;
-use crate::output::{Output, format_table};
+use crate::output::{Output, format_bytes, format_table};
 
 /// The problem of a member whose own status is missing.
 const SILENT: &str = "is unreachable, or is not listed in --admin";
@@ -136,6 +136,8 @@ struct ReplicaStatus {
     last_contact_ms: Option<u64>,
     /// Whether it votes, if that is known.
     voter: Option<bool>,
+    /// The WAL budget of the whole Writer, if this replica limits it.
+    smallest_wal_budget_bytes: Option<u64>,
     /// What keeps it from acknowledging or leading, and how it differs from the leader.
     problems: Vec<String>,
     pid: Option<u32>,
@@ -202,6 +204,10 @@ fn statuses(members: &[pb::GetInfoResponse], has_failures: bool) -> Vec<ReplicaS
         let lag = committed.zip(matched_index).map(|(all, matched)| all.saturating_sub(matched));
         let mut problems = problems(own, progress);
         problems.extend(is_silent.then(|| SILENT.to_owned()));
+        let budget = newest.and_then(|it| it.smallest_wal_budget).filter(|it| it.node_id == id);
+        problems.extend(budget.map(|it| {
+            format!("limits the WAL budget of all replicas to {}", format_bytes(it.bytes))
+        }));
         ReplicaStatus {
             id,
             address: address.filter(|address| !address.is_empty()).cloned(),
@@ -211,6 +217,7 @@ fn statuses(members: &[pb::GetInfoResponse], has_failures: bool) -> Vec<ReplicaS
             lag: lag.filter(|lag| *lag > 0 || !(is_lost || is_silent)),
             last_contact_ms: progress.and_then(|peer| peer.last_contact_ms),
             voter: is_voter,
+            smallest_wal_budget_bytes: budget.map(|it| it.bytes),
             problems,
             pid: None,
         }
@@ -295,6 +302,18 @@ mod tests {
         let statuses = statuses(&[member(1, 1, 6), member(2, 2, 7), stale], false);
         let roles: Vec<_> = statuses.iter().map(|status| status.role).collect();
         assert_eq!(roles, ["leaderless", "leader", "installing"]);
+    }
+
+    #[test]
+    fn replica_with_the_smallest_budget_is_named() {
+        let smallest_wal_budget = Some(pb::WalBudget { node_id: 2, bytes: 1 << 30 });
+        let leader = pb::GetInfoResponse { smallest_wal_budget, ..member(1, 1, 7) };
+        let statuses = statuses(&[leader, member(2, 1, 7), member(3, 1, 7)], false);
+        let budgets: Vec<_> = statuses.iter().map(|it| it.smallest_wal_budget_bytes).collect();
+        assert_eq!(budgets, [None, Some(1 << 30), None]);
+        let problems: Vec<_> = statuses.iter().map(|it| it.problems.concat()).collect();
+        let problem = format!("limits the WAL budget of all replicas to {}", format_bytes(1 << 30));
+        assert_eq!(problems, ["", problem.as_str(), ""]);
     }
 
     #[test]

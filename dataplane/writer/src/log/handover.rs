@@ -12,7 +12,7 @@ use std::time::Duration;
 use pyramid_protocol::LogId;
 use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::millis;
-use pyramid_wal::Wal;
+use pyramid_wal::{Wal, WalUsage};
 use tokio::time::{Instant, sleep};
 
 use crate::log::appender::{AppenderHandle, TransferError};
@@ -121,6 +121,19 @@ fn healthier(own: Severity, since: Instant, peers: &[PeerStatus]) -> Option<&Pee
     is_better.then_some(peer)
 }
 
+/// Returns the voter that should replace a leader whose log is filling a smaller budget. That leader
+/// would have to refuse appends, although the others may have room.
+fn roomier(own: Severity, usage: WalUsage, peers: &[PeerStatus]) -> Option<&PeerStatus> {
+    successor(peers).filter(|peer| {
+        usage.is_under_pressure()
+            && peer.can_acknowledge()
+            && peer
+                .usage
+                .is_some_and(|it| it.max_bytes > usage.max_bytes && !it.is_under_pressure())
+            && severity(&peer.report.faults) <= own
+    })
+}
+
 /// Announces the faults of this replica's disk, and hands over leadership whenever a follower would
 /// do better.
 pub struct LeadershipMonitor {
@@ -220,6 +233,9 @@ impl LeadershipMonitor {
                 let faults = self.consensus.report().faults.into_iter();
                 (peer, faults.map(|fault| fault.message).collect::<Vec<_>>().join("; "))
             }
+            None if let Some(peer) = roomier(own, self.wal.usage(), &peers) => {
+                (peer, "its log is filling up, and a follower has a larger budget".to_owned())
+            }
             None => match self.faster(&peers) {
                 Some(peer) => (peer, "its disk is much slower than a follower's".to_owned()),
                 None => return false,
@@ -275,7 +291,6 @@ mod tests {
     use std::sync::Arc;
 
     use pyramid_protocol::pb::v1::{ReplicaFault, ReplicaReport};
-    use pyramid_wal::WalUsage;
 
     use super::*;
 
@@ -287,7 +302,12 @@ mod tests {
             node_id,
             is_voter: true,
             is_reachable: true,
-            usage: Some(WalUsage { used_bytes: 0, max_bytes: 100, is_disk_full: false }),
+            usage: Some(WalUsage {
+                used_bytes: 0,
+                max_bytes: 100,
+                is_disk_full: false,
+                is_lowered: false,
+            }),
             report: Arc::new(report),
             store_checked_at: Some(store_checked_at),
             ..PeerStatus::default()

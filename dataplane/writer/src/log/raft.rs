@@ -11,6 +11,7 @@
 //! | [`client`], [`window`], [`service`] | the two sides of the transport |
 //! | [`members`], [`reconfigure`] | voters and learners, and the entries that change them |
 //! | [`address`] | the check that keeps a copy of a volume from leading |
+//! | [`budget`] | the WAL budget that all voters can hold |
 //! | [`install`], [`install_step`] | snapshot installation |
 //! | [`status`] | roles, and the state of the peers |
 //! | [`report`] | what a replica announces: faults, fences and hashes |
@@ -20,6 +21,7 @@
 //! ([`DeterministicRng`]), which is random in production.
 
 mod address;
+mod budget;
 mod client;
 mod install;
 mod install_step;

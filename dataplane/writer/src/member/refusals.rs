@@ -206,7 +206,7 @@ pub(crate) fn attachments_full(full: TooManyPushers) -> Refusal {
 const WAL_RETRY_AFTER_MS: u32 = 1_000;
 
 pub(crate) fn wal_full(usage: WalUsage) -> Refusal {
-    let WalUsage { used_bytes, max_bytes, is_disk_full } = usage;
+    let WalUsage { used_bytes, max_bytes, is_disk_full, .. } = usage;
     let message = if is_disk_full {
         "the disk of the write-ahead log has no space for another segment, so appends and new \
          objects are refused; free space on the volume of --data-dir"

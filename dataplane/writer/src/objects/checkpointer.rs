@@ -8,7 +8,8 @@
 //!
 //! A follower only writes checkpoints and purges, once it has applied the leader's snapshot entry.
 //! Every replica retains the log that another one still needs, until that part alone takes half of
-//! its budget. A replica that is left behind then installs a snapshot, which this task does too.
+//! the Writer's budget. A replica that is left behind then installs a snapshot, which this task does
+//! too. A voter whose log has overflowed is left behind at once, because nothing else frees its space.
 //!
 //! Trimmed and merged chunks wait for regular snapshots. Only the deletion of a stream, a key
 //! rotation or a filling log forces one, which seals the records of all streams early.
@@ -29,8 +30,8 @@ use pyramid_runtime::{Backoff, Threads};
 use pyramid_state::State;
 use pyramid_state::live_index::LiveIndex;
 use pyramid_state::view::{StateImage, View};
-use pyramid_wal::Wal;
 use pyramid_wal::disk::{Disk, is_full};
+use pyramid_wal::{Wal, WalUsage};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -243,8 +244,9 @@ impl Checkpointer {
         let is_unpublished = changed > published && idle.is_some();
         let has_garbage = idle.is_some_and(|publisher| publisher.period.snapshots.is_behind());
         let wants_snapshot = idle.is_some_and(|publisher| publisher.needs_snapshot(&self.parts));
-        let is_purge_stuck =
-            shipper.local_usage().is_under_pressure() && published > self.purgeable();
+        let wants_purge =
+            shipper.local_usage().is_under_pressure() || self.parts.overflowed_at().is_some();
+        let is_purge_stuck = wants_purge && published > self.purgeable();
         let needs_space = is_unpublished && self.parts.needs_space();
         let since = LogActivity {
             log_bytes: wal.flushed_lsn().saturating_sub(self.last.lsn),
@@ -255,7 +257,9 @@ impl Checkpointer {
             is_unsaved: changed > self.newest_index() || is_unpublished || has_garbage,
             is_blocking: is_purge_stuck || needs_space || wants_snapshot,
         };
-        if !self.limits.is_due(&since) || !self.write_retry.is_ready(now) {
+        if !self.limits.within_budget(&self.parts.consensus).is_due(&since)
+            || !self.write_retry.is_ready(now)
+        {
             return;
         }
         let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
@@ -336,7 +340,9 @@ impl Checkpointer {
             // Appends are throttled only well above half of the budget, so retaining the log for an
             // absent replica never throttles them. A full disk stops them, so it ends the retention.
             let is_last_resort = usage.is_disk_full && purged >= needed_from.checked_sub(1);
-            if !is_last_resort && !wal.usage_from(needed_from).is_half_full() {
+            let max_bytes = consensus.budget_usage().max_bytes;
+            let retained = WalUsage { max_bytes, ..wal.usage_from(needed_from) };
+            if !is_last_resort && !retained.is_half_full() {
                 upto = needed_from.checked_sub(1);
             } else if self.log_limiter.admit(()) {
                 tracing::warn!(
@@ -356,6 +362,16 @@ impl CheckpointerParts {
     /// throttled log grows slowly, and a full one not at all.
     fn needs_space(&self) -> bool {
         self.shipper.usage(&self.wal).is_under_pressure()
+    }
+
+    /// Returns the last index of the most advanced voter whose log has overflowed. It continues once
+    /// the leader has purged the entry after that.
+    fn overflowed_at(&self) -> Option<u64> {
+        let peers = self.consensus.peers().into_iter();
+        peers
+            .filter(|it| it.is_voter && it.has_overflowed())
+            .filter_map(|it| it.matched_index)
+            .max()
     }
 
     /// Writes a checkpoint of the entries up to `covers`. Returns its metadata and its length.
@@ -402,7 +418,13 @@ impl SnapshotPublisher {
         let snapshots = &self.period.snapshots;
         // Another snapshot does not help until the old ones have been removed.
         let is_known = parts.view.snapshot().is_none() || snapshots.is_known();
-        (is_known && self.is_forced(&parts.shipper)) || self.is_newest_lost
+        (is_known && self.is_forced(&parts.shipper)) || self.lacks_installable(parts)
+    }
+
+    /// Returns whether a replica could not catch up from the newest snapshot.
+    fn lacks_installable(&self, parts: &CheckpointerParts) -> bool {
+        let newest = parts.view.snapshot().map(|snapshot| snapshot.index);
+        self.is_newest_lost || parts.overflowed_at().is_some_and(|last| newest <= Some(last))
     }
 
     /// Returns whether a key rotation or the deletion of a stream calls for a snapshot now.
@@ -442,8 +464,11 @@ impl SnapshotPublisher {
             .complete_at
             .or_else(|| view.read(|state, live| complete_at(state, live, candidate, unshipped)));
         let held_bytes = wal.flushed_lsn().saturating_sub(self.candidate_lsn);
-        let is_urgent =
-            limits.is_late(held_bytes) || parts.needs_space() || self.is_forced(shipper);
+        let limits = limits.within_budget(&parts.consensus);
+        let is_urgent = limits.is_late(held_bytes)
+            || parts.needs_space()
+            || self.is_forced(shipper)
+            || self.lacks_installable(parts);
         if let Some(complete_at) = self.complete_at {
             // The canary is a deliberate bug for `make canaries`.
             if self.period.archive.covers(complete_at) || Canary::PurgesBeforeArchive.is_planted() {
@@ -599,7 +624,7 @@ pub struct CheckpointLimits {
     pub log_bytes_min: u64,
     /// The maximum time until a change is included in a checkpoint.
     pub age: Duration,
-    /// The size limit of the WAL.
+    /// The size limit of this replica's WAL.
     pub wal_bytes_max: u64,
 }
 
@@ -617,6 +642,12 @@ struct LogActivity {
 }
 
 impl CheckpointLimits {
+    /// Lowers the size limit to the budget of the smallest voter.
+    fn within_budget(self, consensus: &Consensus) -> Self {
+        let smallest = consensus.smallest_budget().map_or(u64::MAX, |budget| budget.bytes);
+        Self { wal_bytes_max: self.wal_bytes_max.min(smallest), ..self }
+    }
+
     fn is_due(&self, since: &LogActivity) -> bool {
         let bytes = self.log_bytes_min.max(SIZE_FACTOR * since.len_bytes);
         let bytes = bytes.min(self.wal_bytes_max / BUDGET_DIVISOR);

@@ -3,7 +3,7 @@
 
 use std::cmp;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
@@ -54,6 +54,8 @@ pub struct ShipperHandle {
     /// The budget outlives a term, because a build that has started cannot be
     /// cancelled.
     pub(super) memory: ChunkMemory,
+    /// The last WAL budget of the Writer that the log has fitted in.
+    fitted_budget: Arc<AtomicU64>,
     /// The latest period of leadership, which may have ended.
     latest: Arc<Mutex<Option<Arc<LeaderPeriod>>>>,
 }
@@ -65,6 +67,7 @@ impl ShipperHandle {
         Self {
             view: Arc::clone(&parts.view),
             appender: parts.appender.clone(),
+            fitted_budget: Arc::new(parts.wal.usage().max_bytes.into()),
             parts: Arc::new(parts),
             defaults,
             sealed: Arc::default(),
@@ -220,19 +223,34 @@ impl ShipperHandle {
         self.defaults.live_index_bytes_max
     }
 
-    /// Returns how much of the WAL budget is used or reserved, or the memory usage of the live
-    /// index if that is relatively higher. A leader returns the usage of a follower instead, if it
-    /// needs that follower for a majority and the follower is fuller.
+    /// Returns how much of the Writer's WAL budget is used or reserved, or the memory usage of the
+    /// live index if that is relatively higher. A leader returns the usage of a follower instead, if
+    /// it needs that follower for a majority and the follower is fuller.
     #[must_use]
     pub fn usage(&self, wal: &Wal) -> wal::WalUsage {
-        let own = self.with_live_records(wal.usage());
+        let own = self.usage_of(wal);
         let Some(follower) = self.parts.consensus.majority_usage() else { return own };
         cmp::max_by_key(self.with_live_records(follower), own, wal::WalUsage::fullness)
     }
 
-    /// Returns [`Self::usage`] without regard to followers.
+    /// Returns [`Self::usage`] without regard to how full the followers are.
     pub(crate) fn local_usage(&self) -> wal::WalUsage {
-        self.with_live_records(self.parts.wal.usage())
+        self.usage_of(&self.parts.wal)
+    }
+
+    /// Returns the usage of this replica's budget or of the Writer's, whichever is higher. A lower
+    /// budget refuses no append until the log has once been out of pressure within it.
+    fn usage_of(&self, wal: &Wal) -> wal::WalUsage {
+        let own = self.with_live_records(wal.usage());
+        let mut shared = self.parts.consensus.budget_usage();
+        shared =
+            if shared.max_bytes < own.max_bytes { self.with_live_records(shared) } else { own };
+        let fitted_bytes = self.fitted_budget.load(Ordering::Relaxed);
+        shared.is_lowered = shared.max_bytes < fitted_bytes && shared.is_under_pressure();
+        if shared.max_bytes != fitted_bytes && !shared.is_lowered {
+            self.fitted_budget.store(shared.max_bytes, Ordering::Relaxed);
+        }
+        cmp::max_by_key(own, shared, wal::WalUsage::fullness)
     }
 
     /// Adds what the live records need on every replica: memory, and log space to ship them.

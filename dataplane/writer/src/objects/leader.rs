@@ -93,7 +93,7 @@ async fn log_usage_changes(handle: &ShipperHandle) {
         if status == std::mem::replace(&mut logged, status) {
             continue;
         }
-        let WalUsage { used_bytes, max_bytes, is_disk_full } = usage;
+        let WalUsage { used_bytes, max_bytes, is_disk_full, .. } = usage;
         match status {
             (_, true) => tracing::error!(
                 used_bytes,

@@ -202,7 +202,7 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
             "Size of the write-ahead log, plus its live index and the space needed to ship its \
              records";
         "wal_max" in Bytes = usage.map(|usage| usage.max_bytes),
-            "Budget of the write-ahead log, excluding one spare segment";
+            "Budget of the write-ahead log, excluding one spare segment; the smallest among the voters";
         "wal_full" = usage.map(|usage| u64::from(usage.refuses_appends())),
             "1 if appends are refused because the write-ahead log or its disk is full";
         "recovery_point_age" in Seconds = recovery_point_age,
@@ -223,7 +223,15 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
         "keys_in_use" = member.map(keys_in_use),
             "Number of keys in the key file that stored objects depend on";
     }
-    Ok(())
+    let smallest = member.and_then(|member| member.consensus.smallest_budget());
+    let smallest = smallest.map(|budget| (budget.node_id.to_string(), budget.bytes));
+    scrape.gauges(
+        "wal_smallest_budget",
+        Some(Unit::Bytes),
+        "Budget of the voter that limits the log of all replicas, by replica; absent if all voters \
+         have the same",
+        smallest.iter().map(|(id, bytes)| ([("replica", id.as_str())], *bytes)),
+    )
 }
 
 fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {

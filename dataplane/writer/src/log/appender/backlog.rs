@@ -132,7 +132,12 @@ mod tests {
 
     /// Returns the usage of a log of 10,000 MiB.
     fn usage(permille: u64) -> WalUsage {
-        WalUsage { used_bytes: (permille * 10) << 20, max_bytes: 10_000 << 20, is_disk_full: false }
+        WalUsage {
+            used_bytes: (permille * 10) << 20,
+            max_bytes: 10_000 << 20,
+            is_disk_full: false,
+            is_lowered: false,
+        }
     }
 
     #[test]

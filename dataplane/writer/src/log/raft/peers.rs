@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use pyramid_protocol::Canary;
 use pyramid_protocol::pb::stored::v1::Node;
-use pyramid_protocol::pb::v1::{Fence, RaftHeader, ReplicaId, ReplicaReport};
+use pyramid_protocol::pb::v1::{Fence, RaftHeader, ReplicaId, ReplicaReport, WalBudget};
 use pyramid_runtime::{Clock, millis};
 use pyramid_state::NODE_IDS_PER_EPOCH;
 use pyramid_state::view::View;
@@ -54,7 +54,7 @@ pub(super) struct Peers {
     /// Whether a call to this replica's recorded Raft address has reached this process.
     is_address_confirmed: AtomicBool,
     clock: Arc<dyn Clock>,
-    wal: Wal,
+    pub(super) wal: Wal,
     view: Arc<View>,
     members: Mutex<Arc<Members>>,
     /// The records of all replicas by node id, including this one.
@@ -63,6 +63,8 @@ pub(super) struct Peers {
     needed_from: AtomicU64,
     /// The last log index that this replica has asked openraft to purge.
     purge_upto: AtomicU64,
+    /// The Writer's [budget](super::budget), or `None` if those of all voters are equal.
+    pub(super) smallest_budget: Mutex<Option<WalBudget>>,
     /// What this replica announces, and its encoding.
     report: Mutex<(ReplicaReport, Bytes)>,
     /// See [`RaftHeader::cannot_commit`].
@@ -191,6 +193,7 @@ impl Peers {
             records: Mutex::default(),
             needed_from: AtomicU64::new(0),
             purge_upto: AtomicU64::new(0),
+            smallest_budget: Mutex::default(),
             report: Mutex::default(),
             cannot_commit: AtomicBool::new(false),
             fence: watch::Sender::default(),
@@ -332,6 +335,7 @@ impl Peers {
             used_bytes: header.wal_bytes,
             max_bytes: header.wal_bytes_max,
             is_disk_full: header.disk_full,
+            is_lowered: false,
         };
         let RaftHeader { wall_ms, epoch, cannot_commit, report, .. } = header;
         let contact = LastContact { at: Instant::now(), usage, epoch, cannot_commit, wall_ms };
@@ -445,7 +449,12 @@ impl Peers {
     /// otherwise throttle all appends.
     pub(super) fn blocks_purge(&self, matched_index: u64) -> bool {
         matched_index < self.purge_upto.load(Ordering::Relaxed)
-            && self.wal.usage().is_under_pressure()
+            && (self.wal.usage().is_under_pressure() || self.budget_usage().is_under_pressure())
+    }
+
+    pub(super) fn budget_usage(&self) -> WalUsage {
+        let smallest = *self.smallest_budget.lock();
+        self.wal.usage_within(smallest.map_or(u64::MAX, |budget| budget.bytes))
     }
 
     /// Returns the time that the clocks of a majority have reached.

@@ -94,7 +94,9 @@ pub struct PeerStatus {
     pub is_stalled: bool,
     /// Whether the peer has all entries that this leader had committed a moment ago.
     pub is_caught_up: bool,
-    /// Why the peer does not receive the log, if it does not.
+    /// Whether the peer is a learner whose budget is too small for the current log.
+    pub is_too_small: bool,
+    /// Why the peer does not receive the log, or is too small for it.
     pub error: Option<String>,
     /// What the peer has last announced.
     pub report: Arc<ReplicaReport>,
@@ -122,6 +124,16 @@ impl PeerStatus {
     #[must_use]
     pub fn can_acknowledge(&self) -> bool {
         self.is_replicating() && self.usage.is_some_and(|usage| !usage.refuses_appends())
+    }
+
+    /// Returns whether the peer has fallen behind because its budget is used up. It then cannot
+    /// receive the entries that would let it purge, and frees space only by installing a snapshot.
+    #[must_use]
+    pub fn has_overflowed(&self) -> bool {
+        self.is_replicating()
+            && self.matched_index.is_some()
+            && !self.is_caught_up
+            && self.usage.is_some_and(|usage| usage.is_over_budget() && !usage.is_disk_full)
     }
 
     /// Returns why the peer cannot acknowledge, as the end of a sentence about it.
@@ -253,6 +265,8 @@ impl Consensus {
             let is_complete = is_reachable && matched_index.is_some() && matched_index >= last_log;
             let has_waited =
                 |(_, since): (_, Instant)| since.elapsed() >= election_max * STALL_TIMEOUTS;
+            let learner = record.contact.filter(|_| is_reachable && !members.is_voter(node.id));
+            let too_small = learner.and_then(|contact| self.too_small(contact.usage.max_bytes));
             PeerStatus {
                 node_id: node.id,
                 disk_id: node.disk_id.clone(),
@@ -266,8 +280,9 @@ impl Consensus {
                 needed_snapshot: record.needed_snapshot(),
                 is_stalled: record.waiting.is_some_and(has_waited),
                 is_caught_up: matched_index.is_some() && matched_index >= caught_up_at,
+                is_too_small: too_small.is_some(),
                 // Heartbeats do not clear the error, and an idle leader sends nothing else.
-                error: record.error.filter(|_| !is_complete),
+                error: too_small.or(record.error.filter(|_| !is_complete)),
                 report: record.report,
                 store_checked_at: record.store_checked_at,
                 is_diverged: record.is_diverged,
@@ -485,6 +500,7 @@ impl Consensus {
         let term = self.elected_term();
         let is_new_term = self.sample_commit(term);
         let peers = self.peers();
+        self.update_budgets(&peers);
         let last_log = self.raft.data_metrics().borrow_watched().last_log.map(|id| id.index());
         for peer in &peers {
             let has_space = peer.usage.is_some_and(|usage| !usage.refuses_appends());
@@ -587,10 +603,12 @@ fn log_contact(before: &RaftStatus, now: &RaftStatus, state: ServerState, outage
 }
 
 /// Returns the first index that some peer needs. A peer that has not responded in this term needs
-/// no less than `before`, the value from the previous leader.
+/// no less than `before`, the value from the previous leader. One that has overflowed needs none.
 fn needed_from(peers: &[PeerStatus], before: u64) -> u64 {
-    let next =
-        |peer: &PeerStatus| peer.needed_snapshot.or(peer.matched_index).map(|index| index + 1);
+    let next = |peer: &PeerStatus| {
+        let next = peer.needed_snapshot.or(peer.matched_index).map(|index| index + 1);
+        if peer.has_overflowed() { Some(u64::MAX) } else { next }
+    };
     peers.iter().map(|peer| next(peer).unwrap_or(before)).min().unwrap_or(before)
 }
 
@@ -617,7 +635,8 @@ mod tests {
     use crate::log::raft::members::tests::members;
 
     fn peer(matched_index: Option<u64>, used_bytes: u64) -> PeerStatus {
-        let usage = Some(WalUsage { used_bytes, max_bytes: 100, is_disk_full: false });
+        let usage =
+            Some(WalUsage { used_bytes, max_bytes: 100, is_disk_full: false, is_lowered: false });
         PeerStatus {
             is_voter: true,
             matched_index,
@@ -633,6 +652,14 @@ mod tests {
         assert_eq!(needed_from(&[peer(Some(9), 0), peer(None, 0)], 2), 2);
         let installing = PeerStatus { needed_snapshot: Some(7), ..peer(Some(4), 0) };
         assert_eq!(needed_from(&[peer(Some(9), 0), installing], 2), 8);
+    }
+
+    #[test]
+    fn log_is_not_retained_for_a_peer_that_has_overflowed() {
+        let needed = |second| needed_from(&[peer(Some(9), 0), second], 2);
+        assert_eq!([90, 91].map(|used| needed(peer(Some(4), used))), [5, 10]);
+        assert_eq!(needed(PeerStatus { is_caught_up: true, ..peer(Some(4), 91) }), 5);
+        assert_eq!(needed(PeerStatus { is_reachable: false, ..peer(Some(4), 91) }), 5);
     }
 
     #[test]

@@ -167,6 +167,9 @@ impl ClusterView {
         if let Some(fault) = report.faults.first() {
             return Some(fault.message.clone());
         }
+        if peer.is_too_small {
+            return peer.error.clone();
+        }
         if let Some(problem) = peer.problem() {
             let cause = peer.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
             return Some(format!("it {problem}{cause}"));
@@ -258,7 +261,12 @@ mod tests {
                 node_id,
                 is_voter: true,
                 is_reachable: true,
-                usage: Some(WalUsage { used_bytes: 0, max_bytes: 100, is_disk_full: false }),
+                usage: Some(WalUsage {
+                    used_bytes: 0,
+                    max_bytes: 100,
+                    is_disk_full: false,
+                    is_lowered: false,
+                }),
                 report: ReplicaReport { faults: faults(node_id), ..Default::default() }.into(),
                 ..PeerStatus::default()
             };

@@ -34,7 +34,7 @@ pub(super) const SHORT_AGES: [&str; 6] =
 pub(super) const SMALL_LOG: [&str; 4] = ["--wal-bytes-max", "16777216", "--chunk-age-ms", "1000"];
 
 /// The size of the records that fill a log.
-const RECORD_BYTES: u64 = 128 << 10;
+pub(super) const RECORD_BYTES: u64 = 128 << 10;
 
 impl Cluster {
     pub(super) fn store(&self) -> &MemoryStore {
@@ -71,7 +71,7 @@ impl Cluster {
     }
 
     /// Appends one large record. Returns the reason if it is refused.
-    async fn append_large(&mut self, leader: usize) -> Result<(), Reason> {
+    pub(super) async fn append_large(&mut self, leader: usize) -> Result<(), Reason> {
         sleep(Duration::from_millis(100)).await;
         let request = append("a", &[&"x".repeat(RECORD_BYTES as usize)]);
         let appended = self[leader].session().await.append(request).await;
@@ -87,7 +87,7 @@ impl Cluster {
         }
     }
 
-    async fn wal_bytes(&self, replica: usize) -> u64 {
+    pub(super) async fn wal_bytes(&self, replica: usize) -> u64 {
         self[replica].get_info().await.wal_bytes
     }
 
