@@ -14,6 +14,9 @@
 //! Trimmed and merged chunks wait for regular snapshots. Only the deletion of a stream, a key
 //! rotation or a filling log forces one, which seals the records of all streams early.
 //!
+//! When a replica fails to install the newest snapshot, the leader reads that object itself, and
+//! replaces it if it is missing or damaged. The word of the replica alone forces no snapshot.
+//!
 //! An idle Writer does none of this: its periodic `SetTime` entries do not trigger a checkpoint.
 
 mod install;
@@ -40,7 +43,7 @@ use tokio_util::sync::CancellationToken;
 use self::install::Installation;
 use crate::log::appender::AppenderHandle;
 use crate::log::data_dir::retain_checkpoints;
-use crate::log::raft::{Consensus, InstallRequest};
+use crate::log::raft::{Consensus, InstallRequest, PeerStatus};
 use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, ImageReader};
 use crate::objects::handle::ShipperHandle;
 use crate::objects::period::LeaderPeriod;
@@ -80,6 +83,9 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a follower that is short of space waits for an entry that allows another checkpoint.
 const NEXT_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often the leader reads the newest snapshot at most, while a replica fails to install it.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The components that the checkpointer uses.
 pub struct CheckpointerParts {
@@ -137,8 +143,10 @@ struct SnapshotPublisher {
     task: JoinSet<Option<Result<u64, Error>>>,
     /// When the snapshots in the object store were last listed.
     listed_at: Instant,
-    /// Whether the object store has lost the newest snapshot, so that another one must replace it.
-    is_newest_lost: bool,
+    /// When the newest snapshot was last verified.
+    verified_at: Option<Instant>,
+    /// The index of the last snapshot that was found missing or damaged.
+    lost_index: Option<u64>,
     retry: RetryTimer,
 }
 
@@ -408,7 +416,8 @@ impl SnapshotPublisher {
             complete_at: None,
             task: JoinSet::new(),
             listed_at: Instant::now(),
-            is_newest_lost: false,
+            verified_at: None,
+            lost_index: None,
             retry: RetryTimer::READY,
         }
     }
@@ -424,7 +433,28 @@ impl SnapshotPublisher {
     /// Returns whether a replica could not catch up from the newest snapshot.
     fn lacks_installable(&self, parts: &CheckpointerParts) -> bool {
         let newest = parts.view.snapshot().map(|snapshot| snapshot.index);
-        self.is_newest_lost || parts.overflowed_at().is_some_and(|last| newest <= Some(last))
+        self.lost_index.is_some_and(|lost| newest == Some(lost))
+            || parts.overflowed_at().is_some_and(|last| newest <= Some(last))
+    }
+
+    /// Starts to verify the newest snapshot if a replica fails to install it. Returns whether it did.
+    fn verify_if_due(&mut self, parts: &CheckpointerParts) -> bool {
+        let Some(newest) = parts.view.snapshot() else { return false };
+        let has_failed = |peer: &PeerStatus| {
+            peer.is_reachable && peer.needed_snapshot == Some(newest.index) && peer.error.is_some()
+        };
+        let is_due = self.lost_index != Some(newest.index)
+            && self.verified_at.is_none_or(|at| at.elapsed() >= VERIFY_INTERVAL)
+            && parts.consensus.peers().iter().any(has_failed);
+        if is_due {
+            self.verified_at = Some(Instant::now());
+            let (period, is_on_hold) = (Arc::clone(&self.period), parts.shipper.is_on_hold());
+            self.spawn(async move {
+                snapshot::verify(&period.ownership.parts.chunks, &newest).await?;
+                snapshot::remove_old(&period.ownership, is_on_hold).await
+            });
+        }
+        is_due
     }
 
     /// Returns whether a key rotation or the deletion of a stream calls for a snapshot now.
@@ -442,7 +472,7 @@ impl SnapshotPublisher {
     }
 
     async fn publish_if_due(&mut self, parts: &CheckpointerParts, limits: CheckpointLimits) {
-        if !self.is_idle() {
+        if !self.is_idle() || self.verify_if_due(parts) {
             return;
         }
         let CheckpointerParts { view, wal, shipper, .. } = parts;
@@ -538,7 +568,7 @@ impl SnapshotPublisher {
         let newest = view.snapshot().map(|newest| newest.index);
         let is_published = newest >= snapshots.candidate();
         self.listed_at = Instant::now();
-        self.is_newest_lost = matches!(published, Err(Error::Missing { .. }));
+        let is_lost = matches!(published, Err(Error::Missing { .. } | Error::Corrupt { .. }));
         match published {
             Ok(oldest) => {
                 self.retry = RetryTimer::READY;
@@ -552,11 +582,12 @@ impl SnapshotPublisher {
                 self.retry.record_failure(Instant::now());
                 snapshots.set_oldest(None);
                 let error = error_chain(&error);
-                if self.is_newest_lost {
+                if is_lost {
+                    self.lost_index = newest;
                     tracing::warn!(
                         error,
-                        "publishing a replacement snapshot; check what else deletes objects in \
-                         the object store"
+                        "publishing a replacement snapshot; check what else deletes or changes \
+                         objects in the object store"
                     );
                 } else if is_published {
                     tracing::warn!(error, "removing old snapshots failed; retrying");

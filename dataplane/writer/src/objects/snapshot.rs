@@ -97,6 +97,12 @@ pub enum Error {
         /// The key of the object.
         key: ObjectKey,
     },
+    /// The newest snapshot has changed in the store. The next one replaces it.
+    #[error("the newest snapshot, {key}, is damaged in the object store")]
+    Corrupt {
+        /// The key of the object.
+        key: ObjectKey,
+    },
     /// The command was not committed. This replica may have lost leadership.
     #[error("commit a command to the log")]
     Log(#[source] AppenderFailure),
@@ -119,6 +125,7 @@ impl Error {
             | Self::Fetch(_)
             | Self::Timeout
             | Self::Missing { .. }
+            | Self::Corrupt { .. }
             | Self::Log(_) => false,
         }
     }
@@ -285,6 +292,30 @@ pub(crate) async fn fetch(
         }
     });
     opening.await.expect("opening a snapshot does not panic")
+}
+
+/// Reads a published snapshot in parts, and checks that it matches its descriptor.
+///
+/// # Errors
+///
+/// Returns [`Error::Missing`] or [`Error::Corrupt`] if it must be replaced.
+pub(super) async fn verify(
+    chunks: &ChunkStore,
+    snapshot: &stored::SnapshotDescriptor,
+) -> Result<(), Error> {
+    let stored::SnapshotDescriptor { epoch, index, term, r, size, .. } = *snapshot;
+    let (key, mut hash) = (chunks.names.snapshot(epoch, index, term, r), Sha256::new());
+    for start in (0..size).step_by(READ_BACK_BYTES_MAX) {
+        let end = size.min(start + READ_BACK_BYTES_MAX as u64);
+        let part = within_timeout(end - start, chunks.store.get(&key, start..end)).await?;
+        match part {
+            Ok(part) if part.total_len == size => hash.update(&part.bytes),
+            Ok(_) => return Err(Error::Corrupt { key }),
+            Err(object_store::Error::NotFound { .. }) => return Err(Error::Missing { key }),
+            Err(error) => return Err(Error::Fetch(error)),
+        }
+    }
+    if hash.finalize().as_slice() == snapshot.sha256 { Ok(()) } else { Err(Error::Corrupt { key }) }
 }
 
 /// Encrypts the image, then decrypts and compares it, on a background thread.

@@ -356,10 +356,15 @@ impl NetSnapshot<TypeConfig> for PeerClient {
             biased;
             closed = cancel => Err(closed.into()),
             response = timeout(limit, call) => {
-                let response = self.report(response.unwrap_or_else(|_| Err(stall_error())));
-                let response = response.map_err(|error| Unreachable::new(&error))?;
-                attempt.succeed();
-                Ok(response)
+                let response = response.unwrap_or_else(|_| Err(stall_error()));
+                match &response {
+                    Ok(_) => attempt.succeed(),
+                    Err(status) if status.code() == Code::FailedPrecondition => {
+                        attempt.fail(describe(status));
+                    }
+                    Err(_) => {}
+                }
+                Ok(self.report(response).map_err(|error| Unreachable::new(&error))?)
             }
         }
     }

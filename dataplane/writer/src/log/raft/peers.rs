@@ -36,6 +36,10 @@ const CLOCK_TOLERANCE_MS: u64 = 1_000;
 /// leader retries more often than that.
 const SNAPSHOT_ATTEMPT_TTL: Duration = Duration::from_secs(15);
 
+/// How long the error of a failed installation is reported. The leader retries more often than that,
+/// so an attempt that outlasts it has got further.
+const INSTALL_ERROR_TTL: Duration = Duration::from_secs(5);
+
 /// How often an outage is logged while it lasts or recurs.
 const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -95,6 +99,9 @@ pub(super) struct PeerRecord {
     /// The index of the snapshot that the peer needs, and when the last attempt failed. There is no
     /// time while an attempt is under way.
     snapshot: Option<(u64, Option<Instant>)>,
+    /// Why the peer last failed to install a snapshot, and when. Unlike `error`, it outlasts the calls
+    /// that succeed between two attempts.
+    install_error: Option<(String, Instant)>,
     encoded_report: Bytes,
     outage: OutageLog,
 }
@@ -139,6 +146,12 @@ impl PeerRecord {
         let (index, failed_at) = self.snapshot?;
         failed_at.is_none_or(|at| at.elapsed() < SNAPSHOT_ATTEMPT_TTL).then_some(index)
     }
+
+    /// Returns why the replica has just failed to install a snapshot, if it has.
+    pub(super) fn install_error(&self) -> Option<String> {
+        let (error, at) = self.install_error.as_ref()?;
+        (at.elapsed() < INSTALL_ERROR_TTL).then(|| error.clone())
+    }
 }
 
 /// Marks a replica as too far behind. Dropping it counts as a failed attempt.
@@ -160,7 +173,14 @@ impl SnapshotAttempt {
     }
 
     pub(super) fn succeed(self) {
-        self.peers.update(self.node_id, |record| (record.snapshot, record.waiting) = (None, None));
+        self.peers.update(self.node_id, |record| {
+            (record.snapshot, record.install_error, record.waiting) = (None, None, None);
+        });
+    }
+
+    pub(super) fn fail(self, error: String) {
+        let failure = Some((error, Instant::now()));
+        self.peers.update(self.node_id, |record| record.install_error = failure);
     }
 }
 

@@ -265,6 +265,7 @@ impl Consensus {
             let is_complete = is_reachable && matched_index.is_some() && matched_index >= last_log;
             let has_waited =
                 |(_, since): (_, Instant)| since.elapsed() >= election_max * STALL_TIMEOUTS;
+            let error = record.install_error().or_else(|| record.error.clone());
             let learner = record.contact.filter(|_| is_reachable && !members.is_voter(node.id));
             let too_small = learner.and_then(|contact| self.too_small(contact.usage.max_bytes));
             PeerStatus {
@@ -282,7 +283,7 @@ impl Consensus {
                 is_caught_up: matched_index.is_some() && matched_index >= caught_up_at,
                 is_too_small: too_small.is_some(),
                 // Heartbeats do not clear the error, and an idle leader sends nothing else.
-                error: too_small.or(record.error.filter(|_| !is_complete)),
+                error: too_small.or(error.filter(|_| !is_complete)),
                 report: record.report,
                 store_checked_at: record.store_checked_at,
                 is_diverged: record.is_diverged,

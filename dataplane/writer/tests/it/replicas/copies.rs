@@ -20,7 +20,7 @@ use crate::store::STORE_DOWN;
 const OTHER_STORE: &str = "fault{kind=\"other_store\"}";
 
 impl Cluster {
-    fn copy_store(&self) -> Arc<MemoryStore> {
+    pub(super) fn copy_store(&self) -> Arc<MemoryStore> {
         let copy = Arc::<MemoryStore>::default();
         for (key, bytes) in self.store().objects() {
             copy.tamper(&key, bytes);

@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_protocol::pb::v1::CheckLeaderRequest;
 use pyramid_runtime::SystemEntropy;
-use pyramid_storage::Keks;
+use pyramid_storage::{Keks, ObjectKey, ObjectStore as _};
 use pyramid_wal::disk::Disk;
 use pyramid_writer::objects::checkpoint::STAGED_PATH;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::objects::{MIB, SMALL_LOG};
+use super::objects::{MIB, RECORD_BYTES, SMALL_LOG};
 use super::{Cluster, SNAPSHOT_TASKS};
 use crate::harness::{append, wait_until};
 use crate::store::{STORE_DOWN, names};
@@ -99,7 +99,7 @@ async fn staged_snapshot_never_contradicts_the_log_after_a_crash() {
 #[tokio::test(start_paused = true)]
 async fn replica_says_what_it_lacks_for_a_snapshot() {
     let mut cluster = with_replica_behind().await;
-    let (key_file, objects) = (cluster.configs[2].kek_file.clone(), cluster.store().objects());
+    let key_file = cluster.configs[2].kek_file.clone();
     let keys = std::fs::read(&key_file).unwrap();
     std::fs::write(&key_file, Keks::generate("other", &SystemEntropy).as_bytes()).unwrap();
     cluster.store().fail_at_random(STORE_DOWN, 1);
@@ -112,12 +112,6 @@ async fn replica_says_what_it_lacks_for_a_snapshot() {
     expect_error(&cluster, "install a snapshot: fetch").await;
 
     cluster.store().clear_faults();
-    let snapshots = || objects.iter().filter(|(key, _)| names().parse_snapshot(key).is_some());
-    snapshots()
-        .for_each(|(key, bytes)| cluster.store().tamper(key, Bytes::from(vec![0; bytes.len()])));
-    expect_error(&cluster, "differs from the snapshot").await;
-
-    snapshots().for_each(|(key, bytes)| cluster.store().tamper(key, bytes.clone()));
     expect_error(&cluster, "add that key to the key file").await;
 
     cluster.machines[2].disk.set_capacity(Some(0));
@@ -136,6 +130,70 @@ async fn replica_says_what_it_lacks_for_a_snapshot() {
 
     cluster.machines[2].disk.set_capacity(None);
     cluster.wait_until_caught_up(2).await;
+}
+
+fn newest_snapshot(cluster: &Cluster) -> (ObjectKey, Bytes) {
+    let mut objects = cluster.store().objects().into_iter();
+    objects.rfind(|(key, _)| names().parse_snapshot(key).is_some()).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_or_damaged_snapshot_is_replaced_at_once() {
+    let damages: [fn(&[u8]) -> Option<Vec<u8>>; 3] =
+        [|_| None, |bytes| Some(vec![0; bytes.len()]), |bytes| Some(bytes[1..].to_vec())];
+    for damage in damages {
+        let mut cluster = with_replica_behind().await;
+        let (key, bytes) = newest_snapshot(&cluster);
+        match damage(&bytes) {
+            Some(damaged) => cluster.store().tamper(&key, Bytes::from(damaged)),
+            None => cluster.store().delete(&key).await.unwrap(),
+        }
+        let started = Instant::now();
+        cluster.start(2).await;
+        cluster.wait_until_caught_up(2).await;
+        assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replacement_snapshot_does_not_wait_for_a_quiet_stream() {
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SMALL_LOG[..2]).await;
+    for _ in 0..16 * MIB / RECORD_BYTES {
+        cluster.append_large(0).await.unwrap();
+    }
+    sleep(Duration::from_secs(10)).await;
+    cluster[0].append("a", &["unsealed"]).await;
+    let (key, bytes) = newest_snapshot(&cluster);
+    cluster.store().tamper(&key, Bytes::from(vec![0; bytes.len()]));
+    cluster.wipe(2).await;
+    assert_eq!(cluster.change(&[2], &[]).await.unwrap(), [1, 2, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_with_a_damaged_copy_forces_no_snapshot() {
+    let mut cluster = with_replica_behind().await;
+    let (key, bytes) = newest_snapshot(&cluster);
+    cluster.machines[2].store = cluster.copy_store();
+    cluster.machines[2].store.tamper(&key, Bytes::from(vec![0; bytes.len()]));
+    cluster.start(2).await;
+    cluster.wait_for_report(0, "differs from the snapshot").await;
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(newest_snapshot(&cluster).0, key);
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_of_an_installation_does_not_flap_during_appends() {
+    let mut cluster = with_replica_behind().await;
+    let other_keys = Keks::generate("other", &SystemEntropy);
+    std::fs::write(&cluster.configs[2].kek_file, other_keys.as_bytes()).unwrap();
+    cluster.start(2).await;
+    cluster.wait_for_report(0, "add that key to the key file").await;
+    for _ in 0..200 {
+        cluster[0].append("a", &["x"]).await;
+        sleep(Duration::from_millis(50)).await;
+        let error = cluster[0].get_info().await.peers.remove(1).error;
+        assert!(error.starts_with("install a snapshot"), "{error:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
