@@ -9,12 +9,13 @@ spec:
       app.kubernetes.io/name: pyramid-writer
   policyTypes: [Egress]
   egress:
-    # Replication.
+    # Replication, and the check that clients can reach each replica.
     - to:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: pyramid-writer
       ports:
+        - {port: 7400, protocol: TCP}
         - {port: 7401, protocol: TCP}
     # DNS may be served by a Pod or on a node address. OpenShift uses 5353.
     - ports:

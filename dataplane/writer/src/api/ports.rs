@@ -1,5 +1,6 @@
 //! The gRPC servers of a replica: the Writer port and the Admin port.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use tonic_health::server::{HealthReporter, health_reporter};
 use crate::api::admin::{AdminService, Bootstrapper};
 use crate::api::limits::LimitedService;
 use crate::api::service::WriterService;
+use crate::log::raft::health_service_name;
 use crate::member::{MemberPhase, permissions};
 use crate::memory::Memory;
 use crate::metrics::{Call, Metrics, Port};
@@ -149,22 +151,25 @@ where
 }
 
 /// Reports the status for `grpc.health.v1.Health` until `shutdown`: `SERVING` while this replica
-/// serves calls as the leader, so that a load balancer can find it.
+/// serves calls as the leader, so that a load balancer can find it. A member also reports it under its
+/// own name, by which the replicas check where its address leads.
 async fn report_health(
     mut phase: watch::Receiver<MemberPhase>,
     mut health: HealthReporter,
     shutdown: CancellationToken,
 ) {
     // The empty name denotes the whole server.
-    let services = ["", WriterServer::<WriterService>::NAME];
+    let mut services = BTreeSet::from(["", WriterServer::<WriterService>::NAME].map(str::to_owned));
     let mut reported = None;
     loop {
         let member = phase.borrow_and_update().member();
+        let is_new =
+            member.as_ref().is_ok_and(|it| services.insert(health_service_name(it.node_id)));
         let is_serving = member.is_ok_and(|it| it.is_read_only || it.check_serving().is_ok());
-        if reported.replace(is_serving) != Some(is_serving) {
+        if reported.replace(is_serving) != Some(is_serving) || is_new {
             let status =
                 if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
-            for service in services {
+            for service in &services {
                 health.set_service_status(service, status).await;
             }
         }
@@ -177,7 +182,7 @@ async fn report_health(
     }
     // A health `Watch` call finishes only when its service is removed, and would otherwise block
     // the server's shutdown.
-    for service in services {
+    for service in &services {
         health.clear_service_status(service).await;
     }
 }

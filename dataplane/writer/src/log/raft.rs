@@ -10,7 +10,7 @@
 //! | [`wire`], [`peers`] | the messages between replicas, and what their headers reveal |
 //! | [`client`], [`window`], [`service`] | the two sides of the transport |
 //! | [`members`], [`reconfigure`] | voters and learners, and the entries that change them |
-//! | [`address`] | the check that keeps a copy of a volume from leading |
+//! | [`address`] | the checks that keep a copy of a volume, or a replica that clients cannot reach, from leading |
 //! | [`budget`] | the WAL budget that all voters can hold |
 //! | [`install`], [`install_step`] | snapshot installation |
 //! | [`status`] | roles, and the state of the peers |
@@ -62,6 +62,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
 use self::client::ClientFactory;
+pub(crate) use self::client::health_service_name;
 use self::install::Installer;
 pub use self::install_step::{InstallRequest, InstallStep};
 pub use self::members::Members;
@@ -234,8 +235,8 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
         drop(thread.spawn(consensus.clone().confirm_address()));
         let installer =
             Installer { requests: installs, wal: wal.clone(), in_progress: Arc::default() };
-        let raft = consensus.raft.clone();
-        let service = RaftService { raft, peers, wal, installer, feature_level_max };
+        let (raft, clients) = (consensus.raft.clone(), consensus.shared.clients.clone());
+        let service = RaftService { raft, peers, clients, wal, installer, feature_level_max };
         drop(thread.spawn(service::serve(service, accept, identity, thread.stopping())));
     }
     Ok(consensus)

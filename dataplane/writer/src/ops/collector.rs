@@ -21,7 +21,7 @@ use crate::ops::health::HealthSampler;
 const SERIES_MAX: usize = 1_000;
 
 /// The label of each kind of fault.
-const FAULT_KINDS: [(&str, FaultKind); 8] = [
+const FAULT_KINDS: [(&str, FaultKind); 9] = [
     ("disk", FaultKind::Disk),
     ("memory", FaultKind::Memory),
     ("replication", FaultKind::Replication),
@@ -30,6 +30,7 @@ const FAULT_KINDS: [(&str, FaultKind); 8] = [
     ("store_unreachable", FaultKind::StoreUnreachable),
     ("upload", FaultKind::Upload),
     ("address", FaultKind::Address),
+    ("writer_address", FaultKind::WriterAddress),
 ];
 
 /// Collects the gauges of a replica.
@@ -144,7 +145,7 @@ fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::R
         "fault",
         None,
         "1 if this replica should not lead, by kind: disk, memory, replication, keys, other_store, \
-         store_unreachable, upload or address",
+         store_unreachable, upload, address or writer_address",
         FAULT_KINDS
             .into_iter()
             .filter_map(|(name, kind)| Some(([("kind", name)], has_fault(kind)?))),

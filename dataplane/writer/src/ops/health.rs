@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::LogId;
-use pyramid_protocol::pb::v1::FaultKind;
+use pyramid_protocol::pb::v1::{FaultKind, ReplicaReport};
 use pyramid_telemetry::health::{
     HEARTBEAT_INTERVAL, Health, HeartbeatCounter, OutageTimer, ProbeResult, StallMonitor,
     check_progress,
@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::log::raft::{Consensus, Severity, severity};
+use crate::log::raft::{Consensus, PeerStatus, Severity, severity};
 use crate::member::MemberPhase;
 
 /// How long a replica stays ready without a leader, so that an election does not move clients.
@@ -113,6 +113,17 @@ fn unfitness(consensus: &Consensus) -> Option<String> {
     }
     if !consensus.members().is_voter(consensus.node_id()) {
         return Some("waiting to become a voter".to_owned());
+    }
+    // This also covers the leader, and a former one that the next leader cannot connect to.
+    let unreachable = |report: &ReplicaReport| {
+        let fault = report.faults.iter().find(|it| it.kind() == FaultKind::WriterAddress);
+        fault.map(|fault| fault.message.clone())
+    };
+    let is_shared = |peer: &PeerStatus| peer.is_reachable && unreachable(&peer.report).is_some();
+    if let Some(message) = unreachable(&consensus.report())
+        && !consensus.peers().iter().any(is_shared)
+    {
+        return Some(message);
     }
     let tolerated = severity(&consensus.leader_report()?.1.faults).max(Severity::CannotShip);
     let mut faults = consensus.report().faults.into_iter();

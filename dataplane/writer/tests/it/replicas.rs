@@ -3,6 +3,7 @@
 //! Use [`Cluster`] with `#[tokio::test(start_paused = true)]`. Replicas are numbered from 0, so
 //! replica `n` has node id `n + 1` until it is replaced.
 
+mod addresses;
 mod budget;
 mod clients;
 mod copies;

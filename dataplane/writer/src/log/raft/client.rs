@@ -35,6 +35,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
 
 use crate::log::raft::members::Members;
 use crate::log::raft::peers::{Peers, SnapshotAttempt};
@@ -62,6 +64,9 @@ const INSTALL_RATE_MIN: u64 = 1 << 20;
 /// How long a ping may take, including the connection.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a call to a Writer address may take, including the connection. It fits in a ping.
+const WRITER_CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The minimum age at which connections to a replica that refuses this one are replaced.
 const RECONNECT_AFTER: Duration = Duration::from_secs(1);
 
@@ -70,6 +75,11 @@ const NO_RESPONSE: &str = "the replica does not respond; it may be paused, overl
 
 type CallError = RPCError<TypeConfig>;
 type AppendResults<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, CallError>>;
+
+/// Returns the name under which only this replica reports its gRPC health on the Writer port.
+pub(crate) fn health_service_name(node_id: u64) -> String {
+    format!("replica-{node_id}")
+}
 
 /// Creates clients, which share one pool of connections.
 #[derive(Clone)]
@@ -89,10 +99,20 @@ impl ClientFactory {
     ///
     /// Returns why that replica does not respond there.
     pub(super) async fn ping(&self, node: &stored::Node) -> Result<(), String> {
+        self.ping_with(node, false).await
+    }
+
+    /// Works like [`Self::ping`]. With `call_back`, it also fails unless that replica reaches this
+    /// one's Writer address.
+    pub(super) async fn ping_with(
+        &self,
+        node: &stored::Node,
+        call_back: bool,
+    ) -> Result<(), String> {
         let target = ReplicaId { node_id: node.id, disk_id: node.disk_id.clone() };
         let call = async {
             let header = Some(self.peers.header(&target));
-            let request = pb::PingRequest { header, process_id: self.peers.process_id };
+            let request = pb::PingRequest { header, process_id: self.peers.process_id, call_back };
             let mut rpc = self.pool.get(node.id, &node.raft_address)?.control;
             let header = rpc.ping(request).await?.into_inner().header.unwrap_or_default();
             self.peers.receive(header, |sender| *sender == target).map(drop)
@@ -102,6 +122,27 @@ impl ClientFactory {
             self.handle_failure(node.id, &status);
             describe(&status)
         })
+    }
+
+    /// Calls a replica at its Writer address on a new connection, as a client would.
+    ///
+    /// # Errors
+    ///
+    /// Returns why that replica does not respond there.
+    pub(super) async fn call_writer_address(&self, node: &stored::Node) -> Result<(), String> {
+        let call = async {
+            let request = HealthCheckRequest { service: health_service_name(node.id) };
+            HealthClient::new(self.pool.open(&node.writer_address)?).check(request).await
+        };
+        match timeout(WRITER_CALL_TIMEOUT, call).await.unwrap_or_else(|_| Err(stall_error())) {
+            Ok(_) => Ok(()),
+            // The load would follow the leadership, so it is no reason to hand over.
+            Err(status) if status.code() == Code::ResourceExhausted => Ok(()),
+            Err(status) if status.code() == Code::NotFound => {
+                Err("it leads to another replica".to_owned())
+            }
+            Err(status) => Err(describe(&status)),
+        }
     }
 
     fn handle_failure(&self, node_id: u64, status: &Status) {
@@ -144,16 +185,19 @@ impl ConnectionPool {
         if let Some(connections) = by_node.get(&key) {
             return Ok(connections.clone());
         }
-        let connect = self.connect.as_ref();
-        let connect = connect.ok_or_else(|| Status::unavailable("--raft-listen is not set"))?;
-        let open = || match net::channel(Arc::clone(connect), address) {
-            Ok(channel) => Ok(RaftClient::new(channel)),
-            Err(error) => Err(Status::invalid_argument(error_chain(&error))),
-        };
+        let open = || self.open(address).map(RaftClient::new);
         let connections =
             PeerConnections { entries: open()?, control: open()?, created_at: Instant::now() };
         by_node.insert(key, connections.clone());
         Ok(connections)
+    }
+
+    /// Returns a new connection, which opens on first use.
+    fn open(&self, address: &str) -> Result<Channel, Status> {
+        let connect = self.connect.as_ref();
+        let connect = connect.ok_or_else(|| Status::unavailable("--raft-listen is not set"))?;
+        net::channel(Arc::clone(connect), address)
+            .map_err(|error| Status::invalid_argument(error_chain(&error)))
     }
 
     /// Makes the next call resolve the address again. A stale DNS record can lead to the wrong

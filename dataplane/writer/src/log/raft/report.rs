@@ -38,6 +38,7 @@ pub(crate) fn severity(faults: &[ReplicaFault]) -> Severity {
         | FaultKind::Memory
         | FaultKind::Replication
         | FaultKind::Address
+        | FaultKind::WriterAddress
         | FaultKind::Unspecified => Severity::CannotAppend,
     });
     each.max().unwrap_or(Severity::Healthy)

@@ -29,6 +29,7 @@ use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::log::raft::client::ClientFactory;
 use crate::log::raft::install::Installer;
 use crate::log::raft::peers::{NO_SPACE, Peers};
 use crate::log::raft::store::RaftNode;
@@ -89,6 +90,7 @@ pub(crate) async fn serve_empty(accept: Arc<dyn Accept>) -> Result<(), tonic::tr
 pub(super) struct RaftService {
     pub(super) raft: RaftNode,
     pub(super) peers: Arc<Peers>,
+    pub(super) clients: ClientFactory,
     pub(super) wal: Wal,
     pub(super) installer: Installer,
     pub(super) feature_level_max: u32,
@@ -191,12 +193,17 @@ impl Raft for RaftService {
         &self,
         request: Request<pb::PingRequest>,
     ) -> Result<Response<pb::PingResponse>, Status> {
-        let pb::PingRequest { header, process_id } = request.into_inner();
+        let pb::PingRequest { header, process_id, call_back } = request.into_inner();
         let is_own = header.as_ref().and_then(|it| it.sender.as_ref()) == Some(&self.peers.own);
         if is_own && process_id != self.peers.process_id {
             return Err(Status::permission_denied("another process with this volume runs there"));
         }
         let sender = self.receive(header)?;
+        if call_back {
+            let node = self.peers.members().nodes.get(&sender.node_id).cloned();
+            let node = node.ok_or_else(|| Status::unavailable("the sender is not a member"))?;
+            Box::pin(self.clients.call_writer_address(&node)).await.map_err(Status::unavailable)?;
+        }
         Ok(Response::new(pb::PingResponse { header: Some(self.peers.header(&sender)) }))
     }
 

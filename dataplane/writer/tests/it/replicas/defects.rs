@@ -20,7 +20,7 @@ use crate::ops::{get, wait_for_metric, wait_for_status};
 use crate::store::STORE_DOWN;
 
 impl Cluster {
-    async fn readiness(&self) -> [bool; 3] {
+    pub(super) async fn readiness(&self) -> [bool; 3] {
         let mut ready = [false; 3];
         for replica in ALL_REPLICAS {
             ready[replica] = get(&self[replica].ops, "/readyz").await.unwrap().0 == 200;
