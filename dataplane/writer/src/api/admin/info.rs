@@ -94,9 +94,11 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
 fn peer_info(peer: PeerStatus, own: &pb::ReplicaReport) -> pb::PeerInfo {
     let report = &peer.report;
     let different = report.settings.iter().filter(|setting| !own.settings.contains(setting));
+    // A long installation is progress, although the peer stores no entries during it.
+    let is_stalled = peer.is_stalled && peer.needed_snapshot.is_none();
     let problem = peer
         .problem()
-        .filter(|_| peer.is_stalled || (peer.is_reachable && report.fenced))
+        .filter(|_| is_stalled || (peer.is_reachable && report.fenced))
         .map(|text| format!("it {text}"));
     pb::PeerInfo {
         node_id: peer.node_id,

@@ -403,10 +403,7 @@ impl NetSnapshot<TypeConfig> for PeerClient {
                 let response = response.unwrap_or_else(|_| Err(stall_error()));
                 match &response {
                     Ok(_) => attempt.succeed(),
-                    Err(status) if status.code() == Code::FailedPrecondition => {
-                        attempt.fail(describe(status));
-                    }
-                    Err(_) => {}
+                    Err(status) => attempt.fail(describe(status)),
                 }
                 Ok(self.report(response).map_err(|error| Unreachable::new(&error))?)
             }

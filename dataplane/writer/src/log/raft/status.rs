@@ -265,7 +265,8 @@ impl Consensus {
             let is_complete = is_reachable && matched_index.is_some() && matched_index >= last_log;
             let has_waited =
                 |(_, since): (_, Instant)| since.elapsed() >= election_max * STALL_TIMEOUTS;
-            let error = record.install_error().or_else(|| record.error.clone());
+            let is_installing = is_reachable && record.needed_snapshot().is_some();
+            let error = if is_installing { record.install_error() } else { record.error.clone() };
             let learner = record.contact.filter(|_| is_reachable && !members.is_voter(node.id));
             let too_small = learner.and_then(|contact| self.too_small(contact.usage.max_bytes));
             PeerStatus {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_protocol::pb::v1::CheckLeaderRequest;
 use pyramid_runtime::SystemEntropy;
+use pyramid_storage::object_store::{Fault, StoreOperation};
 use pyramid_storage::{Keks, ObjectKey, ObjectStore as _};
 use pyramid_wal::disk::Disk;
 use pyramid_writer::objects::checkpoint::STAGED_PATH;
@@ -139,7 +140,8 @@ fn newest_snapshot(cluster: &Cluster) -> (ObjectKey, Bytes) {
 
 #[tokio::test(start_paused = true)]
 async fn missing_or_damaged_snapshot_is_replaced_at_once() {
-    let damages: [fn(&[u8]) -> Option<Vec<u8>>; 3] =
+    type Damage = fn(&[u8]) -> Option<Vec<u8>>;
+    let damages: [Damage; 3] =
         [|_| None, |bytes| Some(vec![0; bytes.len()]), |bytes| Some(bytes[1..].to_vec())];
     for damage in damages {
         let mut cluster = with_replica_behind().await;
@@ -194,6 +196,20 @@ async fn error_of_an_installation_does_not_flap_during_appends() {
         let error = cluster[0].get_info().await.peers.remove(1).error;
         assert!(error.starts_with("install a snapshot"), "{error:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_installation_is_not_reported_as_an_error() {
+    let mut cluster = with_replica_behind().await;
+    let slow = cluster.copy_store();
+    for _ in 0..20 {
+        slow.fail_next(StoreOperation::Get, Fault::Delay(Duration::from_secs(20)));
+    }
+    cluster.machines[2].store = slow;
+    cluster.start(2).await;
+    sleep(Duration::from_secs(8)).await;
+    let peer = cluster[0].get_info().await.peers.remove(1);
+    assert_eq!((peer.too_far_behind, peer.error.as_str()), (true, ""));
 }
 
 #[tokio::test(start_paused = true)]
