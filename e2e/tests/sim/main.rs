@@ -21,8 +21,8 @@ use pyramid_e2e::process::log_line;
 use pyramid_telemetry::logs::{self, LogFormat};
 
 use self::simulation::{
-    Fault, RunReport, Scenario, churn, cold_stream, handovers, idle_hour, simulate, simulate_with,
-    stalls,
+    Fault, IncidentCounts, RunReport, Scenario, churn, cold_stream, handovers, idle_hour, simulate,
+    simulate_with, stalls,
 };
 
 /// The default number of seeds with a single replica.
@@ -62,6 +62,9 @@ struct RunTotals {
     protected_chunks: usize,
     disasters: usize,
     copies: [usize; 2],
+    incidents: IncidentCounts,
+    compared_offsets: u64,
+    recovery_point_max: Duration,
     simulated: Duration,
     faults: BTreeMap<Fault, u64>,
     scenarios: BTreeMap<Scenario, u64>,
@@ -87,6 +90,9 @@ impl RunTotals {
         self.protected_chunks += run.protected_chunks;
         self.disasters += run.disasters;
         self.copies = [0, 1].map(|kind| self.copies[kind] + run.copies[kind]);
+        self.incidents += run.incidents;
+        self.compared_offsets += run.compared_offsets;
+        self.recovery_point_max = self.recovery_point_max.max(run.recovery_point);
         self.simulated += run.trace.time();
         for (fault, count) in &run.faults {
             *self.faults.entry(*fault).or_default() += count;
@@ -157,6 +163,10 @@ fn assert_coverage(total: &RunTotals, faults: &[Fault]) {
     assert!(total.reader_stalls >= minimum / 2, "too quiet: {total:?}");
     assert!(total.freed_files > 0, "too quiet: {total:?}");
     assert!(total.snapshots >= minimum, "too quiet: {total:?}");
+    assert!(total.compared_offsets >= total.acknowledged, "too quiet: {total:?}");
+    // Appends wait for the archive interval of 2 s, so a lower value means that none was tracked.
+    assert!(total.recovery_point_max >= Duration::from_secs(1), "too quiet: {total:?}");
+    assert!(total.incidents.refused_volumes > 0, "too quiet: {total:?}");
 }
 
 #[test]
@@ -193,6 +203,12 @@ fn every_seed_upholds_all_guarantees_with_replicas() {
         );
         assert!(total.faults.len() >= Fault::REPLICATED.len() * 3 / 4, "too quiet: {total:?}");
         assert!(total.installs as u64 >= total.runs / 4, "too quiet: {total:?}");
+        let runs_of = |scenario: Scenario| total.scenarios.get(&scenario).copied().unwrap_or(0);
+        assert!(Scenario::REPLICATED.into_iter().all(|it| runs_of(it) > 0), "too quiet: {total:?}");
+        let IncidentCounts { short_pauses, small_log_purges, called_drills, .. } = total.incidents;
+        assert!(short_pauses >= 2 * runs_of(Scenario::ShortPauses), "too quiet: {total:?}");
+        assert_eq!(small_log_purges, runs_of(Scenario::SmallBudget), "too quiet: {total:?}");
+        assert_eq!(called_drills, runs_of(Scenario::RestoreDrill), "too quiet: {total:?}");
     }
 }
 

@@ -8,7 +8,8 @@
 //! The seed also selects the faults and their timing (`plan`). Safety must hold during the faults,
 //! and all work must finish in time once they are healed (`sim_env`). The
 //! [`check`](pyramid_e2e::check) of the history gives the verdict. Each run also has one
-//! [`Scenario`], such as a copied volume.
+//! [`Scenario`], such as a copied volume. In every run, no offset may have two `contents` in one
+//! epoch, and the `recovery_point` must stay below a bound.
 //!
 //! The Writer has one, three or five replicas (`replicas`), each on its own `machine`. With
 //! several, the `observer` checks Raft's invariants, and `scripted` runs sequences of faults that
@@ -20,6 +21,7 @@
 mod admin;
 mod application;
 mod churn;
+mod contents;
 mod handovers;
 mod idle;
 mod leaks;
@@ -31,6 +33,7 @@ mod observer;
 mod plan;
 mod pusher;
 mod reconciler;
+mod recovery_point;
 mod replicas;
 mod retention;
 mod scripted;
@@ -56,6 +59,7 @@ use tokio::runtime::{Builder, RngSeed};
 pub(crate) use self::churn::ChurnStats;
 use self::handovers::HandoverReport;
 pub(crate) use self::plan::{Fault, Scenario};
+pub(crate) use self::sim_env::IncidentCounts;
 use self::sim_env::SimEnv;
 use self::stalls::StallReport;
 
@@ -142,6 +146,11 @@ pub(crate) struct RunReport {
     pub(crate) disasters: usize,
     /// How many incomplete copies of the bucket were recovered without a loss, and with one.
     pub(crate) copies: [usize; 2],
+    pub(crate) incidents: IncidentCounts,
+    /// How often the content of an offset was compared with an earlier observation.
+    pub(crate) compared_offsets: u64,
+    /// The highest recovery point while appends were committed and the store worked.
+    pub(crate) recovery_point: Duration,
     pub(crate) trace: RunTrace,
 }
 
@@ -160,6 +169,7 @@ pub(crate) fn simulate_with(
     run_simulated(seed, async {
         let mut env = SimEnv::new(seed, replicas, scenario)?;
         let report = env.run().await?;
+        let compared_offsets = env.check_contents()?;
         let report = report.verdict().map_err(|report| anyhow!("\n{report}"))?;
         let (faults, takeovers) = (env.faults().clone(), env.takeovers());
         Ok(RunReport {
@@ -173,6 +183,9 @@ pub(crate) fn simulate_with(
             protected_chunks: env.leaked.protected_chunks,
             disasters: env.disasters.count(),
             copies: env.disasters.copies,
+            incidents: env.incidents,
+            compared_offsets,
+            recovery_point: env.recovery_point.highest,
             trace: env.trace(),
         })
     })

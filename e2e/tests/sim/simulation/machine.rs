@@ -105,6 +105,7 @@ pub(super) struct SimMachine {
     defect: watch::Sender<Option<Fault>>,
     /// Checks the invariants between replicas. A single replica has none.
     observer: Option<InvariantChecker>,
+    has_raft_port: bool,
     /// The tasks that watch the current process.
     watchers: JoinSet<()>,
     /// The start and end time of each process.
@@ -150,6 +151,7 @@ impl SimMachine {
             is_frozen: watch::Sender::default(),
             defect: watch::Sender::default(),
             observer: None,
+            has_raft_port: false,
             watchers: JoinSet::new(),
             runs: Vec::new(),
             operations: Vec::new(),
@@ -173,11 +175,28 @@ impl SimMachine {
         Ok(Self { store: Arc::clone(&self.store), ..peer })
     }
 
+    /// Creates a machine on the same network with the same keys, but with another object store. It
+    /// responds to Raft calls, and is not observed.
+    pub(super) fn stranger(
+        &mut self,
+        index: usize,
+        store: Arc<MemoryStore>,
+    ) -> anyhow::Result<Self> {
+        Ok(Self { store, has_raft_port: true, ..self.peer(index)? })
+    }
+
+    /// Sets the WAL budget of the next start.
+    pub(super) fn set_wal_budget(&mut self, bytes: u64) {
+        self.config.wal_bytes_max = Some(bytes);
+        self.wal = replica::wal_config(&self.config, &self.disk);
+    }
+
     /// Configures this machine as one of several replicas, with a Raft port and the production
     /// timers.
     pub(super) fn enable_replication(&mut self, observer: &InvariantChecker) {
         self.config.timing = RaftTiming::new(ELECTION_TIMEOUT);
         self.observer = Some(observer.clone());
+        self.has_raft_port = true;
     }
 
     /// Reads `store` for a recovery with this machine's key file.
@@ -245,7 +264,7 @@ impl SimMachine {
         let phase = watch::Sender::default();
         self.phase = phase.subscribe();
         let (host, addresses) = (self.host(), ReplicaAddresses::for_replica(self.index));
-        let raft = self.observer.is_some().then(|| RaftPort {
+        let raft = self.has_raft_port.then(|| RaftPort {
             accept: self.network.listen(host, &addresses.raft).into(),
             connect: self.network.connector(host),
             identity: None,
@@ -368,6 +387,11 @@ impl SimMachine {
     /// Requests a graceful shutdown, like SIGTERM.
     pub(super) fn stop(&self) {
         self.shutdown.cancel();
+    }
+
+    /// Returns when the latest process was started.
+    pub(super) fn started_at(&self) -> Option<Instant> {
+        self.runs.last().map(|(started, _)| *started)
     }
 
     /// Returns how long Writers have been running since `since`, by the monotonic clock.

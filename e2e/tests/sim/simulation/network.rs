@@ -159,6 +159,11 @@ impl SimNetwork {
         self.0.lock().close(|open| open.ends[1] == host && open.address == address);
     }
 
+    /// Returns whether a connection has reached `host` through `address`.
+    pub(super) fn is_connected(&self, address: &str, host: Host) -> bool {
+        self.0.lock().open.iter().any(|open| open.ends[1] == host && open.address == address)
+    }
+
     /// Drops the packets in one direction, until [`SimNetwork::heal`].
     pub(super) fn block(&self, from: Host, to: Host) {
         self.0.lock().links.send_if_modified(|links| links.blocked.insert([from, to]));

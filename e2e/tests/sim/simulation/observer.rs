@@ -47,6 +47,8 @@ struct InvariantState {
     committed: BTreeMap<u64, (LogEntry, State)>,
     /// The state after the last of them, or after the last recovery.
     newest: Option<State>,
+    /// Whether the processes that start now have another log than the recorded one.
+    is_suspended: bool,
 }
 
 impl InvariantChecker {
@@ -60,6 +62,7 @@ impl InvariantChecker {
             leaders,
             committed,
             newest,
+            is_suspended: false,
         })))
     }
 
@@ -73,6 +76,12 @@ impl InvariantChecker {
         self.0.lock().get(index).map(|(_, state)| state.clone())
     }
 
+    /// Ignores the processes that start before the next recovery, because their volumes were rolled
+    /// back. They reuse terms and log indexes.
+    pub(super) fn suspend(&self) {
+        self.0.lock().is_suspended = true;
+    }
+
     /// Continues with the log that a recovery has started with this state.
     pub(super) fn continue_from(&self, state: State) {
         let mut observations = self.0.lock();
@@ -82,6 +91,7 @@ impl InvariantChecker {
         observations.newest = Some(state);
         observations.leaders.clear();
         observations.nodes.clear();
+        observations.is_suspended = false;
     }
 
     /// Returns how often another replica has become the leader.
@@ -98,6 +108,9 @@ impl InvariantChecker {
 
     /// Checks one process of the replica with this index, until the task is dropped.
     pub(super) async fn follow(self, index: usize, mut phase: watch::Receiver<MemberPhase>) {
+        if self.0.lock().is_suspended {
+            return;
+        }
         let member = loop {
             if let Some(member) = serving_member(&phase) {
                 break member;

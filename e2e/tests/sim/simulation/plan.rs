@@ -11,6 +11,13 @@ use rand::rngs::StdRng;
 
 use super::pusher::PODS_MAX;
 
+/// The smallest WAL budget of a replica, in segments.
+pub(super) const BUDGET_SEGMENTS_MIN: u64 = 16;
+
+/// The WAL budget of most replicas of a replicated Writer, in segments. The log must hold the
+/// records of a long outage of the object store.
+const BUDGET_SEGMENTS_REPLICATED: u64 = 256;
+
 /// A fault that the simulation injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
@@ -163,26 +170,43 @@ pub(crate) enum Scenario {
     DefectiveMinority,
     /// A recovery fences the replicas, which then restart without the object store.
     Fenced,
+    /// All volumes are rolled back to a backup. The Writer must refuse them, and is then recovered.
+    RolledBack,
+    /// Replicas pause for a moment every few seconds, also after a restart of all of them.
+    ShortPauses,
+    /// The replicas have different WAL budgets, and the majority comes to need the smallest one.
+    SmallBudget,
+    /// A Writer that was recovered from a copy of the bucket runs at the address of a member.
+    RestoreDrill,
 }
 
 impl Scenario {
     /// The scenarios that a seed may draw for a single replica.
-    pub(crate) const SINGLE_REPLICA: [Self; 5] = [
+    pub(crate) const SINGLE_REPLICA: [Self; 6] = [
         Self::MaxAge,
         Self::CopiedVolume,
         Self::LostKeyObjects,
         Self::SlowApplication,
         Self::PoisonRecord,
+        Self::RolledBack,
+    ];
+
+    /// The scenarios for several replicas. Consecutive seeds take turns, so that a few runs have all
+    /// of them. The length is odd, so that each one meets both three and five replicas.
+    pub(crate) const REPLICATED: [Self; 9] = [
+        Self::ShortPauses,
+        Self::DefectiveMinority,
+        Self::MaxAge,
+        Self::RolledBack,
+        Self::LostKeyObjects,
+        Self::Fenced,
+        Self::DefectiveMinority,
+        Self::SmallBudget,
+        Self::RestoreDrill,
     ];
 
     fn random(rng: &mut StdRng) -> Self {
-        match rng.random_range(0..5) {
-            0 => Self::MaxAge,
-            1 => Self::CopiedVolume,
-            2 => Self::LostKeyObjects,
-            3 => Self::SlowApplication,
-            _ => Self::PoisonRecord,
-        }
+        Self::SINGLE_REPLICA[rng.random_range(0..Self::SINGLE_REPLICA.len())]
     }
 }
 
@@ -223,21 +247,14 @@ pub(super) struct SimPlan {
 
 impl SimPlan {
     /// Generates a random plan for a Writer with this many replicas.
-    pub(super) fn random_with_replicas(replicas: usize, rng: &mut StdRng) -> Self {
+    pub(super) fn random_with_replicas(seed: u64, replicas: usize, rng: &mut StdRng) -> Self {
         let single = Self::random(rng);
         if replicas == 1 {
             return single;
         }
-        let scenario = match single.scenario {
-            Scenario::MaxAge | Scenario::LostKeyObjects => single.scenario,
-            Scenario::CopiedVolume => Scenario::Fenced,
-            Scenario::SlowApplication
-            | Scenario::PoisonRecord
-            | Scenario::LostVolume
-            | Scenario::Rotations
-            | Scenario::DefectiveMinority
-            | Scenario::Fenced => Scenario::DefectiveMinority,
-        };
+        let turn = seed % Scenario::REPLICATED.len() as u64;
+        let scenario = Scenario::REPLICATED[usize::try_from(turn).unwrap()];
+        let wal_bytes = BUDGET_SEGMENTS_REPLICATED * single.sizes.segment_bytes;
         let mut faults: Vec<_> = Fault::REPLICATED.into_iter().filter(|_| rng.random()).collect();
         if faults.contains(&Fault::Resize) {
             faults.retain(|fault| !Fault::MISCONFIGURATIONS.contains(fault));
@@ -251,8 +268,7 @@ impl SimPlan {
             steps: single.steps + 4,
             // Every replica writes every entry, so a run uses fewer entries to stay fast.
             records_per_step: single.records_per_step / 4,
-            // The log must hold the records of a long outage of the object store.
-            sizes: WriterSizes { wal_bytes: 256 * single.sizes.segment_bytes, ..single.sizes },
+            sizes: WriterSizes { wal_bytes, ..single.sizes },
             scenario,
             ..single
         }
@@ -271,6 +287,14 @@ impl SimPlan {
             self.faults =
                 vec![Fault::KekRotation, Fault::KillWriter, Fault::PowerCut, Fault::StoreFailure];
             self.faults.extend((self.replicas > 1).then_some(Fault::Transfer));
+        } else if scenario == Scenario::SmallBudget {
+            // Only the budget causes checkpoints, and seals the records of quiet streams.
+            self.sizes.segment_bytes = 64 << 10;
+            self.sizes.wal_bytes = BUDGET_SEGMENTS_REPLICATED * self.sizes.segment_bytes;
+            self.sizes.checkpoint_bytes = self.sizes.wal_bytes;
+            self.sizes.chunk_age = Duration::from_secs(600);
+            // An upload that hangs for five minutes would rightly fill so small a log.
+            self.faults.retain(|fault| *fault != Fault::StoreFailure);
         }
     }
 

@@ -3,6 +3,7 @@
 
 mod defects;
 mod disasters;
+mod incidents;
 mod keys;
 mod members;
 mod pods;
@@ -33,17 +34,19 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::disasters::Disasters;
+pub(crate) use self::incidents::IncidentCounts;
 use self::pods::PodFaults;
 use super::admin::{self, LEDGER, ORDERS, STREAMS};
 use super::application::{ApplicationDefect, SimApplication};
 use super::leaks::LeakedKeys;
 use super::machine::{CrashKind, SimMachine};
 use super::network::{Host, SimNetwork};
-use super::plan::{Fault, Scenario, SimPlan};
+use super::plan::{BUDGET_SEGMENTS_MIN, Fault, Scenario, SimPlan};
 use super::pusher::{self, SimPusher, fetcher, local_address};
+use super::recovery_point::RecoveryPointChecker;
 use super::replicas::SimReplicaSet;
 use super::retention::RetentionTracker;
-use super::{RunTrace, objects};
+use super::{RunTrace, contents, objects};
 
 /// The time limit for the bootstrap, including Writer crashes during it.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -143,6 +146,8 @@ pub(super) struct SimEnv {
     chunks: BTreeMap<ObjectKey, Bytes>,
     pub(super) disasters: Disasters,
     pub(super) pod_faults: PodFaults,
+    pub(super) incidents: IncidentCounts,
+    pub(super) recovery_point: RecoveryPointChecker,
 }
 
 impl SimEnv {
@@ -152,7 +157,7 @@ impl SimEnv {
         scenario: Option<Scenario>,
     ) -> anyhow::Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut plan = SimPlan::random_with_replicas(replicas, &mut rng);
+        let mut plan = SimPlan::random_with_replicas(seed, replicas, &mut rng);
         plan.set_scenario(scenario.unwrap_or(plan.scenario));
         tracing::info!(?plan, "run starts");
         let network = SimNetwork::new(rng.random(), plan.latency_max);
@@ -160,7 +165,10 @@ impl SimEnv {
         let mut machine = SimMachine::new(&plan.sizes, &network, rng.random())?;
         if matches!(
             plan.scenario,
-            Scenario::CopiedVolume | Scenario::LostKeyObjects | Scenario::LostVolume
+            Scenario::CopiedVolume
+                | Scenario::LostKeyObjects
+                | Scenario::LostVolume
+                | Scenario::RolledBack
         ) {
             machine = machine.with_small_orphan_age();
         }
@@ -169,7 +177,7 @@ impl SimEnv {
             machine = machine.with_short_waits().with_small_orphan_age();
         }
         let mut writer = SimReplicaSet::new(machine, replicas, &network)?;
-        if plan.scenario == Scenario::LostVolume {
+        if matches!(plan.scenario, Scenario::LostVolume | Scenario::RolledBack) {
             writer = writer.observed();
         }
         let pusher =
@@ -203,6 +211,8 @@ impl SimEnv {
             chunks: BTreeMap::new(),
             disasters: Disasters::default(),
             pod_faults: PodFaults::new(seed),
+            incidents: IncidentCounts::default(),
+            recovery_point: RecoveryPointChecker::new(),
         })
     }
 
@@ -334,6 +344,10 @@ impl SimEnv {
                     self.start_reconciler();
                     continue;
                 }
+                () = sleep_until(self.recovery_point.next_sample_at()) => {
+                    self.recovery_point.sample(&self.writer)?;
+                    continue;
+                }
                 () = sleep_until(next.unwrap_or(end)) => None,
             };
             if let Some((index, ended)) = ended {
@@ -379,7 +393,8 @@ impl SimEnv {
         self.scheduled.push((at, next));
     }
 
-    /// Handles the exit of a replica, which may stop on its own only when its disk fails.
+    /// Handles the exit of a replica, which may stop on its own only when its disk fails or was
+    /// rolled back.
     fn handle_writer_exit(
         &mut self,
         index: usize,
@@ -389,6 +404,11 @@ impl SimEnv {
             self.crash_writer(index, CrashKind::Kill);
             return Ok(());
         };
+        if self.disasters.is_rolled_back && matches!(error, replica::Error::Ownership(_)) {
+            self.incidents.refused_volumes += 1;
+            self.crash_writer(index, CrashKind::Kill);
+            return Ok(());
+        }
         let disk = &self.writer[index].disk;
         let is_due_to_disk = disk.crashed() || disk.failures_hit() > 0;
         // The disk never corrupts data, so a damaged log means a bug in writing or reading it.
@@ -448,6 +468,11 @@ impl SimEnv {
         }
         ensure!(missing.is_empty(), "referenced objects are missing: {missing:?}");
         Ok(())
+    }
+
+    /// Checks that no offset has had two contents in one epoch. Returns the number of comparisons.
+    pub(super) fn check_contents(&self) -> anyhow::Result<u64> {
+        contents::check(&self.recorder.lines(), &self.disasters.epochs)
     }
 
     /// Checks that only one pod at a time pushes a stream of an Exclusive subscription. With
@@ -686,7 +711,15 @@ impl SimEnv {
                 let (visits, network) = (self.retention.clone(), self.network.clone());
                 self.appenders.spawn(visits.append(network, self.load.stop.clone()));
             }
+            Scenario::SmallBudget => {
+                let index = self.pick_replica();
+                let segments = self.rng.random_range(BUDGET_SEGMENTS_MIN..=4 * BUDGET_SEGMENTS_MIN);
+                self.writer[index].set_wal_budget(segments * self.plan.sizes.segment_bytes);
+            }
             Scenario::CopiedVolume
+            | Scenario::RolledBack
+            | Scenario::ShortPauses
+            | Scenario::RestoreDrill
             | Scenario::LostVolume
             | Scenario::Rotations
             | Scenario::DefectiveMinority
@@ -710,6 +743,10 @@ impl SimEnv {
             Scenario::CopiedVolume
             | Scenario::SlowApplication
             | Scenario::PoisonRecord
+            | Scenario::RolledBack
+            | Scenario::ShortPauses
+            | Scenario::SmallBudget
+            | Scenario::RestoreDrill
             | Scenario::LostVolume
             | Scenario::Rotations
             | Scenario::DefectiveMinority
@@ -726,6 +763,10 @@ impl SimEnv {
                 self.run_until(SHIPPING_TIMEOUT, "expired records are trimmed", expired).await
             }
             Scenario::DefectiveMinority => self.outlast_defect().await,
+            Scenario::RolledBack => Box::pin(self.roll_back_volumes()).await,
+            Scenario::ShortPauses => self.outlast_short_pauses().await,
+            Scenario::SmallBudget => Box::pin(self.outlast_small_budget()).await,
+            Scenario::RestoreDrill => Box::pin(self.outlast_restore_drill()).await,
             // `Fenced` ends the Writer, so it follows the final checks. `LostKeyObjects` is one of them.
             Scenario::Fenced
             | Scenario::LostKeyObjects

@@ -19,7 +19,7 @@ use crate::simulation::plan::Fault;
 const DEFECT_DURATION_MAX: Duration = Duration::from_secs(12);
 
 /// The longest time without an acknowledgement while a majority is healthy.
-const PAUSE_MAX: Duration = Duration::from_secs(12);
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(12);
 
 /// How long a lasting defect is observed.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(20);

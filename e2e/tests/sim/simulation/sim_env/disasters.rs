@@ -3,6 +3,8 @@
 //! The observer has the State after every entry, so each recovery is compared with the State at its
 //! index. Before it, copies of the bucket that lag, lack objects or have received them out of order
 //! must either yield such a State too, or report what they lack.
+//!
+//! Volumes that were rolled back to a backup are as good as lost, and have the same remedy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +14,8 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use pyramid_e2e::check::AllowedLoss;
 use pyramid_e2e::history::HistoryLine;
-use pyramid_storage::object_store::FaultRates;
+use pyramid_e2e::load::{Appender, AppenderKind, TargetService};
+use pyramid_storage::object_store::{Fault as StoreFault, FaultRates, StoreOperation};
 use pyramid_storage::verify::{self, FindingKind};
 use pyramid_storage::{MemoryStore, ObjectKey};
 use pyramid_wal::disk::sim::SimDisk;
@@ -21,9 +24,11 @@ use pyramid_writer::recover::{Error, Loss, Options, Recovery, RecoveryReport};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-use super::{ScheduledAction, SimEnv};
-use crate::simulation::admin::{CLUSTER_ID, STREAMS};
+use super::{REFUSAL_TIMEOUT, ScheduledAction, SimEnv};
+use crate::simulation::admin::{CLUSTER_ID, ORDERS, POLL_INTERVAL, STREAMS};
+use crate::simulation::contents::EpochStarts;
 use crate::simulation::machine::CrashKind;
 use crate::simulation::objects;
 use crate::simulation::plan::Fault;
@@ -41,7 +46,19 @@ const DELIVERY_TIME: Duration = Duration::from_secs(10);
 const HALT_OBSERVATION_PERIOD: Duration = Duration::from_secs(3);
 
 /// The time limit for a recovery, which first waits for a response from the lost Writer.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The minimum age of a backup, which ensures that the bucket has entries that it lacks.
+const BACKUP_AGE_MIN: Duration = Duration::from_secs(1);
+
+/// The duration of the first listings after a rollback, and their number. If they took no time, a
+/// leader that serves before it has compared its volume with the bucket would go unnoticed.
+const SLOW_LISTING_TIME: Duration = Duration::from_millis(800);
+const SLOW_LISTINGS: usize = 50;
+
+/// How long replicas that were rolled back are restarted after the first refusal. It exceeds the
+/// time for which a leader waits for the store before it serves.
+const RESTART_PERIOD: Duration = Duration::from_secs(8);
 
 /// The simulation checks the losses itself.
 const OPTIONS: Options = Options {
@@ -57,6 +74,9 @@ const OPTIONS: Options = Options {
 pub(in crate::simulation) struct Disasters {
     /// The records that each recovery was allowed to lose.
     losses: Vec<AllowedLoss>,
+    pub(super) epochs: EpochStarts,
+    /// Whether the replicas are running on volumes that were rolled back.
+    pub(super) is_rolled_back: bool,
     /// The contents of the bucket after each fault.
     earlier: Vec<Vec<(ObjectKey, Bytes)>>,
     /// The number of copies that were recovered without a loss, and of those that reported one.
@@ -98,6 +118,61 @@ impl SimEnv {
         for _ in 0..COPIES {
             self.check_copy().await.context("a copy of the bucket")?;
         }
+        Box::pin(self.resume_from_bucket()).await
+    }
+
+    /// Rolls all volumes back to a backup from the term of the current leader, so that only the
+    /// archive shows the rollback. Then follows the documented remedy.
+    pub(super) async fn roll_back_volumes(&mut self) -> anyhow::Result<()> {
+        self.archive_next_entry().await?;
+        let backups: Vec<_> = self.writer.iter().map(|machine| machine.disk.copy(1)).collect();
+        self.advance_under_load(BACKUP_AGE_MIN).await?;
+        self.archive_next_entry().await?;
+        self.destroy()?;
+        self.writer.observer.as_ref().context("no observer")?.suspend();
+        for _ in 0..SLOW_LISTINGS {
+            self.writer.store.fail_next(StoreOperation::List, StoreFault::Delay(SLOW_LISTING_TIME));
+        }
+        for (machine, backup) in self.writer.iter_mut().zip(backups) {
+            machine.disk = backup;
+            machine.start();
+        }
+        self.disasters.is_rolled_back = true;
+        self.expect_no_service().await.context("on the restored volumes")?;
+        self.disasters.is_rolled_back = false;
+        self.destroy()?;
+        Box::pin(self.resume_from_bucket()).await?;
+        self.archive_next_entry().await?;
+        if self.plan.replicas > 1 { self.converge().await } else { Ok(()) }
+    }
+
+    /// Checks that replicas on restored volumes exit, and acknowledge nothing before or after their
+    /// restart. Each has its own appender, so that even a moment of service is noticed.
+    async fn expect_no_service(&mut self) -> anyhow::Result<()> {
+        let acknowledged = *self.load.acknowledged.borrow();
+        for address in self.writer.addresses() {
+            let (name, seed) = (format!("restored-{address}"), self.rng.random());
+            let endpoint = self.endpoint(TargetService::Writer, vec![address]);
+            let kind = AppenderKind::Plain;
+            let appender = Appender::new(&name, ORDERS, endpoint, kind, &self.load, seed);
+            self.appenders.spawn(appender.run());
+        }
+        let source = self.source(ORDERS);
+        self.readers.spawn(source.follow());
+        self.load.record_permits.add_permits(self.plan.records_per_step);
+        let end = Instant::now() + REFUSAL_TIMEOUT;
+        while self.incidents.refused_volumes == 0 && Instant::now() < end {
+            self.advance_under_load(POLL_INTERVAL).await?;
+        }
+        self.advance_under_load(RESTART_PERIOD).await?;
+        self.check_contents()?;
+        ensure!(*self.load.acknowledged.borrow() == acknowledged, "an append was acknowledged");
+        ensure!(self.incidents.refused_volumes > 0, "no replica exited{}", self.writer.describe());
+        Ok(())
+    }
+
+    /// Recovers the Writer after [`Self::destroy`], and starts its replicas and new clients.
+    async fn resume_from_bucket(&mut self) -> anyhow::Result<()> {
         let report = self.recover().await.context("a recovery")?;
         let ends = report.streams.iter().map(|it| (it.name.clone(), it.next_offset.get()));
         let mut loss = AllowedLoss { truncation_offsets: ends.collect(), lines: 0 };
@@ -106,6 +181,8 @@ impl SimEnv {
         self.roll_back_application(&loss).await?;
         loss.lines = self.recorder.lines().len();
         tracing::info!(?loss, "the Writer is recovered");
+        let epoch = self.writer.committed_state()?.context("no log")?.epoch();
+        self.disasters.epochs.insert(loss.lines, epoch);
         self.disasters.losses.push(loss);
         self.start_appenders();
         self.start_readers();
@@ -131,6 +208,7 @@ impl SimEnv {
             }
         }
         self.scheduled.clear();
+        self.recovery_point.reset();
         self.network.stall(Duration::ZERO);
         self.writer.store.clear_faults();
         for machine in self.writer.iter_mut() {
