@@ -42,6 +42,9 @@ tests_for() {
         AppliesRuleBelowLevel) echo control::new_rule_applies ;;
         PurgesBeforeArchive) echo archive::snapshot_waits ;;
         IgnoresUnreadablePage | DeletesSourcesEarly) echo object_store_has_exactly ;;
+        ServesBeforeComparing | RestartsChallengeTimer)
+            echo every_seed_upholds_all_guarantees_with_replicas
+            ;;
         *)
             echo "no test is listed for the bug $1" >&2
             return 1

@@ -72,6 +72,10 @@ pub enum Canary {
     IgnoresUnreadablePage = 27,
     /// The sources of a merged chunk are deleted while a snapshot still refers to them.
     DeletesSourcesEarly = 28,
+    /// A restarted replica serves before it has compared its log with the objects.
+    ServesBeforeComparing = 29,
+    /// The wait for the response to a challenge starts again at every read of `cluster.json`.
+    RestartsChallengeTimer = 30,
 }
 
 impl Canary {

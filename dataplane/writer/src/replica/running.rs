@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use pyramid_protocol::Canary;
 use pyramid_protocol::pb::v1::{self as pb, Fence};
 use pyramid_runtime::{Clock, Entropy, Threads, millis};
 use pyramid_state::view::View;
@@ -280,6 +281,8 @@ impl RunningMember {
         let (appender, handle) =
             Appender::new(identity.cluster_id, consensus.clone(), Arc::clone(&view), wal.space());
 
+        // The canary is a deliberate bug for `make canaries`.
+        let must_compare = consensus.is_replicated() && !Canary::ServesBeforeComparing.is_planted();
         let bucket_parts = BucketParts {
             view: Arc::clone(&view),
             wal: wal.clone(),
@@ -288,7 +291,7 @@ impl RunningMember {
             chunks: chunks.clone(),
             entropy: Arc::clone(entropy),
             claimant: claimant(parts, identity, data.opened.opened_at),
-            findings: StoreFindings::new(consensus.is_replicated()),
+            findings: StoreFindings::new(must_compare),
         };
         let shipper = ShipperHandle::new(bucket_parts, config.chunks);
         let appender = raft_thread.spawn(appender.run(usage_of(&shipper, &wal), shutdown.clone()));

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use pyramid_protocol::Canary;
 use pyramid_runtime::Entropy;
 use pyramid_state::{INCARNATION_LEN, Incarnation, generation};
 use pyramid_storage::cluster_file::{ClusterFile, ClusterHolder};
@@ -76,7 +77,10 @@ impl ChallengeTimer {
 
     /// Records the challenge in a file that was read or written.
     pub(super) fn record(&mut self, challenge: Option<RandomId>, now: Instant) {
-        if self.pending.map(|(id, _)| id) != challenge {
+        // The canary is a deliberate bug for `make canaries`.
+        if self.pending.map(|(id, _)| id) != challenge
+            || Canary::RestartsChallengeTimer.is_planted()
+        {
             self.pending = challenge.map(|id| (id, now));
         }
     }
