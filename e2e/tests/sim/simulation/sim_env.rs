@@ -883,11 +883,7 @@ impl SimEnv {
         self.check_local_reader().await?;
         self.read_all(&[ReadPath::Writer]).await?;
         // Acknowledged records must survive the loss of the page cache.
-        let leader = self.writer.leader();
         self.writer.restart(CrashKind::LostCache);
-        if let Some(leader) = leader.filter(|_| self.plan.replicas > 1) {
-            self.restore_leader(leader).await?;
-        }
         self.read_all(&[ReadPath::Writer]).await?;
         for stream in STREAMS {
             let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));

@@ -136,17 +136,6 @@ impl SimEnv {
         self.converge().await
     }
 
-    /// Transfers the leadership back after all replicas have restarted. Any other replica would
-    /// wait 20 s before it ships, which doubles the cost of a run. `Fault::KillAll` covers that
-    /// case.
-    pub(super) async fn restore_leader(&mut self, index: usize) -> anyhow::Result<()> {
-        self.converge().await?;
-        let from = self.writer.leader().context("the Writer has no leader")?;
-        let network = self.network.clone();
-        let transfer = admin::transfer(&network, from, index);
-        self.run_until(HEALED_REQUEST_TIMEOUT, "the leadership is transferred", transfer).await
-    }
-
     /// Waits until all replicas are up and have applied the leader's whole log.
     pub(super) async fn converge(&mut self) -> anyhow::Result<()> {
         let is_stable = |env: &Self| env.scheduled.is_empty() && env.writer.has_converged();
