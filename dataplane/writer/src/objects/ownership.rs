@@ -56,8 +56,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::claim::{
-    CHALLENGE_TIMEOUT, ChallengeTimer, ClaimConflict, ClaimState, ClaimStep, FileOwner, RandomId,
-    is_recovery_challenge, is_running_elsewhere, new_incarnation,
+    CHALLENGE_TIMEOUT, ChallengeTimer, ClaimConflict, ClaimState, ClaimStep, FileOwner,
+    REFUSED_GENERATION, RandomId, is_recovery_challenge, is_running_elsewhere, new_incarnation,
 };
 use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
 use crate::log::raft::{Consensus, PeerStatus};
@@ -385,6 +385,12 @@ impl BucketParts {
         *conflict = Some(why);
     }
 
+    /// Returns the conflict with the Writer that `cluster.json` names.
+    fn other_writer(&self, is_running: bool) -> StopReason {
+        let key = self.chunks.names.cluster_file();
+        if is_running { StopReason::OtherWriter { key } } else { StopReason::Superseded { key } }
+    }
+
     /// Ends a fence from before the start if `file` refutes it. One that this process has raised
     /// stays, because `file` may be from a read that started earlier.
     fn end_refuted_fence(&self, file: &ClusterFile) {
@@ -674,13 +680,7 @@ impl Ownership {
     }
 
     async fn stop_for_other_writer<T>(&self, is_running: bool) -> Result<T, Error> {
-        let key = self.parts.chunks.names.cluster_file();
-        let why = if is_running {
-            StopReason::OtherWriter { key }
-        } else {
-            StopReason::Superseded { key }
-        };
-        self.stop(why).await
+        self.stop(self.parts.other_writer(is_running)).await
     }
 
     /// Refuses an outdated file, and fences the Writer if the epoch has risen, which only a recovery
@@ -838,7 +838,7 @@ impl Ownership {
             Err(ClaimConflict::HolderResponded) => {
                 // This incarnation is never written to cluster.json, so from now on the log does
                 // not match the file.
-                let current = new_incarnation(0, &*self.parts.entropy);
+                let current = new_incarnation(REFUSED_GENERATION, &*self.parts.entropy);
                 self.log_incarnation(Incarnation { current, before: None }, true).await?;
                 self.stop_for_other_writer(true).await
             }

@@ -20,6 +20,10 @@ pub(crate) type RandomId = [u8; INCARNATION_LEN];
 /// [`CHECK_INTERVAL`].
 pub(crate) const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The generation of the incarnation that a copy logs when the holder has responded. No claim
+/// has it.
+pub(super) const REFUSED_GENERATION: u64 = 0;
+
 /// The first bytes of the challenge of a recovery or a survivor.
 const RECOVERY_PREFIX: &[u8] = b"recovery";
 

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::text::error_chain;
-use pyramid_state::Incarnation;
+use pyramid_state::{Incarnation, generation};
 use pyramid_storage::cluster_file::ClusterFile;
 use tokio::time::{Instant, sleep};
 
-use super::claim::{FileOwner, RandomId};
+use super::claim::{FileOwner, REFUSED_GENERATION, RandomId};
 use super::{BucketParts, CHECK_INTERVAL, Error, StopReason};
 use crate::log::raft::{Members, PeerStatus};
 
@@ -114,6 +114,10 @@ impl BucketParts {
             Some((_, FileOwner::Own)) => self.consensus.update_report(|it| it.store_checks += 1),
             Some((file, FileOwner::Recovery)) => {
                 self.fence(StopReason::Recovered { key, epoch: file.epoch });
+            }
+            // The log itself says that it is a copy, and its last replica never gets a leader.
+            Some((_, FileOwner::Other)) if generation(expected.1.current) == REFUSED_GENERATION => {
+                self.fence(StopReason::OtherWriter { key });
             }
             // Without a leader, the incarnation may be that of one which this replica has missed.
             Some((file, FileOwner::Other)) if self.consensus.leader_report().is_some() => {

@@ -17,7 +17,7 @@ use pyramid_runtime::Backoff;
 use pyramid_storage::cluster_file::ClusterFile;
 use tokio::time::{sleep, timeout};
 
-use super::claim::FileOwner;
+use super::claim::{FileOwner, is_running_elsewhere};
 use super::volume::LogObject;
 use super::{BucketParts, CHECK_INTERVAL, Error, StopReason};
 use crate::objects::retry::retry_delay;
@@ -87,10 +87,18 @@ impl BucketParts {
                 break;
             }
             self.findings.is_withheld.store(true, Ordering::Relaxed);
-            // Any other file means another Writer or another store, which the claim reports.
-            if comparison == Comparison::Diverged && owner == Some(FileOwner::Own) {
-                self.fence(StopReason::RolledBack { key: object.key.clone(), log_end });
-                return;
+            match file.as_ref().zip(owner).filter(|_| comparison == Comparison::Diverged) {
+                Some((_, FileOwner::Own)) => {
+                    self.fence(StopReason::RolledBack { key: object.key.clone(), log_end });
+                    return;
+                }
+                Some((file, FileOwner::Other)) => {
+                    let is_running = is_running_elsewhere(file.holder, self.claimant.place);
+                    self.fence(self.other_writer(is_running));
+                    return;
+                }
+                // The periodic checks report a recovery or another store.
+                Some((_, FileOwner::Recovery | FileOwner::Outdated)) | None => {}
             }
             // The view keeps the sender alive.
             progress.changed().await.ok();

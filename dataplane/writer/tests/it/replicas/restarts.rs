@@ -222,6 +222,10 @@ async fn restored_volumes_serve_nothing_and_stay_refused() {
             cluster.start(replica).await;
         }
         cluster.assert_silent(&ALL_REPLICAS, 15 * SECOND).await;
+        // The votes of the fenced replicas let the last one commit the entry that fences it.
+        for replica in ALL_REPLICAS.into_iter().filter(|it| !exited.contains(it)) {
+            assert_eq!(cluster.failure_of(replica).await.0, 77);
+        }
     }
 }
 
