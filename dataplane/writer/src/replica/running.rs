@@ -329,8 +329,7 @@ impl RunningMember {
             return Ok(running);
         }
         running.fence_keeper.spawn(monitor::keep_fence(Arc::clone(&running.member), data.fence));
-        let bucket_wait =
-            if data.opened.last.is_some() { BUCKET_WAIT } else { NEW_LOG_BUCKET_WAIT };
+        let bucket_wait = data.opened.last.map_or(NEW_LOG_BUCKET_WAIT, |_| BUCKET_WAIT);
         let served = running.serve(parts, bucket_wait).await;
         if let Err(error) = served.and_then(|()| running.check_keys(config)) {
             // The startup error takes precedence over any error from stopping.

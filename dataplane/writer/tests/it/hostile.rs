@@ -2,6 +2,7 @@
 //! case.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -151,30 +152,30 @@ async fn header_size_and_frame_count_are_limited() {
 /// concurrent calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_beyond_4096_per_connection_are_refused() {
-    const CALLS_MAX: usize = 4_096;
+    const CALLS_MAX: u32 = 4_096;
+    const STEP: u32 = 64;
     let dir = TestDir::new();
     let process = WriterProcess::start(&dir).await;
-    let opened = |calls: u32| -> Vec<u8> {
+    let calls = |numbers: Range<u32>| -> Vec<u8> {
         let one = |number: u32| frame(HEADERS, END_HEADERS, 2 * number + 1, &call(APPEND_PATH));
-        (0..calls).flat_map(one).collect()
+        numbers.flat_map(one).collect()
     };
-    let mut raw = RawConnection::open(&process.writer, &[]).await;
-    assert!(raw.send(&opened(4_096)).await);
-    raw.ping().await;
-    assert_eq!((raw.count(RST_STREAM), raw.is_closed()), (0, false));
     let attack = async {
         let mut raw = RawConnection::open(&process.writer, &[]).await;
-        raw.send(&opened(10_000)).await;
-        raw.wait_until("refusals", |raw| {
-            raw.is_closed() || raw.count(RST_STREAM) >= 10_000 - CALLS_MAX
-        })
-        .await;
-        if !raw.is_closed() {
-            assert_eq!(raw.count(RST_STREAM), 10_000 - CALLS_MAX);
+        // Each call starts a task. Thousands at once could delay the pings of all connections
+        // beyond their timeout on a slow machine, so the calls are opened in steps.
+        for end in (STEP..=CALLS_MAX).step_by(STEP as usize) {
+            assert!(raw.send(&calls(end - STEP..end)).await);
+            raw.wait_until("the calls start", |raw| raw.count(HEADERS) == end as usize).await;
         }
+        assert_eq!(raw.count(RST_STREAM), 0);
+        assert!(raw.send(&calls(CALLS_MAX..CALLS_MAX + 100)).await);
+        raw.wait_until("refusals", |raw| raw.count(RST_STREAM) == 100).await;
+        raw.ping().await;
+        assert_eq!(raw.count(HEADERS), CALLS_MAX as usize);
         raw
     };
-    let raw = process.run_attack("10,000 calls", attack).await;
+    let raw = process.run_attack("too many calls", attack).await;
     drop(raw);
     process.check(RSS_GROWTH_KIB_MAX);
 }
