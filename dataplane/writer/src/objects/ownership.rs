@@ -706,7 +706,13 @@ impl Ownership {
         let mut found = self.parts.read().await?;
         loop {
             let file = found.as_ref().map(|(file, _)| file);
-            let step = self.next_step(claim, file, started).await?;
+            let step = self.next_step(claim, file, started).await;
+            // A Writer serves with a missing or outdated file, so that must not hide a rollback.
+            // The store may be the wrong one, and therefore cannot verify the volume.
+            if matches!(step, Err(Error::OtherStore)) && !claim.is_compared {
+                self.check_for_rollback().await?;
+            }
+            let step = step?;
             if self.logged_incarnation().is_none() {
                 self.check_volume().await?;
             }

@@ -440,6 +440,49 @@ async fn restoring_the_cluster_file_never_shortens_the_history() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn missing_or_outdated_cluster_file_hides_no_rollback() {
+    for is_outdated in [false, true] {
+        let (mut machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
+        writer.stop().await;
+        let (key, outdated) = (names().cluster_file(), cluster_file_of(&machine.store));
+        let mut writer = machine.start(&[]).await;
+        let backup = machine.disk.after_kill();
+        writer.append("a", &["1"]).await;
+        publish_snapshot(&mut writer, &machine.store).await;
+        writer.stop().await;
+
+        machine.disk = backup;
+        let current = cluster_file_of(&machine.store);
+        machine.store.lose(&key);
+        if is_outdated {
+            machine.store.tamper(&key, outdated);
+        }
+        for _ in 0..2 {
+            let objects = machine.store.objects();
+            let (code, text) = failure(try_start(&machine).await);
+            assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+            assert_eq!(machine.store.objects(), objects);
+            // The return of the file does not help.
+            machine.store.tamper(&key, current.clone());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn right_store_ends_the_fence_from_a_wrong_one() {
+    let (mut machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
+    writer.stop().await;
+    let right = std::mem::replace(&mut machine.store, Arc::new(MemoryStore::new()));
+    machine.store.tamper(&names().snapshot(0, 1_000, 1, 7), Bytes::new());
+    assert_eq!(failure(try_start(&machine).await).0, 77);
+
+    machine.store = right;
+    let mut writer = machine.start(&[]).await;
+    writer.ship("a", "1").await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_volume_does_not_adopt_objects_of_missing_volume() {
     let store = Arc::new(MemoryStore::new());
     let first = Machine::with_store(TASKS, &store);

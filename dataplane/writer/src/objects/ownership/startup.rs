@@ -14,12 +14,11 @@ use std::time::Duration;
 
 use pyramid_protocol::LogId;
 use pyramid_runtime::Backoff;
-use pyramid_storage::cluster_file::ClusterFile;
 use tokio::time::{sleep, timeout};
 
 use super::claim::{FileOwner, is_running_elsewhere};
 use super::volume::LogObject;
-use super::{BucketParts, CHECK_INTERVAL, Error, StopReason};
+use super::{BucketParts, CHECK_INTERVAL, StopReason};
 use crate::objects::retry::retry_delay;
 
 /// How long after its start a replica serves nothing while the object store does not respond.
@@ -67,38 +66,33 @@ impl BucketParts {
             return;
         }
         let log_end = self.describe_log_end(self.wal.log_state().last.map(|last| last.index));
-        let mut reading = pin!(self.read_newest_object());
-        let mut found = timeout(COMPARE_TIMEOUT, &mut reading).await.ok();
+        let mut listing = pin!(self.find_newest_object());
+        let mut found = timeout(COMPARE_TIMEOUT, &mut listing).await.ok();
         if found.is_none() {
             tracing::warn!(
                 "serving without the object store; a volume that was restored from a backup goes \
                  unnoticed until it responds"
             );
             self.findings.is_withheld.store(false, Ordering::Relaxed);
-            found = Some(reading.await);
+            found = Some(listing.await);
         }
         let mut progress = self.view.progress();
-        while let Some((file, Some(object))) = &found
+        while let Some(Some(object)) = &found
             && !self.findings.is_verified.load(Ordering::Relaxed)
         {
             progress.mark_unchanged();
-            let (comparison, owner) = self.compare_with(object, file.as_ref());
+            let comparison = self.compare_with(object);
             if comparison == Comparison::Contained {
                 break;
             }
             self.findings.is_withheld.store(true, Ordering::Relaxed);
-            match file.as_ref().zip(owner).filter(|_| comparison == Comparison::Diverged) {
-                Some((_, FileOwner::Own)) => {
-                    self.fence(StopReason::RolledBack { key: object.key.clone(), log_end });
-                    return;
-                }
-                Some((file, FileOwner::Other)) => {
-                    let is_running = is_running_elsewhere(file.holder, self.claimant.place);
-                    self.fence(self.other_writer(is_running));
-                    return;
-                }
-                // The periodic checks report a recovery or another store.
-                Some((_, FileOwner::Recovery | FileOwner::Outdated)) | None => {}
+            if comparison == Comparison::Diverged {
+                // The file only names the conflict and decides when the fence ends. If this read
+                // fails, an earlier one is used.
+                drop(self.read().await);
+                let rolled_back = StopReason::RolledBack { key: object.key.clone(), log_end };
+                self.fence(self.conflict_in_file().unwrap_or(rolled_back));
+                return;
             }
             // The view keeps the sender alive.
             progress.changed().await.ok();
@@ -106,43 +100,45 @@ impl BucketParts {
         self.findings.is_withheld.store(false, Ordering::Relaxed);
     }
 
-    /// Returns `cluster.json` and the object with the newest entry. Retries until that succeeds.
-    async fn read_newest_object(&self) -> (Option<ClusterFile>, Option<LogObject>) {
+    /// Returns the object with the newest entry. Retries until the listing succeeds.
+    async fn find_newest_object(&self) -> Option<LogObject> {
         let mut backoff = BACKOFF;
         loop {
             // The periodic checks of the store report a failure.
-            let requested = match self.try_read_newest_object().await {
-                Ok(found) => return found,
+            let requested = match self.objects_after_snapshot().await {
+                Ok(found) => return found.into_iter().max_by_key(|it| (it.epoch, it.last.index)),
                 Err(error) => error.retry_after().unwrap_or_default(),
             };
             sleep(retry_delay(&mut backoff, &*self.entropy, requested)).await;
         }
     }
 
-    async fn try_read_newest_object(
-        &self,
-    ) -> Result<(Option<ClusterFile>, Option<LogObject>), Error> {
-        let file = self.read().await?.map(|(file, _)| file);
-        let objects = self.objects_after_snapshot().await?;
-        Ok((file, objects.into_iter().max_by_key(|object| (object.epoch, object.last.index))))
-    }
-
-    /// Returns how the log relates to `object`, and whose `file` is.
-    fn compare_with(
-        &self,
-        object: &LogObject,
-        file: Option<&ClusterFile>,
-    ) -> (Comparison, Option<FileOwner>) {
-        let (epoch, applied, own) =
-            self.view.read(|state, _| (state.epoch(), state.applied(), state.incarnation()));
-        let comparison = match applied {
+    /// Returns how the log relates to `object`.
+    fn compare_with(&self, object: &LogObject) -> Comparison {
+        let (epoch, applied) = self.view.read(|state, _| (state.epoch(), state.applied()));
+        match applied {
             Some(applied) if object.epoch == epoch => {
                 compare(object.last, self.term_at(object.last.index), applied)
             }
             Some(_) if object.epoch < epoch => Comparison::Contained,
             Some(_) | None => Comparison::Behind,
-        };
-        (comparison, file.zip(own).map(|(file, own)| FileOwner::of(file, epoch, own)))
+        }
+    }
+
+    /// Returns the conflict with another owner that the last `cluster.json` names.
+    fn conflict_in_file(&self) -> Option<StopReason> {
+        let file = self.findings.file.lock().clone()?;
+        let (epoch, own) = self.view.read(|state, _| (state.epoch(), state.incarnation()));
+        match FileOwner::of(&file, epoch, own?) {
+            FileOwner::Own | FileOwner::Outdated => None,
+            FileOwner::Recovery => {
+                let key = self.chunks.names.cluster_file();
+                Some(StopReason::Recovered { key, epoch: file.epoch })
+            }
+            FileOwner::Other => {
+                Some(self.other_writer(is_running_elsewhere(file.holder, self.claimant.place)))
+            }
+        }
     }
 }
 

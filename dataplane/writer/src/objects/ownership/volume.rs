@@ -23,6 +23,9 @@ pub(super) struct LogObject {
 impl BucketParts {
     /// Lists the archive objects, and then the snapshots, after this replica's snapshot. That one
     /// waited for the archive, so an object that starts earlier ends before its publication.
+    ///
+    /// The listings must not overlap: an archive object is deleted only after a snapshot covers it,
+    /// so this order finds at least one of the two.
     pub(super) async fn objects_after_snapshot(&self) -> Result<Vec<LogObject>, Error> {
         let ChunkStore { store, names, .. } = &self.chunks;
         let starts = self.view.snapshot().map(|own| {

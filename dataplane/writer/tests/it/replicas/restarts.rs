@@ -37,6 +37,21 @@ impl Cluster {
         cluster
     }
 
+    /// Returns a killed cluster whose volumes lack an archived record.
+    async fn rolled_back() -> Self {
+        let mut cluster = Self::with_stream_a(SNAPSHOT_TASKS, &[]).await;
+        cluster[0].ship("a", "old").await;
+        sleep(5 * SECOND).await;
+        let backups = cluster.machines.each_ref().map(|machine| machine.disk.copy(1));
+        cluster[0].append("a", &["real"]).await;
+        sleep(5 * SECOND).await;
+        for (replica, backup) in ALL_REPLICAS.into_iter().zip(backups) {
+            cluster.kill(replica).await;
+            cluster.machines[replica].disk = backup;
+        }
+        cluster
+    }
+
     /// Returns a restarted cluster in which replica 1 leads, and needs replica 2. That one does not
     /// campaign during a hiccup, like a paused process.
     async fn without_last_leader(tasks: &'static [Task], flags: &[&str]) -> Self {
@@ -191,17 +206,7 @@ async fn last_leader_is_challenged_unless_it_follows_in_its_place() {
 #[tokio::test(start_paused = true)]
 async fn restored_volumes_serve_nothing_and_stay_refused() {
     for listing_time in [Duration::ZERO, 4 * SECOND] {
-        let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &[]).await;
-        cluster[0].ship("a", "old").await;
-        sleep(5 * SECOND).await;
-        let backups = cluster.machines.each_ref().map(|machine| machine.disk.copy(1));
-        cluster[0].append("a", &["real"]).await;
-        sleep(5 * SECOND).await;
-        for (replica, backup) in ALL_REPLICAS.into_iter().zip(backups) {
-            cluster.kill(replica).await;
-            cluster.machines[replica].disk = backup;
-        }
-
+        let mut cluster = Cluster::rolled_back().await;
         let objects = cluster.store().objects();
         for replica in ALL_REPLICAS {
             cluster.store().fail_next(StoreOperation::List, Fault::Delay(listing_time));
@@ -227,6 +232,45 @@ async fn restored_volumes_serve_nothing_and_stay_refused() {
             assert_eq!(cluster.failure_of(replica).await.0, 77);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_volumes_without_cluster_file_are_refused() {
+    for restores_file in [false, true] {
+        let mut cluster = Cluster::rolled_back().await;
+        cluster.store().lose(&names().cluster_file());
+        let objects = cluster.store().objects();
+        for replica in ALL_REPLICAS {
+            cluster.configs[replica].restore_cluster_file = restores_file;
+            cluster.start(replica).await;
+        }
+        cluster.assert_silent(&ALL_REPLICAS, 30 * SECOND).await;
+        assert_eq!(cluster.store().objects(), objects);
+        let has_exited = |replica: &usize| cluster[*replica].running.is_finished();
+        let exited: Vec<_> = ALL_REPLICAS.into_iter().filter(has_exited).collect();
+        assert!(exited.len() >= 2, "{exited:?}");
+        for replica in exited {
+            let (code, text) = cluster.failure_of(replica).await;
+            assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn current_volumes_restore_the_cluster_file() {
+    let mut cluster = Cluster::killed(SNAPSHOT_TASKS, &[]).await;
+    cluster.store().lose(&names().cluster_file());
+    for replica in ALL_REPLICAS {
+        cluster.configs[replica].restore_cluster_file = true;
+        cluster.start(replica).await;
+    }
+    sleep(30 * SECOND).await;
+    assert!(cluster.object_keys().contains(&names().cluster_file()));
+    let leader = cluster.leader().await;
+    cluster[leader].ship("a", "1").await;
+    assert_eq!(cluster[leader].get_info().await.epoch, 0);
+    assert_eq!(cluster.texts().await, ["0", "1"]);
+    cluster.assert_running();
 }
 
 #[tokio::test(start_paused = true)]
