@@ -32,7 +32,7 @@
 pub(crate) mod claim;
 mod follower;
 mod startup;
-mod volume;
+pub(crate) mod volume;
 
 use std::pin::pin;
 use std::sync::Arc;

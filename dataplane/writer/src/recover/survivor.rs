@@ -38,6 +38,7 @@ use crate::objects::error::Error as UploadError;
 use crate::objects::keks::check_keys_in_use;
 use crate::objects::ownership::claim::FileOwner;
 use crate::objects::ownership::survivor_place;
+use crate::objects::ownership::volume::{Comparison, compare, term_at};
 use crate::objects::retry::ListPaginator;
 use crate::objects::settings::ShipperSettings;
 use crate::recover::fence::{Fencer, RecoveryFence};
@@ -207,17 +208,16 @@ impl Survivor {
     /// newest snapshot exist. A copy of the store lacks some, and a fence there would stop no replica.
     async fn check_objects(&self, chunks: &ChunkStore, log: &SurvivingLog) -> Result<(), Error> {
         let ChunkStore { store, names, .. } = chunks;
-        let first_index = self.wal.log_state().first_index;
-        let term_at = |index| {
-            let is_in_log = first_index.is_some_and(|first| first <= index);
-            is_in_log.then(|| self.wal.last_of_terms(index..=index).pop().map(|id| id.term))?
+        let has_entry = |(epoch, index, term): (u32, u64, u64)| {
+            let (entry, end) = (LogId { term, index }, (log.whole.epoch(), Some(log.last)));
+            compare((epoch, entry), term_at(&self.wal, index), end) == Comparison::Contained
         };
         let is_foreign = |key: &ObjectKey| {
             let snapshot = names.parse_snapshot(key).map(|it| (it.epoch, it.index, it.term));
             // An archive object of a later epoch is from an earlier attempt of this replica.
             let archived = names.parse_archive(key).filter(|it| it.epoch <= log.whole.epoch());
             let last = snapshot.or(archived.map(|it| (it.epoch, it.last, it.term)));
-            last.is_some_and(|last| !log.has_entry(last, term_at))
+            last.is_some_and(|last| !has_entry(last))
                 || names.parse_chunk(key).is_some_and(|name| !log.has_chunk(&name))
         };
         // The pages stand for their chunks, which the sweep checks later.
@@ -359,17 +359,6 @@ fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
 impl SurvivingLog {
     fn is_single(&self) -> bool {
         self.whole.membership().into_iter().flat_map(|(_, it)| &it.nodes).count() == 1
-    }
-
-    fn has_entry(
-        &self,
-        (epoch, index, term): (u32, u64, u64),
-        term_at: impl Fn(u64) -> Option<u64>,
-    ) -> bool {
-        epoch < self.whole.epoch()
-            || (epoch == self.whole.epoch()
-                && index <= self.last.index
-                && term_at(index).is_none_or(|own| own == term))
     }
 
     /// Returns whether the log has the seal of a chunk. A seal is committed before its upload. A

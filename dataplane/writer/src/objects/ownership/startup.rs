@@ -12,12 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pyramid_protocol::LogId;
 use pyramid_runtime::Backoff;
 use tokio::time::{sleep, timeout};
 
 use super::claim::{FileOwner, is_running_elsewhere};
-use super::volume::LogObject;
+use super::volume::{Comparison, LogObject, compare, term_at};
 use super::{BucketParts, CHECK_INTERVAL, StopReason};
 use crate::objects::retry::retry_delay;
 
@@ -26,31 +25,6 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The backoff between attempts to list the objects.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), CHECK_INTERVAL);
-
-/// How a log relates to the last entry of an object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Comparison {
-    /// The log has the entry, or had it.
-    Contained,
-    /// The log may still receive the entry.
-    Behind,
-    /// The log has committed other entries, so it never will.
-    Diverged,
-}
-
-/// Compares `entry` with a log of the same epoch. `own_term` is the term that the log has at the
-/// index of `entry`, if it holds that index.
-fn compare(entry: LogId, own_term: Option<u64>, applied: LogId) -> Comparison {
-    let is_applied = entry.index <= applied.index;
-    if own_term.map_or(is_applied, |term| term == entry.term) {
-        Comparison::Contained
-    } else if is_applied || applied.term > entry.term {
-        // Terms never fall within a log.
-        Comparison::Diverged
-    } else {
-        Comparison::Behind
-    }
-}
 
 impl BucketParts {
     /// Returns whether this replica must serve nothing, because its volume may be rolled back.
@@ -81,7 +55,9 @@ impl BucketParts {
             && !self.findings.is_verified.load(Ordering::Relaxed)
         {
             progress.mark_unchanged();
-            let comparison = self.compare_with(object);
+            let applied = self.view.read(|state, _| (state.epoch(), state.applied()));
+            let own_term = term_at(&self.wal, object.last.index);
+            let comparison = compare((object.epoch, object.last), own_term, applied);
             if comparison == Comparison::Contained {
                 break;
             }
@@ -113,18 +89,6 @@ impl BucketParts {
         }
     }
 
-    /// Returns how the log relates to `object`.
-    fn compare_with(&self, object: &LogObject) -> Comparison {
-        let (epoch, applied) = self.view.read(|state, _| (state.epoch(), state.applied()));
-        match applied {
-            Some(applied) if object.epoch == epoch => {
-                compare(object.last, self.term_at(object.last.index), applied)
-            }
-            Some(_) if object.epoch < epoch => Comparison::Contained,
-            Some(_) | None => Comparison::Behind,
-        }
-    }
-
     /// Returns the conflict with another owner that the last `cluster.json` names.
     fn conflict_in_file(&self) -> Option<StopReason> {
         let file = self.findings.file.lock().clone()?;
@@ -138,34 +102,6 @@ impl BucketParts {
             FileOwner::Other => {
                 Some(self.other_writer(is_running_elsewhere(file.holder, self.claimant.place)))
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Comparison::{Behind, Contained, Diverged};
-    use super::*;
-
-    #[test]
-    fn only_committed_entries_prove_a_rollback() {
-        let cases = [
-            // The entry is in the log, or was purged.
-            (Some(3), (3, 9), Contained),
-            (Some(3), (4, 11), Contained),
-            (None, (3, 10), Contained),
-            // The leader will send it, and may replace an uncommitted entry.
-            (None, (3, 9), Behind),
-            (Some(2), (2, 9), Behind),
-            (Some(4), (3, 9), Behind),
-            // A later leader did not have it.
-            (None, (4, 9), Diverged),
-            (Some(4), (4, 10), Diverged),
-            (Some(2), (2, 10), Diverged),
-        ];
-        for (own_term, (term, index), expected) in cases {
-            let (entry, applied) = (LogId { term: 3, index: 10 }, LogId { term, index });
-            assert_eq!(compare(entry, own_term, applied), expected, "{own_term:?}, {applied:?}");
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use pyramid_protocol::LogId;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::object_names::ArchiveName;
+use pyramid_wal::Wal;
 use tokio::sync::oneshot;
 
 use super::{BucketParts, Error, Ownership, StopReason, with_timeout};
@@ -18,6 +19,47 @@ pub(super) struct LogObject {
     pub(super) epoch: u32,
     /// The last entry that it covers.
     pub(super) last: LogId,
+}
+
+/// How a log relates to the last entry of an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Comparison {
+    /// The log has the entry, or had it.
+    Contained,
+    /// The log may still receive the entry.
+    Behind,
+    /// The log has committed other entries, so it never will.
+    Diverged,
+}
+
+/// Compares `entry` with a log that is applied up to `applied`. `own_term` is the term that the log
+/// has at the index of `entry`, if it holds that index.
+pub(crate) fn compare(
+    (epoch, entry): (u32, LogId),
+    own_term: Option<u64>,
+    (own_epoch, applied): (u32, Option<LogId>),
+) -> Comparison {
+    // The log of an earlier epoch may have grown after it was fenced.
+    if epoch < own_epoch {
+        return Comparison::Contained;
+    }
+    let Some(applied) = applied.filter(|_| epoch == own_epoch) else { return Comparison::Behind };
+    let is_applied = entry.index <= applied.index;
+    if own_term.map_or(is_applied, |term| term == entry.term) {
+        Comparison::Contained
+    } else if is_applied || applied.term > entry.term {
+        // Terms never fall within a log.
+        Comparison::Diverged
+    } else {
+        Comparison::Behind
+    }
+}
+
+/// Returns the term of the entry at `index`, if the log holds one.
+pub(crate) fn term_at(wal: &Wal, index: u64) -> Option<u64> {
+    let log = wal.log_state();
+    let is_in_log = (log.first_index?..=log.last?.index).contains(&index);
+    wal.last_of_terms(index..=index).first().filter(|_| is_in_log).map(|entry| entry.term)
 }
 
 impl BucketParts {
@@ -52,13 +94,6 @@ impl BucketParts {
             }
         }
         Ok(objects)
-    }
-
-    /// Returns the term of the entry at `index`, if the log holds one.
-    pub(super) fn term_at(&self, index: u64) -> Option<u64> {
-        let log = self.wal.log_state();
-        let is_in_log = (log.first_index?..=log.last?.index).contains(&index);
-        self.wal.last_of_terms(index..=index).first().filter(|_| is_in_log).map(|entry| entry.term)
     }
 
     /// Describes a log whose last entry has this index.
@@ -102,10 +137,17 @@ impl Ownership {
 
     /// Returns the archive objects and snapshots that the log on this volume cannot have produced.
     async fn newer_objects(&self) -> Result<Vec<ObjectKey>, Error> {
-        let log_end = (self.parts.view.read(|state, _| state.epoch()), self.log_end());
+        let BucketParts { view, wal, consensus, .. } = &*self.parts;
+        let (epoch, end) = (view.read(|state, _| state.epoch()), self.log_end());
+        let applied = (epoch, end.map(|index| LogId { term: self.leadership.term, index }));
         let objects = self.parts.objects_after_snapshot().await?.into_iter();
-        let newer = objects
-            .filter(|it| (it.epoch, Some(it.last.index)) > log_end || self.has_diverged_from(it));
+        let newer = objects.filter(|it| {
+            // Replicas that were rolled back may have grown past an object under a leader that
+            // could not reach the store. Entries after `end` prove nothing.
+            let has_term = consensus.is_replicated() && Some(it.last.index) <= end;
+            let own_term = term_at(wal, it.last.index).filter(|_| has_term);
+            compare((it.epoch, it.last), own_term, applied) != Comparison::Contained
+        });
         Ok(newer.map(|object| object.key).collect())
     }
 
@@ -120,15 +162,6 @@ impl Ownership {
         } else {
             self.parts.claimant.opened_at
         }
-    }
-
-    /// Returns whether a replicated log has another entry than the last one of an object. Replicas
-    /// that were rolled back may have grown past it under a leader that could not reach the store.
-    fn has_diverged_from(&self, LogObject { epoch, last, .. }: &LogObject) -> bool {
-        // The log of an earlier epoch may have grown after it was fenced.
-        self.parts.consensus.is_replicated()
-            && *epoch == self.parts.view.read(|state, _| state.epoch())
-            && self.parts.term_at(last.index).is_some_and(|term| term != last.term)
     }
 
     /// Prevents a log without objects from taking over the objects of a missing volume.
@@ -147,6 +180,36 @@ impl Ownership {
         match keys.find(|key| *key != names.cluster_file() && !is_known(key)) {
             Some(key) => self.stop(StopReason::OtherVolume { key }).await,
             None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Comparison::{Behind, Contained, Diverged};
+    use super::*;
+
+    #[test]
+    fn only_committed_entries_prove_a_rollback() {
+        let cases = [
+            // The entry is in the log, or was purged.
+            (Some(3), (3, 9), Contained),
+            (Some(3), (4, 11), Contained),
+            (None, (3, 10), Contained),
+            // The leader will send it, and may replace an uncommitted entry.
+            (None, (3, 9), Behind),
+            (Some(2), (2, 9), Behind),
+            (Some(4), (3, 9), Behind),
+            // A later leader did not have it.
+            (None, (4, 9), Diverged),
+            (Some(4), (4, 10), Diverged),
+            (Some(2), (2, 10), Diverged),
+        ];
+        for (own_term, (term, index), expected) in cases {
+            let (entry, applied) = (LogId { term: 3, index: 10 }, LogId { term, index });
+            let in_epoch = |epoch| compare((epoch, entry), own_term, (1, Some(applied)));
+            let expected = [Contained, expected, Behind];
+            assert_eq!([0, 1, 2].map(in_epoch), expected, "{own_term:?}, {applied:?}");
         }
     }
 }
