@@ -59,6 +59,7 @@ use self::claim::{
     CHALLENGE_TIMEOUT, ChallengeTimer, ClaimConflict, ClaimState, ClaimStep, FileOwner,
     REFUSED_GENERATION, RandomId, is_recovery_challenge, is_running_elsewhere, new_incarnation,
 };
+use self::startup::StartupState;
 use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
 use crate::log::raft::{Consensus, PeerStatus};
 use crate::objects::chunks::ChunkStore;
@@ -136,16 +137,14 @@ pub struct StoreFindings {
     /// followed a leader or has verified its volume.
     has_moved_on: AtomicBool,
     challenge: parking_lot::Mutex<ChallengeTimer>,
-    /// Whether the comparison at startup keeps this replica from serving; see [`startup`].
-    is_withheld: AtomicBool,
-    /// Whether a claim has found no rollback, which overrules `is_withheld`.
-    is_verified: AtomicBool,
+    startup: parking_lot::Mutex<StartupState>,
 }
 
 impl StoreFindings {
     /// Returns the findings of a replica that has just started.
     pub(crate) fn new(is_replicated: bool) -> Self {
-        Self { is_withheld: AtomicBool::new(is_replicated), ..Self::default() }
+        let state = if is_replicated { StartupState::Withheld } else { StartupState::Unverified };
+        Self { startup: parking_lot::Mutex::new(state), ..Self::default() }
     }
 }
 

@@ -9,7 +9,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pyramid_runtime::Backoff;
@@ -26,11 +25,33 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff between attempts to list the objects.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), CHECK_INTERVAL);
 
+/// What a replica knows about a rollback of its volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum StartupState {
+    /// It serves without a comparison.
+    #[default]
+    Unverified,
+    /// It serves nothing.
+    Withheld,
+    /// This comparison or a claim has found no rollback. The state never changes again.
+    Verified,
+}
+
 impl BucketParts {
     /// Returns whether this replica must serve nothing, because its volume may be rolled back.
     pub(crate) fn may_be_rolled_back(&self) -> bool {
-        self.findings.is_withheld.load(Ordering::Relaxed)
-            && !self.findings.is_verified.load(Ordering::Relaxed)
+        *self.findings.startup.lock() == StartupState::Withheld
+    }
+
+    fn is_verified(&self) -> bool {
+        *self.findings.startup.lock() == StartupState::Verified
+    }
+
+    pub(super) fn set_startup_state(&self, next: StartupState) {
+        let mut state = self.findings.startup.lock();
+        if *state != StartupState::Verified {
+            *state = next;
+        }
     }
 
     /// Lets this replica serve once its log has the newest entry that the objects had at startup,
@@ -47,12 +68,12 @@ impl BucketParts {
                 "serving without the object store; a volume that was restored from a backup goes \
                  unnoticed until it responds"
             );
-            self.findings.is_withheld.store(false, Ordering::Relaxed);
+            self.set_startup_state(StartupState::Unverified);
             found = Some(listing.await);
         }
         let mut progress = self.view.progress();
         while let Some(Some(object)) = &found
-            && !self.findings.is_verified.load(Ordering::Relaxed)
+            && !self.is_verified()
         {
             progress.mark_unchanged();
             let applied = self.view.read(|state, _| (state.epoch(), state.applied()));
@@ -61,7 +82,7 @@ impl BucketParts {
             if comparison == Comparison::Contained {
                 break;
             }
-            self.findings.is_withheld.store(true, Ordering::Relaxed);
+            self.set_startup_state(StartupState::Withheld);
             if comparison == Comparison::Diverged {
                 // The file only names the conflict and decides when the fence ends. If this read
                 // fails, an earlier one is used.
@@ -73,7 +94,7 @@ impl BucketParts {
             // The view keeps the sender alive.
             progress.changed().await.ok();
         }
-        self.findings.is_withheld.store(false, Ordering::Relaxed);
+        self.set_startup_state(StartupState::Verified);
     }
 
     /// Returns the object with the newest entry. Retries until the listing succeeds.

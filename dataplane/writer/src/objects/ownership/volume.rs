@@ -8,6 +8,7 @@ use pyramid_storage::object_names::ArchiveName;
 use pyramid_wal::Wal;
 use tokio::sync::oneshot;
 
+use super::startup::StartupState;
 use super::{BucketParts, Error, Ownership, StopReason, with_timeout};
 use crate::log::appender::AppenderFailure;
 use crate::objects::chunks::ChunkStore;
@@ -124,7 +125,7 @@ impl Ownership {
         self.check_for_rollback().await?;
         // After the first upload, objects may be newer than the log was at this startup.
         self.parts.findings.has_moved_on.store(true, Ordering::Relaxed);
-        self.parts.findings.is_verified.store(true, Ordering::Relaxed);
+        self.parts.set_startup_state(StartupState::Verified);
         let (done, flushed) = oneshot::channel();
         let on_flushed = Box::new(move |result: std::io::Result<()>| {
             // The caller may have been cancelled.
