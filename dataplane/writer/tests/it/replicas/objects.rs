@@ -270,6 +270,12 @@ async fn copy_of_all_volumes_is_refused() {
     let (code, text) = copy.first_failure().await;
     assert!(code == 77 && text.contains("another Writer uses these objects"), "{code}: {text}");
     sleep(Duration::from_secs(60)).await;
+    // The last replica has no leader, and finds the refusal in its log.
+    for replica in ALL_REPLICAS {
+        if copy.running[replica].is_some() {
+            assert_eq!(copy.failure_of(replica).await.0, 77);
+        }
+    }
     assert_eq!(cluster.cluster_file().await, owner);
     cluster[leader].ship("a", "1").await;
     cluster.assert_running();

@@ -37,13 +37,16 @@ impl Cluster {
         cluster
     }
 
-    /// Returns a killed cluster whose volumes lack an archived record.
-    async fn rolled_back() -> Self {
+    /// Returns a killed cluster whose volumes lack an archived record, which `leader` has written.
+    async fn rolled_back(leader: usize) -> Self {
         let mut cluster = Self::with_stream_a(SNAPSHOT_TASKS, &[]).await;
         cluster[0].ship("a", "old").await;
         sleep(5 * SECOND).await;
         let backups = cluster.machines.each_ref().map(|machine| machine.disk.copy(1));
-        cluster[0].append("a", &["real"]).await;
+        if leader != 0 {
+            cluster.make_leader(leader).await;
+        }
+        cluster[leader].append("a", &["real"]).await;
         sleep(5 * SECOND).await;
         for (replica, backup) in ALL_REPLICAS.into_iter().zip(backups) {
             cluster.kill(replica).await;
@@ -205,8 +208,14 @@ async fn last_leader_is_challenged_unless_it_follows_in_its_place() {
 
 #[tokio::test(start_paused = true)]
 async fn restored_volumes_serve_nothing_and_stay_refused() {
-    for listing_time in [Duration::ZERO, 4 * SECOND] {
-        let mut cluster = Cluster::rolled_back().await;
+    let cases = [
+        (Duration::ZERO, 0, "the volume was rolled back"),
+        (4 * SECOND, 0, "the volume was rolled back"),
+        // The backups do not know the incarnation of a later leader.
+        (Duration::ZERO, 1, "another Writer"),
+    ];
+    for (listing_time, leader, reason) in cases {
+        let mut cluster = Cluster::rolled_back(leader).await;
         let objects = cluster.store().objects();
         for replica in ALL_REPLICAS {
             cluster.store().fail_next(StoreOperation::List, Fault::Delay(listing_time));
@@ -219,7 +228,7 @@ async fn restored_volumes_serve_nothing_and_stay_refused() {
         assert!(exited.len() >= 2, "{exited:?}");
         for &replica in &exited {
             let (code, text) = cluster.failure_of(replica).await;
-            assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+            assert!(code == 77 && text.contains(reason), "{code}: {text}");
         }
 
         cluster.store().fail_at_random(STORE_DOWN, 1);
@@ -237,7 +246,7 @@ async fn restored_volumes_serve_nothing_and_stay_refused() {
 #[tokio::test(start_paused = true)]
 async fn restored_volumes_without_cluster_file_are_refused() {
     for restores_file in [false, true] {
-        let mut cluster = Cluster::rolled_back().await;
+        let mut cluster = Cluster::rolled_back(0).await;
         cluster.store().lose(&names().cluster_file());
         let objects = cluster.store().objects();
         for replica in ALL_REPLICAS {
