@@ -310,16 +310,13 @@ impl ActionExecutor<'_> {
     ) -> Result<(), Error> {
         let (writer, replica) = (self.parent.writer, self.replica(ordinal)?);
         let approval = self.observed.approval.and(writer.annotations().get(annotation::RECOVER));
-        let has_option = |name| approval.is_some_and(|it| it.split(',').any(|it| it == name));
         // The spec may be of any age, so even an approved attempt checks its epoch.
         let lost = writer.spec.recover_from.as_ref().filter(|_| !is_in_place);
         let request = pb::RecoverRequest {
             cluster_id: cluster_id.0.to_vec().into(),
             release_streams: !is_in_place,
             expected_epoch: lost.map(|lost| lost.epoch.cast_unsigned()),
-            allow_loss: has_option(annotation::ALLOW_LOSS),
-            from_chunks: has_option(annotation::FROM_CHUNKS),
-            take_over: has_option(annotation::TAKE_OVER),
+            ..approved_options(approval)
         };
         self.use_approval().await?;
         let started = replica.recover(request).await;
@@ -333,8 +330,7 @@ impl ActionExecutor<'_> {
         epoch: u32,
     ) -> Result<(), Error> {
         let approval = self.parent.writer.annotations().get(annotation::CONTINUE_FROM);
-        let allow_loss =
-            approval.is_some_and(|it| it.split(',').any(|it| it == annotation::ALLOW_LOSS));
+        let allow_loss = approved_options(approval).allow_loss;
         self.use_approval().await?;
         let started =
             self.replica(ordinal)?.continue_from_survivor(cluster_id.0, epoch, allow_loss).await;
@@ -615,6 +611,17 @@ fn fingerprint<K: Serialize>(object: &K, is_wanted: bool) -> u64 {
     hasher.finish()
 }
 
+/// Returns a request with the options that follow the token in the annotation `approval`.
+fn approved_options(approval: Option<&String>) -> pb::RecoverRequest {
+    let has = |name: &str| approval.is_some_and(|it| it.split(',').any(|it| it == name));
+    pb::RecoverRequest {
+        allow_loss: has(annotation::ALLOW_LOSS),
+        from_chunks: has(annotation::FROM_CHUNKS),
+        take_over: has(annotation::TAKE_OVER),
+        ..Default::default()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::Service;
@@ -687,6 +694,22 @@ mod tests {
             &with_field(desired_service(), "/metadata/name", json!("x")),
             Some(&current_service())
         ));
+    }
+
+    #[test]
+    fn each_option_of_an_approval_sets_only_its_flag() {
+        for (value, expected) in [
+            (None, [false; 3]),
+            (Some("7"), [false; 3]),
+            (Some("7,no-allow-loss,take-over-not"), [false; 3]),
+            (Some("billing-writer-0@7,allow-loss"), [true, false, false]),
+            (Some("7,from-chunks"), [false, true, false]),
+            (Some("7,take-over"), [false, false, true]),
+            (Some("7,take-over,allow-loss"), [true, false, true]),
+        ] {
+            let it = approved_options(value.map(str::to_owned).as_ref());
+            assert_eq!([it.allow_loss, it.from_chunks, it.take_over], expected, "{value:?}");
+        }
     }
 
     #[test]

@@ -134,6 +134,9 @@ impl StatusInputs<'_> {
                  volumes and the records that only they have: `{command}`"
             ));
         }
+        if let Some(slot) = only.filter(|slot| slot.failure() == Some(PodFailure::Fenced)) {
+            ways.push(self.continue_refused_advice(slot, token));
+        }
         let command = self.annotate_command(annotation::RECOVER, token);
         ways.push(format!(
             "recover from the bucket, which abandons all volumes and what is not archived: `{command}`"
@@ -148,6 +151,19 @@ impl StatusInputs<'_> {
             Some(Approval::Recover) | None => String::new(),
         };
         (reason, format!("{}{ignored}. Either {}", self.with_problems(summary), ways.join("; or ")))
+    }
+
+    /// Returns how a single replica that was refused keeps its volume.
+    fn continue_refused_advice(&self, Slot { pod_name, .. }: &Slot, token: &str) -> String {
+        let (set, namespace) = (self.parent.names().base(), self.parent.namespace);
+        let set_env = format!("kubectl set env statefulset/{set} -n {namespace} PYRAMID_READ_ONLY");
+        let approve =
+            self.annotate_command(annotation::CONTINUE_FROM, &format!("{pod_name}@{token}"));
+        format!(
+            "stop the other Writer and continue from {pod_name}, which keeps what its volume has: \
+             `{set_env}=true`, then `{approve}`, and once its log says that it has recovered, \
+             `{set_env}-`"
+        )
     }
 
     /// Returns how to replace the volumes on which no replica can run, starting with a semicolon, or

@@ -218,6 +218,25 @@ fn only_replica_without_its_volume_offers_the_bucket() {
 }
 
 #[test]
+fn refused_only_replica_is_offered_to_continue() {
+    let mut one = Deployment::new(1);
+    one.crash(0, 77);
+    let outage = from(json!({"since": "1960-01-01T00:00:00Z", "token": "7"}));
+    one.writer.status.as_mut().unwrap().outage = Some(outage);
+    let status = one.status();
+    let commands: Vec<_> = message(&status, "Stalled").split('`').skip(1).step_by(2).collect();
+    let namespace = parent(&one.writer).namespace;
+    let set_env = format!("kubectl set env statefulset/billing-writer -n {namespace}");
+    let expected = [
+        format!("{set_env} PYRAMID_READ_ONLY=true"),
+        format!("{ANNOTATE}/continue-from=billing-writer-0@7"),
+        format!("{set_env} PYRAMID_READ_ONLY-"),
+        format!("{ANNOTATE}/recover=7"),
+    ];
+    assert_eq!(commands, expected);
+}
+
+#[test]
 fn replaced_volume_is_a_new_member() {
     let mut three = Deployment::new(3);
     three.reconcile();
