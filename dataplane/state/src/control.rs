@@ -77,6 +77,10 @@ impl State {
                 self.swept_after.clone_from(&command.after);
                 Ok(ControlOutcome::ObjectsDeleted)
             }
+            Command::SetWalBudgets(command) => {
+                self.wal_budgets.clone_from(&command.budgets);
+                Ok(ControlOutcome::WalBudgetsSet)
+            }
             // The clocks were already advanced when the entry was accepted.
             Command::SetTime(_) => Ok(ControlOutcome::TimeSet { time_ms: self.time_ms }),
         }
@@ -443,6 +447,7 @@ impl State {
             return Err(invalid("the epoch does not rise"));
         }
         (self.epoch, self.incarnation) = (*epoch, Some(incarnation));
+        self.wal_budgets.clear();
         Arc::make_mut(&mut self.epoch_starts).push(stored::EpochStart {
             epoch: *epoch,
             previous_index: at.index.saturating_sub(1),

@@ -51,6 +51,7 @@ pub struct State {
     pub(super) epoch_starts: Arc<Vec<stored::EpochStart>>,
     pub(super) drained_index: Option<u64>,
     pub(super) swept_after: String,
+    pub(super) wal_budgets: Vec<stored::VoterBudget>,
 }
 
 impl Default for State {
@@ -78,6 +79,7 @@ impl Default for State {
             epoch_starts: Arc::default(),
             drained_index: None,
             swept_after: String::new(),
+            wal_budgets: Vec::new(),
         }
     }
 }
@@ -111,6 +113,12 @@ impl State {
     #[must_use]
     pub fn swept_after(&self) -> &str {
         &self.swept_after
+    }
+
+    /// Returns the WAL budgets of the voters, as the leader last recorded them.
+    #[must_use]
+    pub fn wal_budgets(&self) -> &[stored::VoterBudget] {
+        &self.wal_budgets
     }
 
     /// Returns the index of the next entry to apply.

@@ -171,6 +171,7 @@ impl State {
             epoch_starts: self.epoch_starts.to_vec(),
             drained_index: self.drained_index,
             swept_after: self.swept_after.clone(),
+            wal_budgets: self.wal_budgets.clone(),
             ..stored::State::default()
         }
     }
@@ -252,6 +253,7 @@ impl State {
             epoch_starts: Arc::new(image.epoch_starts),
             drained_index: image.drained_index,
             swept_after: image.swept_after,
+            wal_budgets: image.wal_budgets,
         };
         image.positions.iter().for_each(|it| state.remember_positions(it));
         Ok(state)

@@ -546,6 +546,7 @@ impl StateModel {
                 self.is_drained = set.drained;
                 Ok(ControlOutcome::DrainedSet)
             }
+            Command::SetWalBudgets(_) => unreachable!("the tests of commands cover this"),
             Command::RememberPositions(_) => unreachable!("the tests of positions cover this"),
             Command::ChunksReplaced(_)
             | Command::PageTrimmed(_)

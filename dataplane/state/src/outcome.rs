@@ -264,6 +264,8 @@ pub enum ControlOutcome {
     SubscriptionDeleted,
     /// The positions that still apply were recorded.
     PositionsRemembered,
+    /// The WAL budgets of the voters were recorded.
+    WalBudgetsSet,
     /// The feature level was set.
     FeatureLevelSet,
     /// The new epoch has started.

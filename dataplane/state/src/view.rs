@@ -333,6 +333,7 @@ pub fn is_change(entry: &Entry) -> bool {
             Command::SnapshotPublished(_)
                 | Command::SetTime(_)
                 | Command::SweepAdvanced(_)
+                | Command::SetWalBudgets(_)
                 | Command::RememberPositions(_)
         ),
         Entry::Blank | Entry::Membership(_) => false,

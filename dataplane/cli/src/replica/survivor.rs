@@ -136,8 +136,13 @@ fn print_survivors(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     if let Some((_, leader)) = survivors.iter().find(|(_, info)| info.leader) {
+        let advice = leader.smallest_wal_budget.map_or_else(String::new, |budget| {
+            let node_id = budget.node_id;
+            format!("; if the log of replica {node_id} is full, first raise its --wal-bytes-max")
+        });
         bail!(
-            "replica {} leads a majority; replace the lost replicas with `pyramid replica replace`",
+            "replica {} leads a majority; replace the lost replicas with `pyramid replica \
+             replace`{advice}",
             leader.node_id
         );
     }

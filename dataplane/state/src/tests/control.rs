@@ -300,6 +300,18 @@ fn trim_never_moves_back_or_past_the_end() {
 }
 
 #[test]
+fn wal_budgets_are_kept_until_the_next_epoch() {
+    let budgets = vec![stored::VoterBudget { node_id: 3, bytes: 100, lowered: true }];
+    let mut log = TestLog::bootstrapped();
+    let set = Command::SetWalBudgets(stored::SetWalBudgets { budgets: budgets.clone() });
+    assert_eq!(log.command(set), ControlOutcome::WalBudgetsSet);
+    assert_eq!(State::decode(&log.state.encode()).unwrap().wal_budgets(), budgets);
+    let (epoch, incarnation) = (log.state.epoch() + 1, vec![1; 16].into());
+    log.command(Command::StartEpoch(stored::StartEpoch { epoch, incarnation, streams: vec![] }));
+    assert!(log.state.wal_budgets().is_empty());
+}
+
+#[test]
 fn feature_level_only_rises() {
     let level = |level| Command::SetFeatureLevel(stored::SetFeatureLevel { level });
     let mut log = TestLog::bootstrapped();

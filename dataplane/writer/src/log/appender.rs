@@ -845,6 +845,7 @@ impl EntryClass {
             | Command::SetIncarnation(_)
             | Command::StartEpoch(_)
             | Command::SetDrained(_)
+            | Command::SetWalBudgets(_)
             | Command::SetTime(_) => Self::FreesSpace,
             Command::Trim(_)
             | Command::Retain(_)

@@ -121,15 +121,26 @@ fn healthier(own: Severity, since: Instant, peers: &[PeerStatus]) -> Option<&Pee
     is_better.then_some(peer)
 }
 
-/// Returns the voter that should replace a leader whose log is filling a smaller budget. That leader
-/// would have to refuse appends, although the others may have room.
+/// Returns the voter that should replace a leader whose log does not fit in its lowered budget.
+/// That leader would have to refuse appends, which the others still accept.
 fn roomier(own: Severity, usage: WalUsage, peers: &[PeerStatus]) -> Option<&PeerStatus> {
     successor(peers).filter(|peer| {
-        usage.is_under_pressure()
+        usage.is_lowered
+            && usage.is_under_pressure()
             && peer.can_acknowledge()
             && peer
                 .usage
                 .is_some_and(|it| it.max_bytes > usage.max_bytes && !it.is_under_pressure())
+            && severity(&peer.report.faults) <= own
+    })
+}
+
+/// Returns the voter whose disk is much faster than a leader's that flushes in `own_ms`. One whose log
+/// is under pressure does not count, because [`roomier`] could hand leadership straight back.
+fn with_faster_disk(own: Severity, own_ms: u64, peers: &[PeerStatus]) -> Option<&PeerStatus> {
+    successor(peers).filter(|peer| {
+        own_ms >= millis(SLOW_FLUSH_MIN).max(SLOW_FACTOR * peer.report.flush_ms)
+            && peer.usage.is_some_and(|it| !it.is_under_pressure())
             && severity(&peer.report.faults) <= own
     })
 }
@@ -228,12 +239,14 @@ impl LeadershipMonitor {
             self.severity.1 = Instant::now() + STORE_RETURN_GRACE;
         }
         let (own, since) = self.severity;
+        let is_lowered = self.consensus.budget_usage().is_lowered;
+        let usage = WalUsage { is_lowered, ..self.wal.usage() };
         let (peer, reason) = match healthier(own, since, &peers) {
             Some(peer) => {
                 let faults = self.consensus.report().faults.into_iter();
                 (peer, faults.map(|fault| fault.message).collect::<Vec<_>>().join("; "))
             }
-            None if let Some(peer) = roomier(own, self.wal.usage(), &peers) => {
+            None if let Some(peer) = roomier(own, usage, &peers) => {
                 (peer, "its log is filling up, and a follower has a larger budget".to_owned())
             }
             None => match self.faster(&peers) {
@@ -250,12 +263,7 @@ impl LeadershipMonitor {
 
     /// Returns the voter that should lead because its disk has been much faster for a while.
     fn faster<'a>(&mut self, peers: &'a [PeerStatus]) -> Option<&'a PeerStatus> {
-        let own_ms = millis(self.consensus.flush_time());
-        let peer = successor(peers).filter(|peer| {
-            own_ms >= millis(SLOW_FLUSH_MIN).max(SLOW_FACTOR * peer.report.flush_ms)
-                && peer.can_acknowledge()
-                && severity(&peer.report.faults) <= self.severity.0
-        });
+        let peer = with_faster_disk(self.severity.0, millis(self.consensus.flush_time()), peers);
         self.slow_since = peer.and(self.slow_since.or(Some((Instant::now(), self.flushed.0))));
         let (since, flushed) = self.slow_since?;
         // The average of an idle log says nothing about the present.
@@ -328,6 +336,20 @@ mod tests {
         assert_eq!(chosen(Severity::CannotAppend, &[no_key]), Some(3));
         let learner = PeerStatus { is_voter: false, ..with(4, &[]) };
         assert_eq!(chosen(Severity::CannotAppend, &[learner]), None);
+    }
+
+    #[test]
+    fn faster_and_roomier_voters_do_not_take_turns() {
+        let (own, large) = (Severity::Healthy, voter(2, &[], Instant::now()));
+        for (used_bytes, is_lowered, expected) in
+            [(7, true, (true, false)), (8, true, (false, true)), (8, false, (false, false))]
+        {
+            let usage = WalUsage { used_bytes, max_bytes: 10, is_disk_full: false, is_lowered };
+            let small = PeerStatus { usage: Some(usage), ..large.clone() };
+            let to_small = with_faster_disk(own, millis(SLOW_FLUSH_MIN), &[small]).is_some();
+            let to_large = roomier(own, usage, std::slice::from_ref(&large)).is_some();
+            assert_eq!((to_small, to_large), expected);
+        }
     }
 
     #[test]

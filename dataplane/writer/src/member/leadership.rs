@@ -141,7 +141,11 @@ impl Member {
         let (peers, timing) = (self.consensus.peers(), self.consensus.timing());
         let voters = peers.iter().filter(|peer| peer.is_voter);
         let problems = voters.filter_map(|peer| Some((peer, problem(peer, timing)?)));
-        refusals::no_leader(self.node_id, &problems.collect::<Vec<_>>())
+        let mut refusal = refusals::no_leader(self.node_id, &problems.collect::<Vec<_>>());
+        if let Some(advice) = self.consensus.full_voter_advice() {
+            refusal.message = format!("{}; {advice}", refusal.message);
+        }
+        refusal
     }
 
     /// Converts a failure of the appender, adding what this replica knows about the leader.

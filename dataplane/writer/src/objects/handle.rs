@@ -3,7 +3,7 @@
 
 use std::cmp;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
@@ -54,9 +54,7 @@ pub struct ShipperHandle {
     /// The budget outlives a term, because a build that has started cannot be
     /// cancelled.
     pub(super) memory: ChunkMemory,
-    /// The last WAL budget of the Writer that the log has fitted in.
-    fitted_budget: Arc<AtomicU64>,
-    /// The latest period of leadership, which may have ended.
+    /// The period of the latest term that this replica has led, which may have ended.
     latest: Arc<Mutex<Option<Arc<LeaderPeriod>>>>,
 }
 
@@ -67,7 +65,6 @@ impl ShipperHandle {
         Self {
             view: Arc::clone(&parts.view),
             appender: parts.appender.clone(),
-            fitted_budget: Arc::new(parts.wal.usage().max_bytes.into()),
             parts: Arc::new(parts),
             defaults,
             sealed: Arc::default(),
@@ -102,7 +99,7 @@ impl ShipperHandle {
         }
     }
 
-    /// Returns the latest period of leadership, which may have ended.
+    /// Returns the period of the latest term that this replica has led, which may have ended.
     pub(super) fn latest_period(&self) -> Option<Arc<LeaderPeriod>> {
         self.latest.lock().clone()
     }
@@ -242,15 +239,16 @@ impl ShipperHandle {
     /// budget refuses no append until the log has once been out of pressure within it.
     fn usage_of(&self, wal: &Wal) -> wal::WalUsage {
         let own = self.with_live_records(wal.usage());
-        let mut shared = self.parts.consensus.budget_usage();
-        shared =
-            if shared.max_bytes < own.max_bytes { self.with_live_records(shared) } else { own };
-        let fitted_bytes = self.fitted_budget.load(Ordering::Relaxed);
-        shared.is_lowered = shared.max_bytes < fitted_bytes && shared.is_under_pressure();
-        if shared.max_bytes != fitted_bytes && !shared.is_lowered {
-            self.fitted_budget.store(shared.max_bytes, Ordering::Relaxed);
+        let shared = self.parts.consensus.budget_usage();
+        if shared.max_bytes >= own.max_bytes {
+            return own;
         }
-        cmp::max_by_key(own, shared, wal::WalUsage::fullness)
+        cmp::max_by_key(own, self.with_live_records(shared), wal::WalUsage::fullness)
+    }
+
+    /// Returns whether the log would be out of pressure within a budget of `max_bytes`.
+    pub(crate) fn fits_in(&self, max_bytes: u64) -> bool {
+        !self.with_live_records(self.parts.wal.usage_within(max_bytes)).is_under_pressure()
     }
 
     /// Adds what the live records need on every replica: memory, and log space to ship them.

@@ -102,6 +102,7 @@ impl NewEpoch {
         self.replace_members(&mut image);
         // The snapshot descriptor belongs to the lost log.
         (image.snapshot, image.drained_index) = (None, None);
+        image.wal_budgets.clear();
         image.incarnation = self.fence.incarnation.to_vec().into();
         image.incarnation_before.clear();
         image.keys_changed_index = index;

@@ -1,10 +1,12 @@
-//! The tasks with which a member watches itself: what it announces to the others, its fence, and
-//! an unfinished change of the members.
+//! The tasks with which a member watches itself: what it announces to the others, its fence, the
+//! WAL budgets, and an unfinished change of the members.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::Canary;
+use pyramid_protocol::pb::stored::v1::SetWalBudgets;
+use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{FaultKind, Fence};
 use pyramid_storage::Keks;
 use pyramid_storage::keys::UnwrapError;
@@ -71,6 +73,25 @@ pub(super) async fn compare_states(member: Arc<Member>) {
             }
         }
         consensus.compare_state_hashes();
+    }
+}
+
+/// Records the WAL budgets of the voters in State while this replica leads. Never returns.
+pub(super) async fn record_budgets(member: Arc<Member>) {
+    let Member { view, consensus, appender, shipper, .. } = &*member;
+    loop {
+        sleep(REPORT_INTERVAL).await;
+        if appender.leadership().is_none() || member.check_serving().is_err() {
+            continue;
+        }
+        let mut budgets = consensus.voter_budgets(&consensus.peers());
+        for budget in &mut budgets {
+            budget.lowered = budget.lowered && !shipper.fits_in(budget.bytes);
+        }
+        if view.read(|state, _| state.wal_budgets() != budgets.as_slice()) {
+            // The next round retries.
+            drop(appender.command(Command::SetWalBudgets(SetWalBudgets { budgets })).await);
+        }
     }
 }
 

@@ -61,7 +61,9 @@ pub(super) fn check_survivor(member: &Member) -> Result<(), Refusal> {
     } else if !consensus.is_replicated() {
         "this replica is already the only member, and was not refused".to_owned()
     } else if let Some(leader) = consensus.leader().filter(|_| !is_own_attempt) {
-        format!("replica {leader} leads a majority; replace the lost replicas instead")
+        let advice = consensus.full_voter_advice();
+        let advice = advice.as_deref().unwrap_or("replace the lost replicas instead");
+        format!("replica {leader} leads a majority; {advice}")
     } else {
         return Ok(());
     };

@@ -365,6 +365,7 @@ impl RunningMember {
         self.spawn(monitor::compare_states(Arc::clone(&member)));
         if parts.raft_port.is_some() {
             self.spawn(monitor::complete_changes(Arc::clone(&member)));
+            self.spawn(monitor::record_budgets(Arc::clone(&member)));
             self.spawn(consensus.clone().watch_writer_address());
             self.spawn(
                 LeadershipMonitor::new(consensus.clone(), appender.clone(), wal.clone()).run(),

@@ -3,9 +3,10 @@
 //! A follower frees space only after it has stored the entry that publishes a snapshot. If the log
 //! outgrew a voter, a majority that needs this voter could therefore never commit again.
 //!
-//! Every header carries the budget of its sender. The replicas also relay what they know in their
-//! reports, so the budget of a voter that is down is forgotten only if all others stop together.
+//! Every header carries the budget of its sender, and the leader records the budgets in State. The
+//! record counts only for a voter that is out of contact, so raising a budget needs no log entry.
 
+use pyramid_protocol::pb::stored::v1::VoterBudget;
 use pyramid_protocol::pb::v1::WalBudget;
 use pyramid_wal::WalUsage;
 
@@ -19,7 +20,8 @@ impl Consensus {
     /// Returns the Writer's budget and the voter that sets it, or `None` if all are equal.
     #[must_use]
     pub fn smallest_budget(&self) -> Option<WalBudget> {
-        *self.shared.peers.smallest_budget.lock()
+        let smallest = *self.shared.peers.smallest_budget.lock();
+        smallest.map(|it| WalBudget { node_id: it.node_id, bytes: it.bytes })
     }
 
     /// Returns how much of the Writer's budget this replica's log uses.
@@ -40,97 +42,108 @@ impl Consensus {
         })
     }
 
-    /// Updates the budgets that this replica announces, and the smallest one.
+    /// Returns what to do if the smallest voter is in contact and its log is full. A majority that
+    /// needs this voter may be unable to commit.
+    pub(crate) fn full_voter_advice(&self) -> Option<String> {
+        let node_id = self.smallest_budget()?.node_id;
+        let usage = if node_id == self.node_id() {
+            self.shared.peers.wal.usage()
+        } else {
+            self.peers().iter().find(|it| it.node_id == node_id && it.is_reachable)?.usage?
+        };
+        usage.is_over_budget().then(|| {
+            format!(
+                "the log has filled the WAL budget of replica {node_id}, so raise its \
+                 --wal-bytes-max and restart it"
+            )
+        })
+    }
+
+    /// Returns the known budgets of the voters, sorted by node id. A single voter needs none.
+    pub(crate) fn voter_budgets(&self, peers: &[PeerStatus]) -> Vec<VoterBudget> {
+        let (wal, view) = (&self.shared.peers.wal, &self.shared.peers.view);
+        let announced = |peer: &PeerStatus| {
+            (peer.node_id, peer.usage.filter(|_| peer.is_reachable).map(|it| it.max_bytes))
+        };
+        let mut voters: Vec<_> = peers.iter().filter(|it| it.is_voter).map(announced).collect();
+        if !voters.is_empty() && self.members().is_voter(self.node_id()) {
+            voters.push((self.node_id(), Some(wal.usage().max_bytes)));
+        }
+        voters.sort_unstable();
+        let bytes_min = BUDGET_BYTES_MIN.min(wal.segment_bytes());
+        let recorded = view.read(|state, _| state.wal_budgets().to_vec());
+        let budget = |(node_id, bytes)| current(node_id, bytes, &recorded, bytes_min);
+        voters.into_iter().filter_map(budget).collect()
+    }
+
+    /// Updates the smallest budget.
     pub(super) fn update_budgets(&self, peers: &[PeerStatus]) {
-        let (wal, before) = (&self.shared.peers.wal, self.report().wal_budgets);
-        let mut budgets = voter_budgets(peers, self.leader(), &before);
-        if self.members().is_voter(self.node_id()) {
-            budgets.push(WalBudget { node_id: self.node_id(), bytes: wal.usage().max_bytes });
-        }
-        if budgets == before {
-            return;
-        }
-        let next = smallest(&budgets, BUDGET_BYTES_MIN.min(wal.segment_bytes()));
-        self.update_report(|report| report.wal_budgets = budgets);
+        let next = smallest(&self.voter_budgets(peers));
         let last = std::mem::replace(&mut *self.shared.peers.smallest_budget.lock(), next);
-        if let Some(WalBudget { node_id, bytes }) = next.filter(|_| next != last) {
+        if let Some(VoterBudget { node_id, bytes, lowered }) = next.filter(|_| next != last) {
             tracing::info!(
                 replica = node_id,
                 bytes,
+                lowered,
                 "the smallest WAL budget among the voters limits the log of all replicas"
             );
         }
     }
 }
 
-/// Returns the known budgets of the peers that vote. For a peer that is out of contact, the newest
-/// source is the leader, then this replica's list from `before`, and then any other peer.
-fn voter_budgets(
-    peers: &[PeerStatus],
-    leader: Option<u64>,
-    before: &[WalBudget],
-) -> Vec<WalBudget> {
-    let leader = peers.iter().find(|peer| Some(peer.node_id) == leader);
-    let relayed = |node_id: u64| {
-        let from_leader = leader.into_iter().flat_map(|peer| &peer.report.wal_budgets);
-        let from_others = peers.iter().flat_map(|peer| &peer.report.wal_budgets);
-        from_leader.chain(before).chain(from_others).find(|it| it.node_id == node_id).copied()
-    };
-    let budget = |peer: &PeerStatus| match peer.usage.filter(|_| peer.is_reachable) {
-        Some(usage) => Some(WalBudget { node_id: peer.node_id, bytes: usage.max_bytes }),
-        None => relayed(peer.node_id),
-    };
-    peers.iter().filter(|peer| peer.is_voter).filter_map(budget).collect()
+/// Returns the budget that a voter has `announced`, raised to `bytes_min`, or else the recorded one.
+fn current(
+    node_id: u64,
+    announced: Option<u64>,
+    recorded: &[VoterBudget],
+    bytes_min: u64,
+) -> Option<VoterBudget> {
+    let recorded = recorded.iter().find(|it| it.node_id == node_id).copied();
+    let Some(bytes) = announced.map(|bytes| bytes.max(bytes_min)) else { return recorded };
+    let lowered = recorded.is_some_and(|it| it.lowered || bytes < it.bytes);
+    Some(VoterBudget { node_id, bytes, lowered })
 }
 
-/// Returns the smallest budget, raised to `bytes_min`, if another one is larger than that.
-fn smallest(budgets: &[WalBudget], bytes_min: u64) -> Option<WalBudget> {
-    let least = budgets.iter().min_by_key(|it| (it.bytes, it.node_id))?;
-    let bytes = least.bytes.max(bytes_min);
-    budgets.iter().any(|it| it.bytes > bytes).then_some(WalBudget { bytes, ..*least })
+/// Returns the smallest budget, if another one is larger. Among equals, it prefers one that the log
+/// has fitted in.
+fn smallest(budgets: &[VoterBudget]) -> Option<VoterBudget> {
+    let least = budgets.iter().min_by_key(|it| (it.bytes, it.lowered, it.node_id))?;
+    budgets.iter().any(|it| it.bytes > least.bytes).then_some(*least)
 }
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::pb::v1::ReplicaReport;
-
     use super::*;
 
-    fn budget(node_id: u64, bytes: u64) -> WalBudget {
-        WalBudget { node_id, bytes }
+    fn budget(node_id: u64, bytes: u64, lowered: bool) -> VoterBudget {
+        VoterBudget { node_id, bytes, lowered }
     }
 
-    /// Returns a voter that responds, has a budget of 100 bytes, and relays these budgets.
-    fn voter(node_id: u64, relayed: &[WalBudget]) -> PeerStatus {
-        let usage =
-            WalUsage { used_bytes: 0, max_bytes: 100, is_disk_full: false, is_lowered: false };
-        let report = ReplicaReport { wal_budgets: relayed.to_vec(), ..ReplicaReport::default() };
-        PeerStatus {
-            node_id,
-            is_voter: true,
-            is_reachable: true,
-            usage: Some(usage),
-            report: report.into(),
-            ..PeerStatus::default()
+    #[test]
+    fn announced_budget_overrules_the_recorded_one() {
+        let recorded = [budget(2, 50, false), budget(3, 50, true)];
+        let of = |node_id, announced| current(node_id, announced, &recorded, 10);
+        assert_eq!([2, 3, 4].map(|id| of(id, None)), [Some(recorded[0]), Some(recorded[1]), None]);
+        for (bytes, lowered) in [(49, true), (50, false), (51, false)] {
+            assert_eq!(of(2, Some(bytes)), Some(budget(2, bytes, lowered)));
         }
+        assert_eq!(of(3, Some(50)), Some(budget(3, 50, true)));
+        // The budget of a new voter applies at once.
+        assert_eq!(of(4, Some(20)), Some(budget(4, 20, false)));
     }
 
     #[test]
-    fn budget_of_an_absent_voter_comes_from_the_newest_source() {
-        let absent = PeerStatus { is_reachable: false, ..voter(3, &[]) };
-        let learner = PeerStatus { is_voter: false, ..voter(4, &[]) };
-        let peers = [voter(2, &[budget(3, 20)]), absent, learner];
-        let before = [budget(2, 1), budget(3, 30), budget(9, 1)];
-        let expected = |bytes| [budget(2, 100), budget(3, bytes)];
-        assert_eq!(voter_budgets(&peers, Some(2), &before), expected(20));
-        assert_eq!(voter_budgets(&peers, Some(1), &before), expected(30));
-        assert_eq!(voter_budgets(&peers, Some(1), &[]), expected(20));
+    fn budget_has_a_lower_limit() {
+        let with = |bytes| current(2, Some(bytes), &[], 10).unwrap().bytes;
+        assert_eq!([0, 9, 10, 11].map(with), [10, 10, 10, 11]);
     }
 
     #[test]
-    fn smallest_budget_has_a_lower_limit() {
-        let with = |bytes| smallest(&[budget(1, 100), budget(2, bytes)], 10);
-        assert_eq!([0, 9, 10].map(with), [Some(budget(2, 10)); 3]);
-        assert_eq!([11, 100, 101].map(with), [Some(budget(2, 11)), None, Some(budget(1, 100))]);
+    fn smallest_budget_is_lowered_only_if_all_its_equals_are() {
+        let (large, lowered, fitted) =
+            (budget(1, 11, false), budget(2, 10, true), budget(3, 10, false));
+        assert_eq!(smallest(&[large, lowered]), Some(lowered));
+        assert_eq!(smallest(&[large, lowered, fitted]), Some(fitted));
+        assert_eq!(smallest(&[lowered, fitted]), None);
     }
 }

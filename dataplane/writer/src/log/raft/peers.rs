@@ -12,8 +12,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
 use pyramid_protocol::Canary;
-use pyramid_protocol::pb::stored::v1::Node;
-use pyramid_protocol::pb::v1::{Fence, RaftHeader, ReplicaId, ReplicaReport, WalBudget};
+use pyramid_protocol::pb::stored::v1::{Node, VoterBudget};
+use pyramid_protocol::pb::v1::{Fence, RaftHeader, ReplicaId, ReplicaReport};
 use pyramid_runtime::{Clock, millis};
 use pyramid_state::NODE_IDS_PER_EPOCH;
 use pyramid_state::view::View;
@@ -59,7 +59,7 @@ pub(super) struct Peers {
     is_address_confirmed: AtomicBool,
     clock: Arc<dyn Clock>,
     pub(super) wal: Wal,
-    view: Arc<View>,
+    pub(super) view: Arc<View>,
     members: Mutex<Arc<Members>>,
     /// The records of all replicas by node id, including this one.
     records: Mutex<BTreeMap<u64, PeerRecord>>,
@@ -68,7 +68,7 @@ pub(super) struct Peers {
     /// The last log index that this replica has asked openraft to purge.
     purge_upto: AtomicU64,
     /// The Writer's [budget](super::budget), or `None` if those of all voters are equal.
-    pub(super) smallest_budget: Mutex<Option<WalBudget>>,
+    pub(super) smallest_budget: Mutex<Option<VoterBudget>>,
     /// What this replica announces, and its encoding.
     report: Mutex<(ReplicaReport, Bytes)>,
     /// See [`RaftHeader::cannot_commit`].
@@ -474,7 +474,8 @@ impl Peers {
 
     pub(super) fn budget_usage(&self) -> WalUsage {
         let smallest = *self.smallest_budget.lock();
-        self.wal.usage_within(smallest.map_or(u64::MAX, |budget| budget.bytes))
+        let usage = self.wal.usage_within(smallest.map_or(u64::MAX, |budget| budget.bytes));
+        WalUsage { is_lowered: smallest.is_some_and(|budget| budget.lowered), ..usage }
     }
 
     /// Returns the time that the clocks of a majority have reached.

@@ -41,6 +41,16 @@ impl Cluster {
         }
     }
 
+    /// Appends on replica 0 until it refuses on behalf of a third replica with 16 MiB.
+    async fn fill_third_budget(&mut self) {
+        let reason = eventually("a refusal", async || self.append_large(0).await.err()).await;
+        assert_eq!(reason, Reason::WalFull);
+        assert!(self.wal_bytes(0).await < 14 * MIB);
+        let refusal = self[0].session().await.append(append("a", &["x"])).await.unwrap_err();
+        let expected = "on replica 3, the write-ahead log uses";
+        assert!(refusal.message.starts_with(expected), "{refusal:?}");
+    }
+
     async fn wait_for_budget(&self, replica: usize, expected: Option<WalBudget>) {
         let is_known = async || self[replica].get_info().await.smallest_wal_budget == expected;
         wait_until("the budget", is_known).await;
@@ -81,11 +91,16 @@ async fn appends_are_refused_at_the_smallest_budget_until_it_is_raised() {
     let mut cluster = Cluster::with_third_budget(16 * MIB).await;
     cluster.store().fail_at_random(STORE_DOWN, 1);
     cluster.kill(2).await;
-    let reason = eventually("a refusal", async || cluster.append_large(0).await.err()).await;
-    assert_eq!(reason, Reason::WalFull);
-    assert!(cluster.wal_bytes(0).await < 14 * MIB);
-    let refusal = cluster[0].session().await.append(append("a", &["x"])).await.unwrap_err();
-    assert!(refusal.message.starts_with("on replica 3, the write-ahead log uses"), "{refusal:?}");
+    cluster.fill_third_budget().await;
+
+    // Only their State can tell the others about the budget now.
+    cluster.kill(0).await;
+    cluster.kill(1).await;
+    cluster.start(0).await;
+    cluster.start(1).await;
+    sleep(Duration::from_secs(10)).await;
+    cluster.make_leader(0).await;
+    cluster.fill_third_budget().await;
 
     cluster.configs[2].wal_bytes_max = Some(256 * MIB);
     cluster.start(2).await;
@@ -112,15 +127,12 @@ async fn lowered_budget_forces_a_purge_and_refuses_no_append() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_that_fills_a_smaller_budget_hands_over() {
-    let mut cluster = Cluster::with_third_budget(16 * MIB).await;
-    cluster.make_leader(2).await;
-    cluster[2].ship("a", "1").await;
+async fn leader_with_a_lowered_budget_hands_over() {
+    let mut cluster = Cluster::with_third_budget(256 * MIB).await;
+    cluster.append_bytes(10 * MIB).await;
     cluster.store().fail_at_random(STORE_DOWN, 1);
-    let mut session = cluster[2].session().await;
-    for _ in 0..11 * MIB / RECORD_BYTES {
-        session.send(append("a", &[&"x".repeat(RECORD_BYTES as usize)])).await;
-    }
+    cluster.restart_with_budget(2, 16 * MIB).await;
+    wait_until("the transfer", async || cluster.transfer(0, 3).await.is_ok()).await;
     let new = cluster.leader_among(&[0, 1]).await;
     let term = cluster[new].get_info().await.term;
     sleep(Duration::from_secs(30)).await;
