@@ -137,6 +137,11 @@ impl SimEnv {
         self.writer[small].set_wal_budget(budget);
         self.writer[small].start();
         self.append_bulk(budget).await.context("after a budget was lowered")?;
+        let leader = if self.rng.random_ratio(1, 2) {
+            self.restart_without(small, budget).await?
+        } else {
+            leader
+        };
         let mut absent = self.writer.others(small);
         absent.retain(|index| *index != leader);
         absent.truncate(self.plan.replicas / 2);
@@ -146,6 +151,18 @@ impl SimEnv {
         self.incidents.small_log_purges += u64::from(member.wal.log_state().purged.is_some());
         absent.iter().for_each(|index| self.writer[*index].start());
         self.converge().await
+    }
+
+    /// Restarts the other replicas together while `small` is down, and appends twice its budget before
+    /// it returns. Returns the new leader.
+    async fn restart_without(&mut self, small: usize, budget: u64) -> anyhow::Result<usize> {
+        self.converge().await?;
+        (0..self.plan.replicas).for_each(|index| self.writer[index].crash(CrashKind::Kill));
+        self.writer.others(small).into_iter().for_each(|index| self.writer[index].start());
+        self.append_bulk(2 * budget).await.context("while the smallest replica is down")?;
+        let leader = self.writer.leader().context("the Writer has no leader")?;
+        self.writer[small].start();
+        Ok(leader)
     }
 
     /// Appends at least this many bytes.
