@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::objects::{MIB, RECORD_BYTES};
 use super::{BASE_TASKS, Cluster, SNAPSHOT_TASKS, node_id};
-use crate::harness::{append, eventually, wait_until};
+use crate::harness::{append, wait_until};
 use crate::ops::wait_for_metric;
 use crate::store::STORE_DOWN;
 
@@ -43,9 +43,14 @@ impl Cluster {
 
     /// Appends on replica 0 until it refuses on behalf of a third replica with 16 MiB.
     async fn fill_third_budget(&mut self) {
-        let reason = eventually("a refusal", async || self.append_large(0).await.err()).await;
+        let reason = loop {
+            let appended = self.append_large(0).await;
+            assert!(self.wal_bytes(0).await < 14 * MIB);
+            if let Err(reason) = appended {
+                break reason;
+            }
+        };
         assert_eq!(reason, Reason::WalFull);
-        assert!(self.wal_bytes(0).await < 14 * MIB);
         let refusal = self[0].session().await.append(append("a", &["x"])).await.unwrap_err();
         let expected = "on replica 3, the write-ahead log uses";
         assert!(refusal.message.starts_with(expected), "{refusal:?}");
