@@ -25,7 +25,8 @@ const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscr
 
 /// The examples whose arguments are valid, but that need a cluster, other machines or another
 /// version, and a part of their errors. The test of the replication guide runs most of them.
-const EXPECTED_ERRORS: [(&str, &str); 13] = [
+const EXPECTED_ERRORS: [(&str, &str); 14] = [
+    ("dev --object-store s3://", "a new cluster is founded only once the object store has shown"),
     ("test-app", "cannot be reached"),
     ("sub status billing -n", "no kubeconfig found: "),
     ("--reason 'unknown item'", "pass --yes to confirm"),
@@ -149,13 +150,15 @@ impl ExampleSandbox {
             assert_eq!(self.run_and_interrupt(&line), Some(0), "{line}");
             return;
         }
-        if line.starts_with("pyramid dev") || line.ends_with(" -f") {
+        let is_dev = line.starts_with("pyramid dev");
+        if (is_dev && !line.contains(" s3://")) || line.ends_with(" -f") {
             assert_eq!(self.run_and_interrupt(line), Some(0), "{line}");
             return;
         }
         // jq may not be installed, so only check that the fields in the filter exist.
         let (typed, filter) = line.split_once(" | jq ").unwrap_or((line, ""));
-        let outcome = self.shell(&shorten(typed));
+        let elsewhere = " --data-dir new --listen 127.0.0.1:0 --admin-listen 127.0.0.1:0";
+        let outcome = self.shell(&(shorten(typed) + if is_dev { elsewhere } else { "" }));
         if let Some((_, error)) = EXPECTED_ERRORS.iter().find(|(text, _)| line.contains(text)) {
             let printed = outcome.expect_failure(1);
             assert!(printed.contains(error), "{line}: {printed}");
