@@ -60,13 +60,30 @@ pub(crate) struct ReplicaClients {
 struct Candidate {
     address: String,
     rpc: AdminClient<Channel>,
-    /// The cluster that the replica must belong to, or `None` if the user has listed the address.
-    cluster_id: Option<Bytes>,
+    /// The member that should respond, or `None` if the user has listed the address.
+    expected: Option<ExpectedMember>,
+}
+
+/// What a replica has reported about one of its peers.
+#[derive(Clone)]
+struct ExpectedMember {
+    cluster_id: Bytes,
+    epoch: u32,
+    node_id: u64,
+}
+
+impl ExpectedMember {
+    /// A Writer that was recovered from a copy of the bucket has the same cluster id, but another
+    /// epoch and other replica ids. A replacement has another id, and a lagging member another epoch.
+    fn matches(&self, info: &pb::GetInfoResponse) -> bool {
+        info.cluster_id == self.cluster_id
+            && (info.epoch == self.epoch || info.node_id == self.node_id)
+    }
 }
 
 impl Candidate {
     fn accepts(&self, info: &pb::GetInfoResponse) -> bool {
-        self.cluster_id.as_ref().is_none_or(|id| *id == info.cluster_id)
+        self.expected.as_ref().is_none_or(|expected| expected.matches(info))
     }
 
     async fn poll_after(mut self, delay: Duration) -> (Self, Result<pb::GetInfoResponse, Status>) {
@@ -150,7 +167,7 @@ impl ReplicaClients {
                     && info.data_state() == DataState::Member
                     && infos.iter().flatten().all(|other| other.disk_id != info.disk_id)
             });
-            if candidate.cluster_id.is_none() || is_new_member {
+            if candidate.expected.is_none() || is_new_member {
                 clients.push((candidate.address, candidate.rpc));
                 infos.push(info);
             }
@@ -161,7 +178,7 @@ impl ReplicaClients {
     /// Returns the listed addresses and those derived so far.
     fn candidates(&self) -> Vec<Candidate> {
         let listed = self.clients.iter().cloned();
-        let listed = listed.map(|(address, rpc)| Candidate { address, rpc, cluster_id: None });
+        let listed = listed.map(|(address, rpc)| Candidate { address, rpc, expected: None });
         let derived: Vec<_> = self.derived.lock().values().cloned().collect();
         listed.chain(derived).collect()
     }
@@ -180,8 +197,12 @@ impl ReplicaClients {
                     && !derived.contains_key(&address)
                     && let Ok(rpc) = self.client(&address)
                 {
-                    let cluster_id = Some(info.cluster_id.clone());
-                    let candidate = Candidate { address: address.clone(), rpc, cluster_id };
+                    let expected = Some(ExpectedMember {
+                        cluster_id: info.cluster_id.clone(),
+                        epoch: info.epoch,
+                        node_id: peer.node_id,
+                    });
+                    let candidate = Candidate { address: address.clone(), rpc, expected };
                     derived.insert(address, candidate.clone());
                     new.push(candidate);
                 }
@@ -196,7 +217,7 @@ impl ReplicaClients {
             self.candidates().into_iter().map(|it| it.poll_after(Duration::ZERO)).collect();
         loop {
             let (candidate, result) = polls.next().await.context("no replica is listed")?;
-            let is_listed = candidate.cluster_id.is_none();
+            let is_listed = candidate.expected.is_none();
             match result {
                 Ok(info) if candidate.accepts(&info) => {
                     for derived in self.derive(&candidate.address, &info) {
@@ -364,6 +385,23 @@ fn admin_addresses(writer: &str, other_writer: &str, other_admin: &str) -> Vec<S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn recovered_copy_at_a_members_address_is_not_a_member() {
+        let expected = ExpectedMember { cluster_id: "a".into(), epoch: 1, node_id: 1003 };
+        let cases =
+            [("a", 1, 1003), ("a", 1, 1004), ("a", 0, 1003), ("a", 2, 2001), ("b", 1, 1003)];
+        let matches = cases.map(|(cluster_id, epoch, node_id)| {
+            let cluster_id = cluster_id.into();
+            expected.matches(&pb::GetInfoResponse {
+                cluster_id,
+                epoch,
+                node_id,
+                ..Default::default()
+            })
+        });
+        assert_eq!(matches, [true, true, true, false, false]);
+    }
 
     #[test]
     fn admin_port_is_conventional_or_like_that_of_another_replica() {

@@ -71,7 +71,7 @@ impl BucketParts {
             self.set_startup_state(StartupState::Unverified);
             found = Some(listing.await);
         }
-        let mut progress = self.view.progress();
+        let (mut progress, mut is_logged) = (self.view.progress(), false);
         while let Some(Some(object)) = &found
             && !self.is_verified()
         {
@@ -90,6 +90,13 @@ impl BucketParts {
                 let rolled_back = StopReason::RolledBack { key: object.key.clone(), log_end };
                 self.fence(self.conflict_in_file().unwrap_or(rolled_back));
                 return;
+            }
+            if !std::mem::replace(&mut is_logged, true) {
+                tracing::info!(
+                    key = %object.key,
+                    "serving nothing until the log has caught up with the object store; it never \
+                     will if all volumes were restored from a backup"
+                );
             }
             // The view keeps the sender alive.
             progress.changed().await.ok();
