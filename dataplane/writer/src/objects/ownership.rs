@@ -56,7 +56,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::claim::{
-    CHALLENGE_TIMEOUT, ChallengeTimer, ClaimConflict, ClaimState, ClaimStep, FileOwner,
+    CHALLENGE_TIMEOUT, ChallengeTimer, ClaimConflict, ClaimState, ClaimStep, FileOwner, NO_FILE,
     REFUSED_GENERATION, RandomId, is_recovery_challenge, is_running_elsewhere, new_incarnation,
 };
 use self::startup::StartupState;
@@ -736,6 +736,7 @@ impl Ownership {
                 ClaimStep::Generate { before } => {
                     let current = self.next_incarnation(before);
                     claim.generated = Some(current);
+                    let before = before.or(Some(NO_FILE));
                     self.log_incarnation(Incarnation { current, before }, false).await?;
                 }
                 ClaimStep::Write(incarnation) => {

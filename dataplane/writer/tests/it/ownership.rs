@@ -728,6 +728,23 @@ async fn wrong_empty_bucket_stays_empty() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn wrong_bucket_is_not_adopted_before_the_first_chunk() {
+    let mut machine = Machine::new(ARCHIVING_TASKS);
+    bootstrap_with_record(&machine).await.stop().await;
+    let right = std::mem::replace(&mut machine.store, Arc::new(MemoryStore::new()));
+    let mut writer = machine.start(&[]).await;
+    writer.append("a", &["1"]).await;
+    wait_for_error(&writer, "the object store has no cluster.json").await;
+    writer.stop().await;
+    assert_eq!(machine.store.objects(), []);
+
+    machine.store = right;
+    let mut writer = machine.start(&[]).await;
+    writer.ship("a", "2").await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn bit_flip_in_transit_is_not_mistaken_for_another_writer() {
     let machine = Machine::new(TASKS);
     bootstrap_with_record(&machine).await.stop().await;

@@ -24,6 +24,10 @@ pub(crate) const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// has it.
 pub(super) const REFUSED_GENERATION: u64 = 0;
 
+/// What the first incarnation of a log replaces until it is confirmed. Any other incarnation proves
+/// that `cluster.json` once existed.
+pub(super) const NO_FILE: RandomId = [0; INCARNATION_LEN];
+
 /// The first bytes of the challenge of a recovery or a survivor.
 const RECOVERY_PREFIX: &[u8] = b"recovery";
 
@@ -119,7 +123,7 @@ pub(crate) enum ClaimStep {
 /// The reason why this Writer does not own the objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClaimConflict {
-    /// `cluster.json` is missing, and the log refers to objects.
+    /// `cluster.json` is missing, and the log refers to objects or knows that the file existed.
     NoFile,
     /// Another Writer has used the objects since this log did, and may still be running.
     InUse,
@@ -194,7 +198,8 @@ impl ClaimState {
         let Self { place, restores_file, own, has_objects, generated, challenge, .. } = *self;
         let is_generated = own.is_some_and(|own| generated == Some(own.current));
         let Some(file) = file else {
-            if has_objects && !restores_file {
+            let has_existed = has_objects || own.is_some_and(|own| own.before != Some(NO_FILE));
+            if has_existed && !restores_file {
                 return Err(ClaimConflict::NoFile);
             }
             // The logged incarnation was never written, or its file was lost.
@@ -259,6 +264,10 @@ mod tests {
         Some(Incarnation { current: id(current), before: before.map(id) })
     }
 
+    fn first_incarnation() -> Incarnation {
+        Incarnation { current: id(1), before: Some(NO_FILE) }
+    }
+
     /// Returns the claim state of a process that has just started.
     fn initial_state(own: Option<Incarnation>, has_objects: bool) -> ClaimState {
         let (place, generated, live_terms, challenge) = (LOCAL_PLACE, None, None, None);
@@ -300,9 +309,13 @@ mod tests {
     fn new_cluster_logs_incarnation_before_writing_it() {
         let new = initial_state(None, false);
         assert_eq!(new.next_step(None), generate(None));
-        let generated = ClaimState { own: own_incarnation(1, None), generated: Some(id(1)), ..new };
+        let generated =
+            ClaimState { own: Some(first_incarnation()), generated: Some(id(1)), ..new };
         assert_eq!(generated.next_step(None), Ok(ClaimStep::Write(id(1))));
-        assert_eq!(generated.next_step(Some(&file(1))), Ok(ClaimStep::Done));
+        let own = first_incarnation().confirmed();
+        assert_eq!(generated.next_step(Some(&file(1))), Ok(ClaimStep::Confirm(own)));
+        let confirmed = ClaimState { own: Some(own), ..generated };
+        assert_eq!(confirmed.next_step(Some(&file(1))), Ok(ClaimStep::Done));
     }
 
     #[test]
@@ -326,7 +339,7 @@ mod tests {
         assert_eq!(logged.next_step(Some(&file(2))), Ok(ClaimStep::Confirm(confirmed)));
         // The process was killed after the first entry of a new cluster.
         assert_eq!(
-            initial_state(own_incarnation(1, None), false).next_step(None),
+            initial_state(Some(first_incarnation()), false).next_step(None),
             Ok(ClaimStep::Write(id(1)))
         );
     }
@@ -347,6 +360,13 @@ mod tests {
     fn missing_cluster_file_conflicts_with_known_objects() {
         for own in [None, own_incarnation(1, None), own_incarnation(2, Some(1))] {
             assert_eq!(initial_state(own, true).next_step(None), Err(ClaimConflict::NoFile));
+        }
+    }
+
+    #[test]
+    fn file_that_once_existed_is_not_written_again() {
+        for own in [own_incarnation(1, None), own_incarnation(2, Some(1))] {
+            assert_eq!(initial_state(own, false).next_step(None), Err(ClaimConflict::NoFile));
         }
     }
 
