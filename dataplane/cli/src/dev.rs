@@ -257,6 +257,11 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let listen =
         ListenAddresses { writer: args.listen, admin: args.admin_listen, ops: args.ops_listen };
     let replicas = layout::plan_replicas(&dir.path, args.replicas, listen)?;
+    ensure!(
+        !args.claim.read_only || replicas.is_empty(),
+        "--read-only needs a Writer with only one replica; run `pyramid recover` into a new \
+         directory, or read one replica's directory with `pyramid-writer --read-only`"
+    );
     let mut served_on = vec![listen.writer, listen.admin];
     served_on.extend(replicas.iter().map(|replica| replica.writer));
     let certificates = DevCertificates::open(&dir.path, &served_on, Arc::new(SystemClock))?;
@@ -270,7 +275,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let (writer, addresses) = tokio::select! {
         biased;
         () = signals.next() => return Ok(()),
-        opened = Box::pin(start.open_writer(config)) => opened?,
+        opened = Box::pin(start.open_writer(config)) => {
+            opened.inspect_err(|_| dir.discard_unused_key())?
+        }
     };
     start.store.record(&dir.path)?;
     let mut components = ComponentTasks::default();

@@ -52,6 +52,8 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const MARKER_FILES: [&str; 3] = [LOCK_FILE, IDENTITY_FILE, "kek"];
 /// An entry that the file system creates in an otherwise empty mount point.
 const LOST_AND_FOUND: &str = "lost+found";
+/// The only file of a Writer that has run without being bootstrapped.
+const WRITER_LOCK_FILE: &str = "lock";
 /// The maximum number of unrelated files that an error message lists.
 const LISTED_FILES_MAX: usize = 3;
 
@@ -64,6 +66,8 @@ pub(crate) struct DevDir {
     /// A marker file that exists while the dev user may lack access to existing streams, because
     /// the directory predates permissions or was recovered.
     pub(crate) grants_pending: PathBuf,
+    /// Whether this process has created the key file.
+    is_key_new: bool,
     /// The OS releases the lock when the process exits, even after a crash.
     _lock: File,
 }
@@ -78,11 +82,20 @@ impl DevDir {
         let objects = path.join("objects");
         ensure_log_exists(&path, &objects)?;
         let kek_file = kek_file(&path);
+        let is_key_new = !kek_file.exists();
         create_key(&path, &kek_file)?;
         create_directory(&objects, 0o700)
             .with_context(|| format!("--data-dir {}", path.display()))?;
         let grants_pending = path.join(GRANTS_PENDING_FILE);
-        Ok(Self { path, kek_file, objects, grants_pending, _lock: lock })
+        Ok(Self { path, kek_file, objects, grants_pending, is_key_new, _lock: lock })
+    }
+
+    /// Removes a key that this process has created and not used, because `pyramid recover` would
+    /// refuse to replace it. Errors are ignored, because that refusal says what to do.
+    pub(crate) fn discard_unused_key(&self) {
+        if self.is_key_new && !has_log(&self.path) {
+            drop(fs::remove_file(&self.kek_file));
+        }
     }
 }
 
@@ -164,7 +177,7 @@ fn ensure_no_other_files(path: &Path) -> anyhow::Result<()> {
     let mut names = Vec::new();
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if name != LOST_AND_FOUND {
+        if name != LOST_AND_FOUND && name != WRITER_LOCK_FILE {
             names.push(name);
         }
     }
@@ -375,6 +388,21 @@ mod tests {
         assert!(error.contains("is in use by another process"), "{error}");
         drop(dir);
         DevDir::open(temporary.path()).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn volume_of_a_writer_without_data_counts_as_empty() {
+        let temporary = tempfile::tempdir().unwrap();
+        fs::write(temporary.path().join(WRITER_LOCK_FILE), "").unwrap();
+        lock(temporary.path()).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn key_of_an_earlier_start_is_not_discarded() {
+        let temporary = tempfile::tempdir().unwrap();
+        let kek_file = DevDir::open(temporary.path()).await.unwrap().kek_file;
+        DevDir::open(temporary.path()).await.unwrap().discard_unused_key();
+        assert!(kek_file.exists());
     }
 
     #[tokio::test]

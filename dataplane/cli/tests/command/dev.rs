@@ -349,6 +349,15 @@ fn refusing_store_fails_startup() {
 }
 
 #[test]
+fn several_replicas_cannot_be_read_only() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut start = dev_command(&dir.path().join("data"));
+    start.args(["--replicas", "3", "--read-only"]);
+    let error = run(&mut start).expect_failure(1);
+    assert!(error.contains("only one replica; run `pyramid recover`"), "{error}");
+}
+
+#[test]
 fn new_directory_needs_to_see_an_unused_prefix() {
     let first = DevProcess::start().with_orders(&["tea"]);
     first.run(["stream", "seal", "orders", "--wait"]).ok();
@@ -360,6 +369,7 @@ fn new_directory_needs_to_see_an_unused_prefix() {
         let error = run(&mut second).expect_failure(1);
         assert!(error.contains("already holds cluster") && error.contains("`pyramid recover`"));
         assert!(!dir.path().join("data/object-store").exists(), "another prefix can be chosen");
+        assert!(!dir.path().join("data/kek").exists(), "a recovery can install its key");
     }
     DevProcess::start_with(&["--object-store", &objects, "--object-prefix", "afresh"])
         .with_orders(&[]);
