@@ -102,7 +102,9 @@ pub async fn bootstrap(
     }
     let request = pb::BootstrapRequest { cluster_id: Bytes::copy_from_slice(&cluster_id) };
     first.admin.clone().bootstrap(request).await?;
-    MemberChange { add: replicas.to_vec(), ..MemberChange::default() }.run(progress).await
+    // A single replica gets its addresses when it grows, so it needs no Raft port until then.
+    let add = if replicas.len() == 1 { Vec::new() } else { replicas.to_vec() };
+    MemberChange { members: vec![first.admin.clone()], add, remove: Vec::new() }.run(progress).await
 }
 
 impl MemberChange {

@@ -33,7 +33,7 @@ Examples:
 
 First start `pyramid-writer --raft-listen` on each machine with an empty data directory. All of
 them need the same object store and key file, and certificates from the same CA; see `pyramid
-certificate init --help`.
+certificate init --help`. A Writer with only one replica needs no --raft-listen.
 
 List the replicas in the same order in every flag; they get the ids 1, 2, 3 in that order. Clients
 are redirected to the --writer addresses. The command succeeds once all replicas have the log, the
@@ -201,6 +201,10 @@ pub(super) async fn bootstrap(
     ensure!(
         [1, 3, 5].contains(&admins) && writers == admins,
         "list the same 1, 3 or 5 replicas in each flag: --admin has {admins}, --writer {writers}"
+    );
+    ensure!(
+        admins > 1 || args.raft.is_empty(),
+        "one replica needs no --raft; before it grows, run `pyramid replica set-address`"
     );
     let ports =
         PortArgs { raft: args.raft, new_admin: clients.addresses().map(str::to_owned).collect() };

@@ -162,6 +162,22 @@ async fn bootstrap_waits_until_the_prefix_can_be_listed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn single_replica_is_bootstrapped_without_a_raft_port() {
+    let machine = Machine::new(TASKS);
+    let writer = machine.start(&[]).await;
+    let listed = [pyramid_membership::NewReplica {
+        admin: writer.admin.clone(),
+        raft_address: "writer:7401".to_owned(),
+        writer_address: "writer:7400".to_owned(),
+    }];
+    for _ in 0..2 {
+        let leader = pyramid_membership::bootstrap(CLUSTER, &listed, |_| {}).await.unwrap();
+        assert_eq!(leader.voters, [1]);
+    }
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn concurrent_bootstrap_loses_to_the_running_writer() {
     let store = Arc::new(MemoryStore::new());
     let (first, second) = (Machine::with_store(TASKS, &store), Machine::with_store(TASKS, &store));
