@@ -437,6 +437,13 @@ impl Wal {
         if max_bytes < own.max_bytes { WalUsage { used_bytes, max_bytes, ..own } } else { own }
     }
 
+    /// Returns the part of the configured budget that appends may not use.
+    #[must_use]
+    pub fn reserved_bytes(&self) -> u64 {
+        let config = &self.log.shared.config;
+        config.wal_bytes_max.saturating_sub(config.append_bytes_max())
+    }
+
     /// Returns the size of a segment.
     #[must_use]
     pub fn segment_bytes(&self) -> u64 {

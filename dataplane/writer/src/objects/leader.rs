@@ -81,34 +81,76 @@ fn spawn(
     running
 }
 
+/// What the usage of this replica's WAL means for appends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum UsageEffect {
+    Free,
+    Throttles,
+    Refuses,
+    /// The log is full or filling up, but only the leader throttles or refuses appends.
+    MayLag,
+}
+
+impl UsageEffect {
+    fn of(is_under_pressure: bool, is_full: bool, is_leader: bool) -> Self {
+        match (is_under_pressure, is_full, is_leader) {
+            (false, false, _) => Self::Free,
+            (_, _, false) => Self::MayLag,
+            (_, true, true) => Self::Refuses,
+            (true, false, true) => Self::Throttles,
+        }
+    }
+}
+
 /// Logs when the WAL comes under pressure, becomes full, or recovers. Never returns.
 async fn log_usage_changes(handle: &ShipperHandle) {
     let mut tick = interval(USAGE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut logged = (false, false);
+    let mut logged = UsageEffect::Free;
     loop {
         tick.tick().await;
-        let usage = handle.local_usage();
-        let status = (usage.is_under_pressure(), usage.refuses_appends());
-        if status == std::mem::replace(&mut logged, status) {
+        let (usage, is_leader) = (handle.local_usage(), handle.appender.leadership().is_some());
+        let effect = UsageEffect::of(usage.is_under_pressure(), usage.refuses_appends(), is_leader);
+        if effect == std::mem::replace(&mut logged, effect) {
             continue;
         }
         let WalUsage { used_bytes, max_bytes, is_disk_full, .. } = usage;
-        match status {
-            (_, true) => tracing::error!(
+        match effect {
+            UsageEffect::Refuses => tracing::error!(
                 used_bytes,
                 max_bytes,
                 is_disk_full,
                 "the write-ahead log is full; refusing appends"
             ),
-            (true, false) => tracing::warn!(
+            UsageEffect::Throttles => tracing::warn!(
                 used_bytes,
                 max_bytes,
                 "the write-ahead log is filling up; throttling appends and sealing chunks earlier"
             ),
-            (false, false) => {
+            UsageEffect::MayLag => tracing::warn!(
+                used_bytes,
+                max_bytes,
+                is_disk_full,
+                "the write-ahead log is short of space; this replica may fall behind the leader"
+            ),
+            UsageEffect::Free => {
                 tracing::info!(used_bytes, max_bytes, "the write-ahead log has free space again");
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::UsageEffect::{self, Free, MayLag, Refuses, Throttles};
+
+    #[test]
+    fn only_the_leader_throttles_or_refuses_appends() {
+        let effects = |is_leader| {
+            [(false, false), (true, false), (true, true)]
+                .map(|(is_pressed, is_full)| UsageEffect::of(is_pressed, is_full, is_leader))
+        };
+        assert_eq!(effects(true), [Free, Throttles, Refuses]);
+        assert_eq!(effects(false), [Free, MayLag, MayLag]);
     }
 }

@@ -32,12 +32,13 @@ impl Consensus {
     /// Returns why a learner with this budget must not vote, if it is too small for the log. The text
     /// does not change as the log grows, because the operator stores it.
     pub(super) fn too_small(&self, max_bytes: u64) -> Option<String> {
-        let is_too_small = max_bytes < self.budget_usage().max_bytes
-            && self.shared.peers.wal.usage_within(max_bytes).is_over_budget();
+        let (wal, budget_bytes) = (&self.shared.peers.wal, self.budget_usage().max_bytes);
+        let is_too_small = max_bytes < budget_bytes && wal.usage_within(max_bytes).is_over_budget();
+        let enough_bytes = budget_bytes.saturating_add(wal.reserved_bytes());
         is_too_small.then(|| {
             format!(
                 "its WAL budget of {max_bytes} bytes is too small for the current log; raise its \
-                 --wal-bytes-max or the size of its volume"
+                 --wal-bytes-max or the size of its volume (--wal-bytes-max {enough_bytes} is enough)"
             )
         })
     }

@@ -151,7 +151,7 @@ async fn learner_that_is_too_small_for_the_log_does_not_vote() {
     cluster.append_bytes(13 * MIB).await;
     cluster.restart_with_budget(1, 16 * MIB).await;
     let problem = "its WAL budget of 14680064 bytes is too small for the current log; raise its \
-                   --wal-bytes-max or the size of its volume";
+                   --wal-bytes-max or the size of its volume (--wal-bytes-max 268435456 is enough)";
     let error = cluster.change(&[0, 1], &[]).await.unwrap_err();
     assert_eq!(error, format!("replica 2 cannot join: {problem}"));
     let refusal = cluster.step(Step::ChangeVoters(vec![1, 2])).await.unwrap_err();
