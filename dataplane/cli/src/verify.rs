@@ -742,8 +742,8 @@ fn remediation(kind: &FindingKind) -> String {
             )
         }
         FindingKind::MissingClusterFile => {
-            "the cluster file is missing, and a Writer cannot run without it; start the Writer once \
-             with --restore-cluster-file"
+            "the cluster file is missing, and a Writer archives nothing without it; start every \
+             replica once with --restore-cluster-file"
                 .to_owned()
         }
         FindingKind::Foreign => {

@@ -30,8 +30,9 @@ lost. The survivor fences them through the object store, becomes the only voter 
 can then grow with `pyramid replica add`. The command is refused if the object store holds later
 records than the survivor; use `pyramid recover` then. It is safe to interrupt and to repeat.
 
-A single replica that is refused, because its volume was rolled back or copied, continues in the
-same way. Start it with --read-only for this command, and without that flag afterwards.")]
+A Writer with only one replica that is refused, because its volume was rolled back or copied,
+continues in the same way. Start it with --read-only for this command, and without that flag
+afterwards. A refused Writer with several replicas needs `pyramid recover`.")]
 pub(super) struct Args {
     /// Id of the surviving replica. Without it, nothing is changed.
     id: Option<u64>,
@@ -40,8 +41,8 @@ pub(super) struct Args {
     #[arg(long, requires = "id")]
     allow_behind: bool,
 
-    /// Continue from a refused single replica although the object store holds changes that it lacks.
-    /// Those are lost.
+    /// Continue a refused Writer with only one replica although the object store holds changes that
+    /// it lacks. Those are lost.
     #[arg(long, requires = "id")]
     allow_loss: bool,
 }

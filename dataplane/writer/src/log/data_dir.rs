@@ -102,7 +102,10 @@ pub enum Error {
     Unsupported { version: u32 },
 
     /// The directory already belongs to another node or cluster.
-    #[error("the data directory already belongs to node {node_id}, possibly of another cluster")]
+    #[error(
+        "the data directory already belongs to node {node_id}, possibly of another cluster; mount \
+         the right volume, or choose a new --data-dir"
+    )]
     NodeMismatch { node_id: u64 },
 }
 

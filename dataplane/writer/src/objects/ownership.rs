@@ -97,8 +97,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The two ways in which a Writer with a refused volume can continue.
 const NEW_EPOCH_ADVICE: &str = "start a new epoch: `pyramid recover` into a new directory keeps what \
-    the object store has, and `pyramid replica continue-from` keeps what a single replica has, once \
-    that runs with --read-only";
+    the object store has, and `pyramid replica continue-from` keeps what a Writer with only one \
+    replica has, once that runs with --read-only";
 
 /// The contents and version of `cluster.json`, or `None` if the file does not exist.
 pub(crate) type FileVersion = Option<(ClusterFile, Version)>;
@@ -197,8 +197,9 @@ struct ClaimProgress {
 pub enum StopReason {
     /// Two Writers share a cluster id and an object store. An administrator must choose one.
     #[error(
-        "another Writer uses these objects, according to {key}, so this volume is refused from now \
-         on; use that Writer, or stop it permanently and {NEW_EPOCH_ADVICE}"
+        "another Writer uses these objects, according to {key}, or this volume was restored from a \
+         backup, so it is refused from now on; use that Writer if there is one, or stop it \
+         permanently and {NEW_EPOCH_ADVICE}"
     )]
     OtherWriter {
         /// The key of `cluster.json`.
@@ -273,7 +274,7 @@ pub enum Error {
     #[error(
         "the object store has no cluster.json, or outdated objects, so it is not the original \
          store; check --object-store and --object-prefix; if the current cluster.json is lost, \
-         delete any older one and start once with --restore-cluster-file"
+         delete any older one and start every replica once with --restore-cluster-file"
     )]
     OtherStore,
     /// The followers read another store than this leader writes to.

@@ -112,8 +112,9 @@ pub enum Error {
     WriteClusterFile(#[source] cluster_file::Error),
     /// `cluster.json` was lost, or these objects do not belong to a cluster.
     #[error(
-        "{key} is missing: check the prefix and the cluster id; if the file was lost, recover \
-         with --take-over"
+        "{key} is missing: check the prefix and the cluster id; if the file was lost and the \
+         Writer still has its volumes, start every replica once with --restore-cluster-file; \
+         otherwise recover with --take-over"
     )]
     NoClusterFile {
         /// The key of `cluster.json`.

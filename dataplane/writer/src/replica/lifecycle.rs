@@ -169,9 +169,16 @@ fn bootstrap(
 ) -> Result<Bootstrapped, Error> {
     let refuse = |reason, message: &str| Ok(Bootstrapped::Refused(Refusal::new(reason, message)));
     // A single replica that is refused exits, so it can be reached only with --read-only.
-    let is_single_survivor = matches!(kind, BootstrapKind::Survive { .. })
-        && member.is_some_and(|member| !member.consensus.is_replicated());
-    if parts.config.read_only && !is_single_survivor {
+    let survivor = member.filter(|_| matches!(kind, BootstrapKind::Survive { .. }));
+    if parts.config.read_only && survivor.is_some_and(|it| it.consensus.is_replicated()) {
+        return refuse(
+            Reason::Invalid,
+            "this replica was started with --read-only, and its Writer has several replicas; if \
+             their volumes are refused, use `pyramid recover`, and otherwise restart it without \
+             that flag",
+        );
+    }
+    if parts.config.read_only && survivor.is_none() {
         return refuse(Reason::Invalid, "this replica was started with --read-only");
     }
     if let (DataDirState::Member(identity), Some(member)) = (directory.contents(), member) {

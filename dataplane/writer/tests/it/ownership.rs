@@ -35,8 +35,8 @@ const RESTORE: [&str; 1] = ["--restore-cluster-file"];
 
 /// How the message of each refused volume ends.
 const ADVICE: &str = "start a new epoch: `pyramid recover` into a new directory keeps what the object \
-    store has, and `pyramid replica continue-from` keeps what a single replica has, once that runs \
-    with --read-only";
+    store has, and `pyramid replica continue-from` keeps what a Writer with only one replica has, \
+    once that runs with --read-only";
 
 fn cluster_file_of(store: &MemoryStore) -> Bytes {
     let key = names().cluster_file();
@@ -90,8 +90,9 @@ fn failure(ended: Result<(), replica::Error>) -> (u8, String) {
 /// Returns the failure of a Writer whose objects another running Writer uses.
 fn in_use_failure() -> (u8, String) {
     let text = format!(
-        "use the object store: another Writer uses these objects, according to {}, so this volume \
-         is refused from now on; use that Writer, or stop it permanently and {ADVICE}",
+        "use the object store: another Writer uses these objects, according to {}, or this volume \
+         was restored from a backup, so it is refused from now on; use that Writer if there is one, \
+         or stop it permanently and {ADVICE}",
         names().cluster_file()
     );
     (77, text)
@@ -406,7 +407,7 @@ async fn lost_cluster_file_is_restored_only_on_request() {
     writer.stop().await;
     machine.store.lose(&names().cluster_file());
     let writer = machine.start(&[]).await;
-    wait_for_error(&writer, "start once with --restore-cluster-file").await;
+    wait_for_error(&writer, "start every replica once with --restore-cluster-file").await;
     writer.stop().await;
 
     for (flags, value) in [(&RESTORE[..], "2"), (&[][..], "3")] {
