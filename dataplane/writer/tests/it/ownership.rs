@@ -91,8 +91,8 @@ fn failure(ended: Result<(), replica::Error>) -> (u8, String) {
 fn in_use_failure() -> (u8, String) {
     let text = format!(
         "use the object store: another Writer uses these objects, according to {}, or this volume \
-         was restored from a backup, so it is refused from now on; use that Writer if there is one, \
-         or stop it permanently and {ADVICE}",
+         was restored from a backup, so it is refused from now on; use that Writer if there is \
+         one, or stop it permanently and {ADVICE}",
         names().cluster_file()
     );
     (77, text)

@@ -38,7 +38,8 @@ impl Consensus {
         is_too_small.then(|| {
             format!(
                 "its WAL budget of {max_bytes} bytes is too small for the current log; raise its \
-                 --wal-bytes-max or the size of its volume (--wal-bytes-max {enough_bytes} is enough)"
+                 --wal-bytes-max or the size of its volume (--wal-bytes-max {enough_bytes} is \
+                 enough)"
             )
         })
     }

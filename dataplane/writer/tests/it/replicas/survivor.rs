@@ -154,6 +154,8 @@ async fn old_replica_is_advised_to_read_its_volume() {
     cluster.configs[0].read_only = true;
     cluster.start(0).await;
     assert_eq!(cluster[0].values("a", 0).await, [(0, "only here".to_owned())]);
+    let refused = cluster.request_survival(0).await.unwrap_err().message;
+    assert!(refused.contains("has several replicas") && refused.contains("`pyramid recover`"));
 }
 
 #[tokio::test(start_paused = true)]
