@@ -13,7 +13,8 @@
 //!
 //! A volume that was rolled back, for example from a backup, is detected by a snapshot or an archive
 //! object that is newer than the end of its log at startup. It serves nothing until that comparison
-//! has succeeded or timed out ([`startup`]).
+//! has succeeded or timed out ([`startup`]). Without a current `cluster.json`, the entries in the
+//! archive are compared too ([`contents`]).
 //!
 //! No flag overrides these refusals. A history gets shorter only with a new epoch, which a recovery
 //! or a survivor starts.
@@ -30,6 +31,7 @@
 //! finds a `cluster.json` that belongs to its log, and with which it did not find the conflict.
 
 pub(crate) mod claim;
+mod contents;
 mod follower;
 mod startup;
 pub(crate) mod volume;
@@ -136,6 +138,8 @@ pub struct StoreFindings {
     /// Whether the snapshots may be newer than the log was at startup, because this process has
     /// followed a leader or has verified its volume.
     has_moved_on: AtomicBool,
+    /// Whether the entries in the archive were compared with the log, and none differed.
+    has_compared_contents: AtomicBool,
     challenge: parking_lot::Mutex<ChallengeTimer>,
     startup: parking_lot::Mutex<StartupState>,
 }
@@ -224,6 +228,15 @@ pub enum StopReason {
         key: ObjectKey,
         /// A description of where the log ended.
         log_end: String,
+    },
+    /// A copy of the volume has archived other entries. An administrator must choose one history.
+    #[error(
+        "another Writer has used these objects since this volume did: {key} holds other entries \
+         than the log on this volume; restore the volume of that Writer, or {NEW_EPOCH_ADVICE}"
+    )]
+    Forked {
+        /// The key of an archive object.
+        key: ObjectKey,
     },
     /// The volume is new, and the objects belong to another volume that must be restored.
     #[error(

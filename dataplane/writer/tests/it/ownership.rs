@@ -486,6 +486,40 @@ async fn missing_or_outdated_cluster_file_hides_no_rollback() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lost_cluster_file_hides_no_other_history() {
+    for flags in [&[][..], &RESTORE[..]] {
+        let (mut machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
+        sleep(Duration::from_secs(5)).await;
+        let copy = machine.copy();
+        // The log grows beyond every object that the copy will store.
+        machine.store.fail_at_random(STORE_DOWN, 1);
+        for _ in 0..50 {
+            writer.append("a", &["own"]).await;
+        }
+        machine.kill(writer).await;
+        machine.store.clear_faults();
+        let mut writer = copy.start(&[]).await;
+        writer.append("a", &["other"]).await;
+        sleep(Duration::from_secs(5)).await;
+        writer.append("a", &["damaged"]).await;
+        writer.stop().await;
+        machine.store.lose(&names().cluster_file());
+
+        // Damage neither hides the other history nor refuses the volume that has written it.
+        let keys = machine.store.objects().into_iter().map(|(key, _)| key);
+        let newest = keys.filter(|key| names().parse_archive(key).is_some()).max().unwrap();
+        machine.store.tamper(&newest, Bytes::from_static(b"damaged"));
+        let objects = machine.store.objects();
+        let (code, text) = failure(try_start_with(&machine, flags).await);
+        assert!(code == 77 && text.contains("holds other entries"), "{code}: {text}");
+        assert_eq!(machine.store.objects(), objects);
+        let mut writer = copy.start(&RESTORE).await;
+        writer.ship("a", "more").await;
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn right_store_ends_the_fence_from_a_wrong_one() {
     let (mut machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
     writer.stop().await;

@@ -61,18 +61,20 @@ impl BucketParts {
             return;
         }
         let log_end = self.describe_log_end(self.wal.log_state().last.map(|last| last.index));
-        let mut listing = pin!(self.find_newest_object());
-        let mut found = timeout(COMPARE_TIMEOUT, &mut listing).await.ok();
-        if found.is_none() {
+        let mut listing = pin!(self.list_with_retries());
+        let objects = if let Ok(objects) = timeout(COMPARE_TIMEOUT, &mut listing).await {
+            objects
+        } else {
             tracing::warn!(
                 "serving without the object store; a volume that was restored from a backup goes \
                  unnoticed until it responds"
             );
             self.set_startup_state(StartupState::Unverified);
-            found = Some(listing.await);
-        }
+            listing.await
+        };
+        let newest = objects.iter().max_by_key(|it| (it.epoch, it.last.index));
         let (mut progress, mut is_logged) = (self.view.progress(), false);
-        while let Some(Some(object)) = &found
+        while let Some(object) = newest
             && !self.is_verified()
         {
             progress.mark_unchanged();
@@ -101,16 +103,25 @@ impl BucketParts {
             // The view keeps the sender alive.
             progress.changed().await.ok();
         }
-        self.set_startup_state(StartupState::Verified);
+        if self.is_verified() {
+            return;
+        }
+        let archive = objects.iter().filter_map(|it| it.archive).collect();
+        match timeout(COMPARE_TIMEOUT, self.find_fork(archive)).await {
+            Ok(Ok(None)) => self.set_startup_state(StartupState::Verified),
+            Ok(Ok(Some(key))) => self.fence(StopReason::Forked { key }),
+            // The leader's claim repeats the comparison.
+            Ok(Err(_)) | Err(_) => self.set_startup_state(StartupState::Unverified),
+        }
     }
 
-    /// Returns the object with the newest entry. Retries until the listing succeeds.
-    async fn find_newest_object(&self) -> Option<LogObject> {
+    /// Returns the objects after this replica's snapshot. Retries until the listing succeeds.
+    async fn list_with_retries(&self) -> Vec<LogObject> {
         let mut backoff = BACKOFF;
         loop {
             // The periodic checks of the store report a failure.
             let requested = match self.objects_after_snapshot().await {
-                Ok(found) => return found.into_iter().max_by_key(|it| (it.epoch, it.last.index)),
+                Ok(found) => return found,
                 Err(error) => error.retry_after().unwrap_or_default(),
             };
             sleep(retry_delay(&mut backoff, &*self.entropy, requested)).await;

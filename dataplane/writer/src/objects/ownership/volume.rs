@@ -5,12 +5,14 @@ use std::sync::atomic::Ordering;
 use pyramid_protocol::LogId;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::object_names::ArchiveName;
+use pyramid_storage::object_store::ListedObject;
 use pyramid_wal::Wal;
 use tokio::sync::oneshot;
 
 use super::startup::StartupState;
 use super::{BucketParts, Error, Ownership, StopReason, with_timeout};
 use crate::log::appender::AppenderFailure;
+use crate::objects::archive::ListedArchive;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::{ListPaginator, call_timeout};
 
@@ -20,6 +22,8 @@ pub(super) struct LogObject {
     pub(super) epoch: u32,
     /// The last entry that it covers.
     pub(super) last: LogId,
+    /// This is `None` for a snapshot.
+    pub(super) archive: Option<ListedArchive>,
 }
 
 /// How a log relates to the last entry of an object.
@@ -77,11 +81,12 @@ impl BucketParts {
             (names.archive(&archive), names.snapshot(epoch, first, max, max))
         });
         let (archive, snapshot) = starts.unzip();
-        let parse = |key: ObjectKey| {
+        let parse = |ListedObject { key, len, .. }: ListedObject| {
             let snapshot = names.parse_snapshot(&key).map(|it| (it.epoch, it.index, it.term));
-            let archive = names.parse_archive(&key).map(|it| (it.epoch, it.last, it.term));
-            let (epoch, index, term) = snapshot.or(archive)?;
-            Some(LogObject { key, epoch, last: LogId { term, index } })
+            let archive = names.parse_archive(&key).map(|name| ListedArchive { name, len });
+            let archived = archive.map(|it| (it.name.epoch, it.name.last, it.name.term));
+            let (epoch, index, term) = snapshot.or(archived)?;
+            Some(LogObject { key, epoch, last: LogId { term, index }, archive })
         };
         let mut objects = Vec::new();
         for (prefix, after) in
@@ -91,7 +96,7 @@ impl BucketParts {
             while let Some(page) =
                 with_timeout(call_timeout(0), pages.next()).await?.map_err(Error::Compare)?
             {
-                objects.extend(page.into_iter().map(|object| object.key).filter_map(parse));
+                objects.extend(page.into_iter().filter_map(parse));
             }
         }
         Ok(objects)
@@ -110,14 +115,13 @@ impl BucketParts {
 impl Ownership {
     /// Fences the Writer if the log lacks an object.
     pub(super) async fn check_for_rollback(&self) -> Result<(), Error> {
-        let newer = self.newer_objects().await?;
+        let lacking = self.find_lacking_object().await?;
         // The objects of a later leader are also newer than this log, without any rollback.
         self.read_barrier().await?;
-        if let Some(newest) = newer.last() {
-            let (key, log_end) = (newest.clone(), self.parts.describe_log_end(self.log_end()));
-            return self.stop(StopReason::RolledBack { key, log_end }).await;
+        match lacking {
+            Some(why) => self.stop(why).await,
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Compares the volume with the snapshots and the archive. Runs once per claim.
@@ -136,20 +140,25 @@ impl Ownership {
         if flushed.await.unwrap_or(false) { Ok(()) } else { Err(stopped()) }
     }
 
-    /// Returns the archive objects and snapshots that the log on this volume cannot have produced.
-    async fn newer_objects(&self) -> Result<Vec<ObjectKey>, Error> {
+    /// Looks for an archive object or a snapshot that the log on this volume cannot have produced.
+    async fn find_lacking_object(&self) -> Result<Option<StopReason>, Error> {
         let BucketParts { view, wal, consensus, .. } = &*self.parts;
         let (epoch, end) = (view.read(|state, _| state.epoch()), self.log_end());
         let applied = (epoch, end.map(|index| LogId { term: self.leadership.term, index }));
-        let objects = self.parts.objects_after_snapshot().await?.into_iter();
-        let newer = objects.filter(|it| {
+        let objects = self.parts.objects_after_snapshot().await?;
+        let newer = objects.iter().rfind(|it| {
             // Replicas that were rolled back may have grown past an object under a leader that
             // could not reach the store. Entries after `end` prove nothing.
             let has_term = consensus.is_replicated() && Some(it.last.index) <= end;
             let own_term = term_at(wal, it.last.index).filter(|_| has_term);
             compare((it.epoch, it.last), own_term, applied) != Comparison::Contained
         });
-        Ok(newer.map(|object| object.key).collect())
+        if let Some(newer) = newer {
+            let (key, log_end) = (newer.key.clone(), self.parts.describe_log_end(end));
+            return Ok(Some(StopReason::RolledBack { key, log_end }));
+        }
+        let archive = objects.iter().filter_map(|it| it.archive).collect();
+        Ok(self.parts.find_fork(archive).await?.map(|key| StopReason::Forked { key }))
     }
 
     /// Returns the index that no object exceeded when this leader started. A single replica uses

@@ -266,6 +266,45 @@ async fn restored_volumes_without_cluster_file_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn volumes_of_another_history_do_not_restore_the_file() {
+    let mut cluster = Cluster::killed(SNAPSHOT_TASKS, &[]).await;
+    let mut others = cluster.machines.each_ref().map(|machine| machine.disk.copy(1));
+    // Both sets of volumes lead the next term. The first grows longer, and the second archives.
+    cluster.store().fail_at_random(STORE_DOWN, 1);
+    for appends in [50, 1] {
+        for replica in ALL_REPLICAS {
+            cluster.start(replica).await;
+        }
+        sleep(40 * SECOND).await;
+        let leader = cluster.leader().await;
+        for _ in 0..appends {
+            cluster[leader].append("a", &["1"]).await;
+        }
+        sleep(5 * SECOND).await;
+        for (replica, other) in ALL_REPLICAS.into_iter().zip(&mut others) {
+            cluster.kill(replica).await;
+            std::mem::swap(&mut cluster.machines[replica].disk, other);
+        }
+        cluster.store().clear_faults();
+    }
+
+    cluster.store().lose(&names().cluster_file());
+    let objects = cluster.store().objects();
+    for replica in ALL_REPLICAS {
+        cluster.configs[replica].restore_cluster_file = true;
+        cluster.start(replica).await;
+    }
+    cluster.assert_silent(&ALL_REPLICAS, 30 * SECOND).await;
+    assert_eq!(cluster.store().objects(), objects);
+    let has_exited = |replica: &usize| cluster[*replica].running.is_finished();
+    let exited: Vec<_> = ALL_REPLICAS.into_iter().filter(has_exited).collect();
+    assert!(exited.len() >= 2, "{exited:?}");
+    for replica in exited {
+        assert_eq!(cluster.failure_of(replica).await.0, 77);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn current_volumes_restore_the_cluster_file() {
     let mut cluster = Cluster::killed(SNAPSHOT_TASKS, &[]).await;
     cluster.store().lose(&names().cluster_file());
