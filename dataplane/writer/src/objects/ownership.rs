@@ -140,6 +140,8 @@ pub struct StoreFindings {
     has_moved_on: AtomicBool,
     /// Whether the entries in the archive were compared with the log, and none differed.
     has_compared_contents: AtomicBool,
+    /// Whether the volume passed a comparison while `cluster.json` was unreadable.
+    has_compared_without_file: AtomicBool,
     challenge: parking_lot::Mutex<ChallengeTimer>,
     startup: parking_lot::Mutex<StartupState>,
 }
@@ -352,6 +354,10 @@ impl Error {
         }
     }
 
+    fn is_unreadable_file(&self) -> bool {
+        self.fault_kind() == FaultKind::StoreUnreachable
+    }
+
     /// Returns whether the error persists until an administrator fixes it.
     pub(super) fn is_permanent(&self) -> bool {
         matches!(
@@ -499,7 +505,12 @@ impl Ownership {
     ///
     /// Fails if ownership cannot be verified now.
     pub async fn check(&self) -> Result<(), Error> {
-        self.claim().await?;
+        if let Err(error) = self.claim().await {
+            if error.is_unreadable_file() {
+                self.compare_without_file().await?;
+            }
+            return Err(error);
+        }
         let (own, started) = (self.parts.view.read(|state, _| state.incarnation()), Instant::now());
         let is_own = |file: &ClusterFile| own.is_some_and(|own| own.accepts(file.incarnation));
         // Responding takes only one read and one write, because the network may be slow.
@@ -631,7 +642,16 @@ impl Ownership {
         let mut deadline = Instant::now() + wait;
         // Only the object store's first response has a deadline, because the whole claim takes
         // longer on a slow network.
-        let has_responded = timeout_at(deadline, self.parts.read_once()).await.is_ok();
+        let comparing = async {
+            // The listing may work although the read hangs.
+            sleep(wait / 2).await;
+            self.compare_without_file().await
+        };
+        let has_responded = tokio::select! {
+            biased;
+            read = timeout_at(deadline, self.parts.read_once()) => read.is_ok(),
+            Err(_) = comparing => return,
+        };
         while has_responded && Instant::now() < deadline {
             match self.claim().await {
                 Ok(()) => return,
@@ -639,8 +659,17 @@ impl Ownership {
                     sleep(CHALLENGE_POLL_INTERVAL).await;
                     deadline = Instant::now() + wait;
                 }
-                Err(error) if error.is_permanent() => return,
-                Err(_) => sleep(CLAIM_RETRY_DELAY).await,
+                Err(error) => {
+                    let is_fenced = error.is_unreadable_file()
+                        && matches!(
+                            timeout_at(deadline, self.compare_without_file()).await,
+                            Ok(Err(_))
+                        );
+                    if is_fenced || error.is_permanent() {
+                        return;
+                    }
+                    sleep(CLAIM_RETRY_DELAY).await;
+                }
             }
         }
         tracing::debug!(?wait, "starting to serve before the object store has responded");

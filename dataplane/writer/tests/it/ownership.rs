@@ -520,6 +520,27 @@ async fn lost_cluster_file_hides_no_other_history() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unreadable_cluster_file_hides_no_rollback() {
+    for fault in [None, Some(Fault::FailBefore), Some(Fault::Hang)] {
+        let (mut machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
+        let backup = machine.disk.after_kill();
+        writer.append("a", &["1"]).await;
+        writer.stop().await;
+
+        machine.disk = backup;
+        if let Some(fault) = &fault {
+            for _ in 0..1_000 {
+                machine.store.fail_next(StoreOperation::Get, Fault::clone(fault));
+            }
+        } else {
+            machine.store.tamper(&names().cluster_file(), Bytes::from_static(b"{"));
+        }
+        let (code, text) = failure(try_start(&machine).await);
+        assert!(code == 77 && text.contains("the volume was rolled back"), "{fault:?}: {text}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn right_store_ends_the_fence_from_a_wrong_one() {
     let (mut machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
     writer.stop().await;

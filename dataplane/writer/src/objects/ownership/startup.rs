@@ -43,7 +43,7 @@ impl BucketParts {
         *self.findings.startup.lock() == StartupState::Withheld
     }
 
-    fn is_verified(&self) -> bool {
+    pub(super) fn is_verified(&self) -> bool {
         *self.findings.startup.lock() == StartupState::Verified
     }
 

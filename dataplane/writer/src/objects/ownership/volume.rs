@@ -10,7 +10,7 @@ use pyramid_wal::Wal;
 use tokio::sync::oneshot;
 
 use super::startup::StartupState;
-use super::{BucketParts, Error, Ownership, StopReason, with_timeout};
+use super::{BucketParts, Error, FILE_TIMEOUT, Ownership, StopReason, with_timeout};
 use crate::log::appender::AppenderFailure;
 use crate::objects::archive::ListedArchive;
 use crate::objects::chunks::ChunkStore;
@@ -122,6 +122,22 @@ impl Ownership {
             Some(why) => self.stop(why).await,
             None => Ok(()),
         }
+    }
+
+    /// Fences the Writer if the log lacks an object, although `cluster.json` cannot be read. A store
+    /// that fails the comparison too is no error here.
+    pub(super) async fn compare_without_file(&self) -> Result<(), Error> {
+        let is_done = &self.parts.findings.has_compared_without_file;
+        if is_done.load(Ordering::Relaxed) || self.parts.is_verified() {
+            return Ok(());
+        }
+        match with_timeout(FILE_TIMEOUT, self.find_lacking_object()).await {
+            // After a concurrent claim, the object may be this leader's own.
+            Ok(Ok(Some(why))) if !self.parts.is_verified() => return self.stop(why).await,
+            Ok(Ok(_)) => is_done.store(true, Ordering::Relaxed),
+            Ok(Err(_)) | Err(_) => {}
+        }
+        Ok(())
     }
 
     /// Compares the volume with the snapshots and the archive. Runs once per claim.
