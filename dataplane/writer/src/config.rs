@@ -298,8 +298,9 @@ pub struct DeletionArgs {
 #[command(next_help_heading = "Recovery options")]
 pub struct ClaimArgs {
     /// Write cluster.json again if the object store has lost it. The Writer still refuses to start
-    /// if the store has a snapshot or an archive object that this volume lacks. Start every replica
-    /// once with this flag, and then remove it.
+    /// if the store has a snapshot or an archive object that this volume lacks, or if a Writer on a
+    /// copy of the volume responds within 20 s. Start every replica once with this flag, and then
+    /// remove it.
     #[arg(long, env = "PYRAMID_RESTORE_CLUSTER_FILE")]
     pub restore_cluster_file: bool,
     /// Serve the records of this volume and nothing else, even if the replica is fenced or has no

@@ -59,7 +59,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::claim::{
     CHALLENGE_TIMEOUT, ChallengeTimer, ClaimConflict, ClaimState, ClaimStep, FileOwner, NO_FILE,
-    REFUSED_GENERATION, RandomId, is_recovery_challenge, is_running_elsewhere, new_incarnation,
+    REFUSED_GENERATION, RandomId, UNKNOWN_HOLDER, is_recovery_challenge, is_running_elsewhere,
+    new_incarnation,
 };
 use self::startup::StartupState;
 use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
@@ -759,11 +760,12 @@ impl Ownership {
                 self.check_volume().await?;
             }
             // A rollback is refused whatever the response, so it does not wait for a challenge.
-            if step == ClaimStep::Challenge && !claim.is_compared {
+            let starts_challenge = matches!(step, ClaimStep::Challenge | ClaimStep::Restore(_));
+            if starts_challenge && !claim.is_compared {
                 self.check_for_rollback().await?;
             }
             // The holder may store more until the challenge ends, so compare after that.
-            let is_ready = !matches!(step, ClaimStep::Challenge | ClaimStep::Wait(_));
+            let is_ready = !starts_challenge && !matches!(step, ClaimStep::Wait(_));
             if is_ready && !claim.is_compared {
                 self.compare_with_objects().await?;
                 claim.is_compared = true;
@@ -791,6 +793,12 @@ impl Ownership {
                         own.holder.term = file.and_then(|file| file.holder.term);
                     }
                     found = self.write(own, found.map(|(_, version)| version)).await?;
+                }
+                ClaimStep::Restore(incarnation) => {
+                    // A challenge that was lost with the file has had no response.
+                    claim.challenge = None;
+                    let own = self.cluster_file_as_holder(incarnation);
+                    found = self.write(ClusterFile { holder: UNKNOWN_HOLDER, ..own }, None).await?;
                 }
                 ClaimStep::Confirm(incarnation) => {
                     self.wait_for_witnesses(claim).await?;

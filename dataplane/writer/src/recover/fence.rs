@@ -100,6 +100,7 @@ impl Fencer {
                 Ok(
                     ClaimStep::Generate { .. }
                     | ClaimStep::Write(_)
+                    | ClaimStep::Restore(_)
                     | ClaimStep::Confirm(_)
                     | ClaimStep::Done,
                 ) => {

@@ -541,6 +541,25 @@ async fn unreadable_cluster_file_hides_no_rollback() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn restoring_the_cluster_file_evicts_no_running_writer() {
+    let (machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
+    sleep(Duration::from_secs(5)).await;
+    let copy = machine.copy();
+    machine.store.lose(&names().cluster_file());
+    assert_eq!(failure(try_start_with(&copy, &RESTORE).await), in_use_failure());
+    writer.ship("a", "1").await;
+    writer.stop().await;
+
+    machine.store.lose(&names().cluster_file());
+    assert_eq!(failure(try_start_with(&copy, &RESTORE).await), in_use_failure());
+    let started = Instant::now();
+    let writer = machine.start(&RESTORE).await;
+    let took = started.elapsed().as_secs();
+    assert!((20..25).contains(&took), "{took} s");
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn right_store_ends_the_fence_from_a_wrong_one() {
     let (mut machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
     writer.stop().await;

@@ -28,6 +28,11 @@ pub(super) const REFUSED_GENERATION: u64 = 0;
 /// that `cluster.json` once existed.
 pub(super) const NO_FILE: RandomId = [0; INCARNATION_LEN];
 
+/// The holder in a restored file. A Writer with the same incarnation may still be running, so the
+/// claim continues with a challenge.
+pub(super) const UNKNOWN_HOLDER: ClusterHolder =
+    ClusterHolder { place: [0; 32], running: true, term: None };
+
 /// The first bytes of the challenge of a recovery or a survivor.
 const RECOVERY_PREFIX: &[u8] = b"recovery";
 
@@ -114,6 +119,8 @@ pub(crate) enum ClaimStep {
     },
     /// Write this incarnation, which is already in the log, to `cluster.json`.
     Write(RandomId),
+    /// Write the lost `cluster.json` again with this incarnation and [`UNKNOWN_HOLDER`].
+    Restore(RandomId),
     /// Log that `cluster.json` has the incarnation.
     Confirm(Incarnation),
     /// The claim is complete: this process owns the objects.
@@ -202,9 +209,15 @@ impl ClaimState {
             if has_existed && !restores_file {
                 return Err(ClaimConflict::NoFile);
             }
-            // The logged incarnation was never written, or its file was lost.
-            let first = ClaimStep::Generate { before: None };
-            return Ok(own.map_or(first, |own| ClaimStep::Write(own.current)));
+            return match own.map(|own| own.current) {
+                None => Ok(ClaimStep::Generate { before: None }),
+                Some(current) if !has_existed => Ok(ClaimStep::Write(current)),
+                // A refused copy stays refused.
+                Some(current) if generation(current) == REFUSED_GENERATION => {
+                    Err(ClaimConflict::InUse)
+                }
+                Some(current) => Ok(ClaimStep::Restore(current)),
+            };
         };
         let (found, holder) = (file.incarnation, file.holder);
         let is_known = match own {
@@ -466,7 +479,11 @@ mod tests {
     fn restoring_the_file_overrides_no_other_check() {
         let state =
             ClaimState { restores_file: true, ..initial_state(own_incarnation(1, None), true) };
-        assert_eq!(state.next_step(None), Ok(ClaimStep::Write(id(1))));
+        assert_eq!(state.next_step(None), Ok(ClaimStep::Restore(id(1))));
+        let restored = ClusterFile { holder: UNKNOWN_HOLDER, ..file(1) };
+        assert_eq!(state.next_step(Some(&restored)), Ok(ClaimStep::Challenge));
+        let refused = ClaimState { own: own_incarnation(0, None), ..state };
+        assert_eq!(refused.next_step(None), Err(ClaimConflict::InUse));
         assert_eq!(state.next_step(Some(&file(1))), generate(Some(1)));
         assert_eq!(state.next_step(Some(&file(5))), Err(ClaimConflict::Superseded));
         assert_eq!(state.next_step(Some(&file_with_remote_holder(5))), Err(ClaimConflict::InUse));
