@@ -55,7 +55,7 @@ use pyramid_storage::object_store::{self, Version};
 use pyramid_wal::Wal;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::claim::{
     CHALLENGE_TIMEOUT, ChallengeTimer, ClaimConflict, ClaimState, ClaimStep, FileOwner, NO_FILE,
@@ -76,9 +76,6 @@ pub(crate) const CHECK_TTL: Duration = Duration::from_secs(10);
 
 /// How often a challenger polls `cluster.json` for the response.
 pub(crate) const CHALLENGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The delay between claim attempts during startup.
-const CLAIM_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The timeout for one read or write of `cluster.json`. It is half the challenge timeout, so that a
 /// request that hung during an outage does not keep the holder from responding afterwards.
@@ -634,46 +631,6 @@ impl Ownership {
         let last_checked_at = *self.last_checked_at.borrow();
         let is_recent = last_checked_at.is_some_and(|at| at.elapsed() < CHECK_TTL);
         if is_recent { Ok(()) } else { self.check().await }
-    }
-
-    /// Tries to claim the objects at startup. Waits as long as a challenge is pending, and up to
-    /// `wait` for an unresponsive object store. A Writer can serve without the store, and then
-    /// claims the objects before it first needs them.
-    pub(crate) async fn claim_within(&self, wait: Duration) {
-        let mut deadline = Instant::now() + wait;
-        // Only the object store's first response has a deadline, because the whole claim takes
-        // longer on a slow network.
-        let comparing = async {
-            // The listing may work although the read hangs.
-            sleep(wait / 2).await;
-            self.compare_without_file().await
-        };
-        let has_responded = tokio::select! {
-            biased;
-            read = timeout_at(deadline, self.parts.read_once()) => read.is_ok(),
-            Err(_) = comparing => return,
-        };
-        while has_responded && Instant::now() < deadline {
-            match self.claim().await {
-                Ok(()) => return,
-                Err(Error::Challenged) => {
-                    sleep(CHALLENGE_POLL_INTERVAL).await;
-                    deadline = Instant::now() + wait;
-                }
-                Err(error) => {
-                    let is_fenced = error.is_unreadable_file()
-                        && matches!(
-                            timeout_at(deadline, self.compare_without_file()).await,
-                            Ok(Err(_))
-                        );
-                    if is_fenced || error.is_permanent() {
-                        return;
-                    }
-                    sleep(CLAIM_RETRY_DELAY).await;
-                }
-            }
-        }
-        tracing::debug!(?wait, "starting to serve before the object store has responded");
     }
 
     /// Records in `cluster.json` that this Writer has stopped, so the next one need not wait for a

@@ -5,18 +5,18 @@
 //! wait. Objects hold only committed entries. A replica that merely lags therefore receives the
 //! newest of them before it can lead, and one that was rolled back commits another entry instead.
 //!
-//! A single replica needs none of this, because it claims the objects before it serves.
+//! A single replica instead claims the objects before it serves ([`Ownership::claim_within`]).
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_runtime::Backoff;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::claim::{FileOwner, is_running_elsewhere};
 use super::volume::{Comparison, LogObject, compare, term_at};
-use super::{BucketParts, CHECK_INTERVAL, StopReason};
+use super::{BucketParts, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, Error, Ownership, StopReason};
 use crate::objects::retry::retry_delay;
 
 /// How long after its start a replica serves nothing while the object store does not respond.
@@ -24,6 +24,9 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The backoff between attempts to list the objects.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), CHECK_INTERVAL);
+
+/// The delay between claim attempts during startup.
+const CLAIM_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// What a replica knows about a rollback of its volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,8 +64,9 @@ impl BucketParts {
             return;
         }
         let log_end = self.describe_log_end(self.wal.log_state().last.map(|last| last.index));
+        let deadline = Instant::now() + COMPARE_TIMEOUT;
         let mut listing = pin!(self.list_with_retries());
-        let objects = if let Ok(objects) = timeout(COMPARE_TIMEOUT, &mut listing).await {
+        let objects = if let Ok(objects) = timeout_at(deadline, &mut listing).await {
             objects
         } else {
             tracing::warn!(
@@ -107,7 +111,7 @@ impl BucketParts {
             return;
         }
         let archive = objects.iter().filter_map(|it| it.archive).collect();
-        match timeout(COMPARE_TIMEOUT, self.find_fork(archive)).await {
+        match timeout_at(deadline, self.find_fork(archive)).await {
             Ok(Ok(None)) => self.set_startup_state(StartupState::Verified),
             Ok(Ok(Some(key))) => self.fence(StopReason::Forked { key }),
             // The leader's claim repeats the comparison.
@@ -142,5 +146,47 @@ impl BucketParts {
                 Some(self.other_writer(is_running_elsewhere(file.holder, self.claimant.place)))
             }
         }
+    }
+}
+
+impl Ownership {
+    /// Tries to claim the objects at startup. Waits as long as a challenge is pending, and up to
+    /// `wait` for an unresponsive object store. A Writer can serve without the store, and then
+    /// claims the objects before it first needs them.
+    pub(crate) async fn claim_within(&self, wait: Duration) {
+        let mut deadline = Instant::now() + wait;
+        // Only the object store's first response has a deadline, because the whole claim takes
+        // longer on a slow network.
+        let comparing = async {
+            // The listing may work although the read hangs.
+            sleep(wait / 2).await;
+            self.compare_without_file().await
+        };
+        let has_responded = tokio::select! {
+            biased;
+            read = timeout_at(deadline, self.parts.read_once()) => read.is_ok(),
+            Err(_) = comparing => return,
+        };
+        while has_responded && Instant::now() < deadline {
+            match self.claim().await {
+                Ok(()) => return,
+                Err(Error::Challenged) => {
+                    sleep(CHALLENGE_POLL_INTERVAL).await;
+                    deadline = Instant::now() + wait;
+                }
+                Err(error) => {
+                    let is_fenced = error.is_unreadable_file()
+                        && matches!(
+                            timeout_at(deadline, self.compare_without_file()).await,
+                            Ok(Err(_))
+                        );
+                    if is_fenced || error.is_permanent() {
+                        return;
+                    }
+                    sleep(CLAIM_RETRY_DELAY).await;
+                }
+            }
+        }
+        tracing::debug!(?wait, "starting to serve before the object store has responded");
     }
 }

@@ -81,7 +81,7 @@ impl BucketParts {
             (names.archive(&archive), names.snapshot(epoch, first, max, max))
         });
         let (archive, snapshot) = starts.unzip();
-        let parse = |ListedObject { key, len, .. }: ListedObject| {
+        let parse = |ListedObject { key, len }: ListedObject| {
             let snapshot = names.parse_snapshot(&key).map(|it| (it.epoch, it.index, it.term));
             let archive = names.parse_archive(&key).map(|name| ListedArchive { name, len });
             let archived = archive.map(|it| (it.name.epoch, it.name.last, it.name.term));
