@@ -5,12 +5,13 @@
 //! the whole log. Only a leader that cannot commit steps down without that wait.
 //!
 //! Every replica announces its faults. A leader hands over only to a voter whose worst fault is
-//! less severe than its own, so nothing happens when all replicas have the same problem.
+//! less severe than its own, so nothing happens when all replicas have the same problem. It
+//! also stays while a majority may be unable to vote.
 
 use std::time::Duration;
 
 use pyramid_protocol::LogId;
-use pyramid_protocol::pb::v1::FaultKind;
+use pyramid_protocol::pb::v1::{FaultKind, ReplicaReport};
 use pyramid_runtime::millis;
 use pyramid_wal::{Wal, WalUsage};
 use tokio::time::{Instant, sleep};
@@ -92,8 +93,24 @@ pub(crate) fn check_fitness(consensus: &Consensus, target: Option<u64>) -> Resul
         (Some(fault), None) => {
             Err(format!("replica {} cannot lead: {}", peer.node_id, fault.message))
         }
-        (None, None) => Ok(()),
+        (None, None) if can_elect(consensus, &peers) => Ok(()),
+        (None, None) => {
+            Err("an election could fail, because no majority accepts new connections".to_owned())
+        }
     }
+}
+
+/// Returns whether a majority responds and accepts new connections. A successor needs those for its
+/// vote requests, while the leader's connections outlive an expired certificate.
+fn can_elect(consensus: &Consensus, peers: &[PeerStatus]) -> bool {
+    let accepts = |report: &ReplicaReport| {
+        report.faults.iter().all(|fault| fault.kind() != FaultKind::WriterAddress)
+    };
+    let own = consensus.report();
+    consensus.members().is_quorum(|id| match peers.iter().find(|peer| peer.node_id == id) {
+        Some(peer) => peer.is_reachable && accepts(&peer.report),
+        None => id == consensus.node_id() && accepts(&own),
+    })
 }
 
 /// Returns the follower that is best suited to lead: one with space and the fewest faults, then
@@ -254,6 +271,9 @@ impl LeadershipMonitor {
                 None => return false,
             },
         };
+        if !can_elect(&self.consensus, &peers) {
+            return false;
+        }
         tracing::warn!(reason, replica = peer.node_id, "this replica is handing over leadership");
         if let Err(error) = transfer(&self.consensus, &self.appender, Some(peer.node_id)).await {
             tracing::warn!(%error, "the leadership transfer failed");
@@ -298,7 +318,7 @@ impl LeadershipMonitor {
 mod tests {
     use std::sync::Arc;
 
-    use pyramid_protocol::pb::v1::{ReplicaFault, ReplicaReport};
+    use pyramid_protocol::pb::v1::ReplicaFault;
 
     use super::*;
 

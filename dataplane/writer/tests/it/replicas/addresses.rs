@@ -5,7 +5,7 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1::FaultKind;
 use tokio::time::{Instant, sleep};
 
-use super::{ALL_REPLICAS, BASE_TASKS, Cluster, SimListener, writer_address};
+use super::{ALL_REPLICAS, BASE_TASKS, Cluster, SimListener, node_id, writer_address};
 use crate::harness::wait_until;
 use crate::ops::wait_for_metric;
 
@@ -70,6 +70,31 @@ async fn leader_stays_if_all_replicas_are_unreachable() {
         sleep(Duration::from_secs(1)).await;
     }
     cluster.assert_stable(true).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_stays_until_a_majority_accepts_connections() {
+    let mut cluster = Cluster::with_confirmed_addresses().await;
+    let term = cluster[0].get_info().await.term;
+    cluster.close_writer_address(0);
+    let listener = cluster.close_writer_address(1);
+    sleep(Duration::from_secs(60)).await;
+    let refusal = cluster.transfer(0, node_id(2)).await.unwrap_err();
+    assert!(refusal.message().contains("no majority accepts new connections"), "{refusal}");
+    assert_eq!((cluster.leader().await, cluster[0].get_info().await.term), (0, term));
+
+    cluster.network.listeners.lock().insert(writer_address(1), listener);
+    cluster.leader_among(&[1, 2]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_stays_if_its_successor_needs_its_vote() {
+    let mut cluster = Cluster::with_confirmed_addresses().await;
+    let term = cluster[0].get_info().await.term;
+    cluster.kill(1).await;
+    cluster.close_writer_address(0);
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!((cluster.leader().await, cluster[0].get_info().await.term), (0, term));
 }
 
 #[tokio::test(start_paused = true)]
