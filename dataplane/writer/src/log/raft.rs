@@ -173,8 +173,8 @@ struct SharedStatus {
     /// The latest hashes of this replica's State, by log index.
     hashes: Mutex<BTreeMap<u64, Bytes>>,
     majority_usage: Mutex<Option<WalUsage>>,
-    /// The term in which this replica started a leadership transfer, and its target.
-    transfer: Mutex<Option<(u64, u64)>>,
+    /// The term in which this replica started a leadership transfer, its target, and its start.
+    transfer: Mutex<Option<(u64, u64, Instant)>>,
     leader_outage: Mutex<OutageLog>,
 }
 
@@ -373,7 +373,7 @@ impl Consensus {
         if self.elected_term() != Some(term) {
             return;
         }
-        *self.shared.transfer.lock() = Some((term, node_id));
+        *self.shared.transfer.lock() = Some((term, node_id, Instant::now()));
         self.update_status();
         if let Err(error) = self.raft.trigger().transfer_leader(node_id).await {
             tracing::debug!(%error, "skipping the leadership transfer because raft has stopped");

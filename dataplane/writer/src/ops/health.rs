@@ -119,7 +119,11 @@ fn unfitness(consensus: &Consensus) -> Option<String> {
         let fault = report.faults.iter().find(|it| it.kind() == FaultKind::WriterAddress);
         fault.map(|fault| fault.message.clone())
     };
-    let is_shared = |peer: &PeerStatus| peer.is_reachable && unreachable(&peer.report).is_some();
+    // Without a leader there are no heartbeats, and peers are heard only now and then.
+    let is_shared = |peer: &PeerStatus| {
+        peer.last_contact.is_some_and(|age| age <= LEADER_LOSS_MAX)
+            && unreachable(&peer.report).is_some()
+    };
     if let Some(message) = unreachable(&consensus.report())
         && !consensus.peers().iter().any(is_shared)
     {

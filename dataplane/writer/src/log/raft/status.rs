@@ -442,9 +442,11 @@ impl Consensus {
             record.led.is_some_and(|(term, at)| term == vote.term && is_recent(at, &record.report))
                 && record.contact.is_some_and(|contact| !contact.cannot_commit)
         };
-        let transfer = self.shared.transfer.lock().filter(|(term, _)| *term == vote.term);
+        let transfer = self.shared.transfer.lock().filter(|(term, ..)| *term == vote.term);
         let leader = match transfer {
-            Some((_, target)) => Some(target).filter(is_heard),
+            // The target has not won, although it may still respond.
+            Some((.., at)) if at.elapsed() >= self.shared.timing.election_max * 2 => None,
+            Some((_, target, _)) => Some(target).filter(is_heard),
             None if state == ServerState::Leader => {
                 self.can_commit(vote.term).then_some(self.node_id())
             }

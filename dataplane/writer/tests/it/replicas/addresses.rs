@@ -5,7 +5,9 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1::FaultKind;
 use tokio::time::{Instant, sleep};
 
-use super::{ALL_REPLICAS, BASE_TASKS, Cluster, SimListener, node_id, writer_address};
+use super::{
+    ALL_REPLICAS, BASE_TASKS, Cluster, SimListener, node_id, raft_address, writer_address,
+};
 use crate::harness::wait_until;
 use crate::ops::wait_for_metric;
 
@@ -113,4 +115,19 @@ async fn network_that_blocks_the_calls_of_replicas_causes_no_fault() {
     }
     cluster.bootstrap().await.unwrap();
     cluster.assert_stable(false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn former_leader_is_not_ready_after_a_failed_transfer() {
+    let mut cluster = Cluster::with_confirmed_addresses().await;
+    // Only the leader's connections remain, so the successor responds but cannot ask for votes.
+    for replica in ALL_REPLICAS {
+        cluster.network.listeners.lock().remove(&raft_address(replica));
+    }
+    cluster.transfer(0, node_id(2)).await.unwrap_err();
+    sleep(Duration::from_secs(15)).await;
+    for _ in 0..50 {
+        assert_eq!(cluster.readiness().await, [false; 3]);
+        sleep(Duration::from_millis(100)).await;
+    }
 }
