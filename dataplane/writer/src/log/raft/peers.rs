@@ -102,6 +102,8 @@ pub(super) struct PeerRecord {
     /// Why the peer last failed to install a snapshot, and when. Unlike `error`, it outlasts the calls
     /// that succeed between two attempts.
     install_error: Option<(String, Instant)>,
+    /// Rate-limits the log lines about refusing the peer's entries.
+    pub(super) refusals: OutageLog,
     encoded_report: Bytes,
     outage: OutageLog,
 }

@@ -102,6 +102,37 @@ impl RaftService {
         self.peers.receive_request(header)
     }
 
+    /// Refuses a leader of `term` whose log lacks an entry that this replica has committed, as after
+    /// a majority of the volumes was restored. openraft assumes that committed entries match, and
+    /// would continue the only good log with that leader's entries.
+    fn check_history(
+        &self,
+        leader: u64,
+        term: u64,
+        request: &pb::AppendEntriesRequest,
+    ) -> Result<(), Status> {
+        let applied = self.peers.view.read(|state, _| state.applied());
+        let log = self.wal.log_state();
+        // A deposed leader may lack committed entries, and must learn of the newer term.
+        let is_deposed = log.vote.is_some_and(|own| own.term > term);
+        let Some(committed) = log.committed.max(applied).filter(|_| !is_deposed) else {
+            return Ok(());
+        };
+        let mut ids = request.entries.iter().filter_map(|entry| entry.id).chain(request.prev);
+        if !ids.any(|id| contradicts(id, committed)) {
+            return Ok(());
+        }
+        let message = format!(
+            "the leader's log lacks entries that replica {} has committed; a majority of the \
+             volumes was restored from a backup or has lost writes; keep this replica's volume",
+            self.peers.own.node_id
+        );
+        if self.peers.update(leader, |record| record.refusals.admit_failure()) {
+            tracing::error!(leader, %committed, reason = message, "refusing the leader's entries");
+        }
+        Err(Status::failed_precondition(message))
+    }
+
     async fn handle_vote(
         &self,
         mut request: pb::VoteRequest,
@@ -117,6 +148,12 @@ impl RaftService {
         let response = response.map_err(shutting_down_status)?;
         Ok(Response::new(wire::encode_vote_response(self.peers.header(&sender), &response)))
     }
+}
+
+/// Returns whether no log can contain both entries, because terms never decrease along a log.
+fn contradicts(id: pb::LogId, committed: LogId) -> bool {
+    (id.index <= committed.index && id.term > committed.term)
+        || (id.index >= committed.index && id.term < committed.term)
 }
 
 fn shutting_down_status<E>(_: E) -> Status {
@@ -270,6 +307,7 @@ impl AppendReader {
     ) -> Result<(AppendEntriesRequest<TypeConfig>, bool), Status> {
         let sender = self.call.service.receive(request.header.take())?;
         let term = request.vote.map_or(0, |vote| vote.term);
+        self.call.service.check_history(sender.node_id, term, &request)?;
         self.call.service.peers.record_leader_call(sender.node_id, term);
         *self.call.sender.lock() = sender;
         self.call.service.peers.set_needed_from(request.needed_from);
@@ -340,6 +378,14 @@ fn count_fitting_entries(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn entry_contradicts_a_commit_if_terms_would_decrease() {
+        let committed = LogId { term: 2, index: 5 };
+        let at = |index| [1, 2, 3].map(|term| contradicts(pb::LogId { term, index }, committed));
+        let expected = [[false, false, true], [true, false, true], [true, false, false]];
+        assert_eq!([4, 5, 6].map(at), expected);
+    }
 
     #[test]
     fn entries_fit_up_to_the_last_part_of_the_reserve() {

@@ -13,7 +13,7 @@ use pyramid_writer::log::raft::RaftTiming;
 use pyramid_writer::task::Task;
 use tokio::time::{Instant, sleep};
 
-use super::{ALL_REPLICAS, CLEANUP_TASKS, Cluster, SHIPPING_TASKS, SNAPSHOT_TASKS};
+use super::{ALL_REPLICAS, BASE_TASKS, CLEANUP_TASKS, Cluster, SHIPPING_TASKS, SNAPSHOT_TASKS};
 use crate::harness::{DEADLINE, read};
 use crate::store::{STORE_DOWN, chunk_bases, names};
 
@@ -241,6 +241,28 @@ async fn restored_volumes_serve_nothing_and_stay_refused() {
             assert_eq!(cluster.failure_of(replica).await.0, 77);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn intact_replica_refuses_the_log_of_a_restored_majority() {
+    // Nothing is archived, so the object store does not reveal the rollback.
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
+    sleep(5 * SECOND).await;
+    let backups = [1, 2].map(|replica| (replica, cluster.machines[replica].disk.copy(1)));
+    for text in ["one", "two", "three"] {
+        cluster[0].append("a", &[text]).await;
+    }
+    for replica in ALL_REPLICAS {
+        cluster.kill(replica).await;
+    }
+    for (replica, backup) in backups {
+        cluster.machines[replica].disk = backup;
+        cluster.start(replica).await;
+    }
+    let leader = cluster.leader().await;
+    cluster.start(0).await;
+    cluster.wait_for_report(leader, "log lacks entries that replica 1 has committed").await;
+    assert!(!cluster[0].running.is_finished());
 }
 
 #[tokio::test(start_paused = true)]
