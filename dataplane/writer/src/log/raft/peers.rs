@@ -43,6 +43,9 @@ const INSTALL_ERROR_TTL: Duration = Duration::from_secs(5);
 /// How often an outage is logged while it lasts or recurs.
 const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How soon an outage is logged again if its error has changed.
+const CHANGED_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The error with which a follower refuses entries that do not fit in its log.
 pub(super) const NO_SPACE: &str = "the replica's log is full or stalled";
 
@@ -106,6 +109,8 @@ pub(super) struct PeerRecord {
     pub(super) refusals: OutageLog,
     encoded_report: Bytes,
     outage: OutageLog,
+    /// The last `error` that was logged.
+    logged_error: Option<String>,
 }
 
 /// The last message from a peer.
@@ -129,7 +134,11 @@ pub(super) struct OutageLog {
 impl OutageLog {
     /// Returns whether to log a failure, which happens once per [`OUTAGE_LOG_INTERVAL`] at most.
     pub(super) fn admit_failure(&mut self) -> bool {
-        let is_due = self.failure_logged_at.is_none_or(|at| at.elapsed() >= OUTAGE_LOG_INTERVAL);
+        self.admit_failure_after(OUTAGE_LOG_INTERVAL)
+    }
+
+    fn admit_failure_after(&mut self, interval: Duration) -> bool {
+        let is_due = self.failure_logged_at.is_none_or(|at| at.elapsed() >= interval);
         if is_due {
             *self = Self { failure_logged_at: Some(Instant::now()), is_down: true };
         }
@@ -143,6 +152,20 @@ impl OutageLog {
 }
 
 impl PeerRecord {
+    /// Returns whether to log the outcome of the last call.
+    fn admit_outcome(&mut self) -> bool {
+        if self.error.is_none() {
+            return self.outage.admit_success();
+        }
+        let is_changed = self.error != self.logged_error;
+        let interval = if is_changed { CHANGED_ERROR_LOG_INTERVAL } else { OUTAGE_LOG_INTERVAL };
+        let is_due = self.outage.admit_failure_after(interval);
+        if is_due {
+            self.logged_error.clone_from(&self.error);
+        }
+        is_due
+    }
+
     /// Returns the index of the snapshot that the replica needs because the log is purged.
     pub(super) fn needed_snapshot(&self) -> Option<u64> {
         let (index, failed_at) = self.snapshot?;
@@ -444,14 +467,14 @@ impl Peers {
     /// Stores the outcome of a call to a peer. Returns whether to log it.
     pub(super) fn set_error(&self, node_id: u64, error: Option<String>) -> bool {
         let mut records = self.records.lock();
-        let PeerRecord { error: last, contact, outage, .. } = records.entry(node_id).or_default();
+        let record = records.entry(node_id).or_default();
         // A full follower still accepts the empty request that starts each call.
-        let is_full = contact.is_some_and(|contact| contact.usage.refuses_appends());
-        if error.is_none() && is_full && last.as_deref() == Some(NO_SPACE) {
+        let is_full = record.contact.is_some_and(|contact| contact.usage.refuses_appends());
+        if error.is_none() && is_full && record.error.as_deref() == Some(NO_SPACE) {
             return false;
         }
-        *last = error;
-        if last.is_some() { outage.admit_failure() } else { outage.admit_success() }
+        record.error = error;
+        record.admit_outcome()
     }
 
     pub(super) fn needed_from(&self) -> u64 {
@@ -538,6 +561,18 @@ mod tests {
         assert_eq!(flap(), [false; 2]);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(flap(), [true; 2]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changed_error_is_logged_after_ten_seconds() {
+        let mut record = PeerRecord::default();
+        let steps =
+            [(0, "lost", true), (9, "other", false), (1, "other", true), (59, "other", false)];
+        for (seconds, error, is_logged) in steps {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            record.error = Some(error.to_owned());
+            assert_eq!(record.admit_outcome(), is_logged, "{error} after {seconds} s");
+        }
     }
 
     #[test]
