@@ -101,6 +101,8 @@ struct SpareSegment {
 pub(crate) struct SegmentFiles {
     /// The active segments, oldest first.
     segments: VecDeque<Segment>,
+    /// The fewest active segments since the log was opened. They may exceed a budget that was lowered.
+    segments_min: usize,
     /// The purged segments that have not been recycled or removed yet, oldest first.
     purged_segments: VecDeque<u64>,
     ready: VecDeque<SpareSegment>,
@@ -136,8 +138,10 @@ impl SegmentFiles {
     /// Creates the file set that recovery found. `segments` must be non-empty and oldest first.
     #[must_use]
     pub(crate) fn new(segments: impl IntoIterator<Item = Segment>, spares: &[u64]) -> Self {
+        let segments: VecDeque<_> = segments.into_iter().collect();
         Self {
-            segments: segments.into_iter().collect(),
+            segments_min: segments.len(),
+            segments,
             purged_segments: VecDeque::new(),
             // It is unknown whether these spares were used before, so treat them as recycled.
             ready: spares
@@ -166,7 +170,12 @@ impl SegmentFiles {
 
     /// Returns whether another segment would exceed both the budget and its reserve.
     pub(super) fn is_exhausted(&self, config: &Config) -> bool {
-        to_u64(self.segments.len()) >= config.files_max() + RESERVE_SEGMENTS
+        to_u64(self.segments.len()) >= self.files_max_with_reserve(config)
+    }
+
+    /// A log that was opened beyond its budget keeps its reserve, because even a purge needs a block.
+    fn files_max_with_reserve(&self, config: &Config) -> u64 {
+        config.files_max().max(to_u64(self.segments_min)) + RESERVE_SEGMENTS
     }
 
     /// Records that a block that cannot be refused is waiting for a spare.
@@ -179,8 +188,12 @@ impl SegmentFiles {
     fn may_fill(&self, config: &Config) -> bool {
         let files = to_u64(self.segments.len() + self.purged_segments.len() + self.ready.len())
             + u64::from(self.retry_work.is_some());
-        let reserve = if self.is_spare_needed { RESERVE_SEGMENTS } else { 0 };
-        files < config.files_max() + reserve
+        files
+            < if self.is_spare_needed {
+                self.files_max_with_reserve(config)
+            } else {
+                config.files_max()
+            }
     }
 
     /// Takes a spare for the segment at `start_lsn`. Returns its number and whether it may contain
@@ -207,6 +220,7 @@ impl SegmentFiles {
         if let Some(keep_from) = self.segments.iter().rposition(starts_before) {
             self.purged_segments
                 .extend(self.segments.drain(..keep_from).map(|segment| segment.start_lsn));
+            self.segments_min = self.segments_min.min(self.segments.len());
         }
     }
 

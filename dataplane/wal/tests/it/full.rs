@@ -235,6 +235,21 @@ fn exhausted_budget_refuses_then_uses_reserve_then_stops() {
     assert_eq!(log.counts(), (1, 0));
 }
 
+#[test]
+fn log_that_is_opened_beyond_its_budget_keeps_its_reserve() {
+    let disk = new_disk();
+    let mut log = TestWal::open(&disk, Config { wal_bytes_max: 20 * (24 << 10), ..config() });
+    // The bootstrap block and these entries fill ten segments.
+    (0..19).for_each(|_| log.write());
+    let mut log =
+        TestWal::open(&disk.after_kill(), Config { wal_bytes_max: 2 * (24 << 10), ..config() });
+    assert!(log.wal.usage().refuses_appends());
+    (0..8).for_each(|_| log.write());
+    assert_eq!(log.counts(), (8, 0));
+    log.append();
+    assert_eq!(log.turn_at(0), TurnOutcome::Stopped);
+}
+
 /// Shrinks the disk to the space that is in use.
 fn fill_disk(disk: &SimDisk) {
     let Volume { total_bytes, free_bytes } = disk.volume().unwrap();

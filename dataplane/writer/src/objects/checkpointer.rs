@@ -141,6 +141,9 @@ struct SnapshotPublisher {
     /// The running publication. It yields the result of [`snapshot::remove_old`], or `None` if the
     /// period ends first.
     task: JoinSet<Option<Result<u64, Error>>>,
+    /// The proposal in flight. The checkpointer must not wait for it, because a majority may be able to
+    /// commit only after a purge.
+    proposal: JoinSet<()>,
     /// When the snapshots in the object store were last listed.
     listed_at: Instant,
     /// When the newest snapshot was last verified.
@@ -184,6 +187,7 @@ impl Checkpointer {
                 () = shutdown.cancelled() => {
                     if let Some(publisher) = &mut self.publisher {
                         publisher.task.shutdown().await;
+                        publisher.proposal.shutdown().await;
                     }
                     // Raft cannot stop while it waits for a step.
                     self.parts.installs.close();
@@ -191,7 +195,7 @@ impl Checkpointer {
                     return self;
                 }
                 Some(publisher) = SnapshotPublisher::wait(self.publisher.as_mut(), &self.parts.view) => {
-                    publisher.publish_if_due(&self.parts, self.limits).await;
+                    publisher.publish_if_due(&self.parts, self.limits);
                 }
                 Some((step, reply)) = self.parts.installs.recv() => {
                     let result = shutdown.run_until_cancelled(self.install(step)).await;
@@ -202,7 +206,7 @@ impl Checkpointer {
                     self.follow_leadership();
                     self.checkpoint_if_due().await;
                     if let Some(publisher) = &mut self.publisher {
-                        publisher.publish_if_due(&self.parts, self.limits).await;
+                        publisher.publish_if_due(&self.parts, self.limits);
                     }
                     self.purge().await;
                 }
@@ -273,10 +277,12 @@ impl Checkpointer {
         let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
         if applied == self.newest_index() {
             // A new checkpoint needs a new entry, and clients may be unable to append one.
-            if (since.is_blocking || has_garbage) && self.publisher.is_some() {
+            if (since.is_blocking || has_garbage)
+                && let Some(publisher) = &mut self.publisher
+            {
+                let appender = self.parts.appender.clone();
                 let time = Command::SetTime(stored::SetTime::default());
-                // On failure the next tick retries.
-                drop(self.parts.appender.command(time).await);
+                publisher.propose(async move { drop(appender.command(time).await) });
             }
             return;
         }
@@ -333,10 +339,11 @@ impl Checkpointer {
         let usage = shipper.local_usage();
         let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
         // A second checkpoint needs another entry. A follower cannot write one, and may have no
-        // space to receive one, so it relies on the newest checkpoint alone.
+        // space to receive one, so it relies on the newest checkpoint alone. So does a leader that may
+        // need an overflowed voter to commit one.
         let is_stuck = consensus.is_replicated()
-            && shipper.period().is_none()
-            && usage.is_under_pressure()
+            && ((shipper.period().is_none() && usage.is_under_pressure())
+                || self.parts.overflowed_at().is_some())
             && applied == self.newest_index()
             && self.last.at.elapsed() >= NEXT_ENTRY_TIMEOUT;
         let mut upto =
@@ -415,6 +422,7 @@ impl SnapshotPublisher {
             forced_until: Instant::now(),
             complete_at: None,
             task: JoinSet::new(),
+            proposal: JoinSet::new(),
             listed_at: Instant::now(),
             verified_at: None,
             lost_index: None,
@@ -471,7 +479,7 @@ impl SnapshotPublisher {
         self.task.is_empty() && self.retry.is_ready(Instant::now())
     }
 
-    async fn publish_if_due(&mut self, parts: &CheckpointerParts, limits: CheckpointLimits) {
+    fn publish_if_due(&mut self, parts: &CheckpointerParts, limits: CheckpointLimits) {
         if !self.is_idle() || self.verify_if_due(parts) {
             return;
         }
@@ -508,11 +516,26 @@ impl SnapshotPublisher {
                 let is_costly = held_bytes >= limits.wal_bytes_max / ARCHIVE_WAIT_DIVISOR;
                 self.period.archive.require(complete_at, is_urgent || is_costly);
             }
-        } else if is_urgent {
+        } else if is_urgent && !self.is_proposing() {
             // Seal the records that keep the candidate from being published.
             let blocking: Vec<(StreamId, Offset)> =
                 view.read(|_, live| live.unsealed_upto(candidate).collect());
-            shipper.seal_all(blocking).await;
+            let shipper = shipper.clone();
+            self.propose(async move {
+                shipper.seal_all(blocking).await;
+            });
+        }
+    }
+
+    fn is_proposing(&mut self) -> bool {
+        self.proposal.try_join_next();
+        !self.proposal.is_empty()
+    }
+
+    /// Starts `proposal` unless another one is in flight. A later tick repeats it if it is still needed.
+    fn propose(&mut self, proposal: impl Future<Output = ()> + Send + 'static) {
+        if !self.is_proposing() {
+            self.proposal.spawn(proposal);
         }
     }
 
