@@ -270,7 +270,11 @@ fn stalled_consumers_and_readers_delay_nothing_else() {
 #[test]
 fn leases_follow_health_and_load() {
     let from = env_number("FROM").unwrap_or(1);
-    for seed in from..from + env_number("HANDOVERS").unwrap_or(2) {
+    let seeds = env_number("HANDOVERS").unwrap_or(2);
+    if seeds == 1 {
+        print_logs();
+    }
+    for seed in from..from + seeds {
         let report = handovers(seed).unwrap();
         log_line(&format!("handovers, seed {seed}: the longest pauses are {:.1?}", report.pauses));
         assert!(report.moves >= 8, "too quiet: {} moves", report.moves);
