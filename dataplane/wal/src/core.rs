@@ -494,9 +494,7 @@ impl WalCore {
         let mut bytes = std::mem::take(&mut self.buffer);
         let checked = block::encode(placement, self.seed, frames.iter(), &mut bytes);
         let first_entry = checked.header.first_index.map(|index| (index, lsn));
-        if is_first {
-            self.files.set_first_index(checked.header.first_index);
-        }
+        self.files.set_first_index(checked.header.first_index);
         self.prev_header_crc = checked.header_crc;
         self.tail.position += checked.header.block_len();
         self.end_lsn = self.tail.position;

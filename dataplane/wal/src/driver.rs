@@ -328,12 +328,8 @@ impl WalDriver {
         let mut durable = Vec::new();
         {
             let mut inner = self.shared.inner.lock();
-            match flushed.sample() {
-                Some(head) if head.lsn.is_multiple_of(self.shared.config.segment_bytes) => {
-                    inner.log.sample_head(head);
-                }
-                Some(sample) => inner.log.sample(sample),
-                None => {}
+            if let Some(sample) = flushed.sample() {
+                inner.log.index_block(sample, self.shared.config.segment_bytes);
             }
             if let Some(purged) = flushed.purged {
                 inner.log.prune_terms(purged.saturating_add(1));

@@ -29,7 +29,7 @@ const STARTUP_DIVISOR: u64 = 4 * RESERVE_DIVISOR;
 pub(crate) struct Segment {
     /// The LSN of the segment's first byte.
     pub start_lsn: u64,
-    /// The index of the first entry in the segment's first block, if any.
+    /// The index of the segment's first entry, if any. Blocks without entries may precede it.
     pub first_index: Option<u64>,
 }
 
@@ -205,10 +205,10 @@ impl SegmentFiles {
         Some((spare.number, spare.is_recycled))
     }
 
-    /// Records the first entry index in the first block of the newest segment.
+    /// Records the first entry of a block in the newest segment, unless the segment has one.
     pub(super) fn set_first_index(&mut self, first_index: Option<u64>) {
         if let Some(last) = self.segments.back_mut() {
-            last.first_index = first_index;
+            last.first_index = last.first_index.or(first_index);
         }
     }
 

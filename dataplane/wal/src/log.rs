@@ -3,7 +3,7 @@
 //! An entry is readable as soon as it is queued. It stays cached at least until it is flushed, and
 //! can be read from its segment afterwards.
 //!
-//! The index has one [`ScanStart`] per [`SAMPLE_BYTES`] of log, plus one at the start of each
+//! The index has one [`ScanStart`] per [`SAMPLE_BYTES`] of log, plus one at the first entry of each
 //! segment so that it stays valid when earlier segments are deleted. Samples ascend in both index
 //! and LSN. An entry is always stored at or after the last sample whose index does not exceed its
 //! own, because entries that are rewritten after a truncation get higher LSNs.
@@ -63,7 +63,7 @@ pub(crate) struct SkippedSegments {
     pub(crate) first: Option<u64>,
     /// The first entry of each term, in ascending order.
     pub(crate) terms: Vec<LogId>,
-    /// The first block of each segment, in ascending order.
+    /// The first entry of each segment, in ascending order.
     pub(crate) samples: Vec<ScanStart>,
 }
 
@@ -89,7 +89,7 @@ impl LogicalLog {
     }
 
     /// Initializes the log for a replay that starts at a later segment. `head` is that segment's
-    /// head, and `next` is the first entry in the same block, if any.
+    /// head, and `next` is the first entry that the replay will find, if any.
     pub(crate) fn start_at(
         &mut self,
         head: &SegmentHead,
@@ -301,16 +301,17 @@ impl LogicalLog {
         lasts.map(|(run, index)| LogId { term: run.term, index }).collect()
     }
 
-    /// Indexes the flushed first block of a segment.
-    pub(crate) fn sample_head(&mut self, sample: ScanStart) {
+    /// Indexes a flushed block if a sample is due, or if its segment has none yet.
+    pub(crate) fn index_block(&mut self, sample: ScanStart, segment_bytes: u64) {
         self.sample(sample);
-        if self.samples.back().is_none_or(|last| last.lsn < sample.lsn) {
+        let start_lsn = sample.lsn - sample.lsn % segment_bytes;
+        if self.samples.back().is_none_or(|last| last.lsn < start_lsn) {
             self.samples.push_back(sample);
         }
     }
 
     /// Indexes a flushed block if a sample is due.
-    pub(crate) fn sample(&mut self, sample: ScanStart) {
+    fn sample(&mut self, sample: ScanStart) {
         let mut replaces = false;
         while self.samples.back().is_some_and(|last| last.index >= sample.index) {
             self.samples.pop_back();

@@ -173,6 +173,8 @@ struct RecoveryScan<'a> {
     files: BTreeMap<u64, Arc<dyn File>>,
     /// The first header of each segment, if it is valid.
     heads: BTreeMap<u64, Option<BlockHeader>>,
+    /// The first block with entries of each segment that has one, except the log's first segment.
+    first_entries: BTreeMap<u64, ScanStart>,
     before: SkippedSegments,
     spares: Vec<u64>,
     /// The segments that contain a valid header, at its own LSN, after the last valid block.
@@ -203,6 +205,7 @@ impl<'a> RecoveryScan<'a> {
             seed: block::seed(&identity.wal_id),
             files: BTreeMap::new(),
             heads: BTreeMap::new(),
+            first_entries: BTreeMap::new(),
             before: SkippedSegments::default(),
             spares: Vec::new(),
             written_after_end: BTreeSet::new(),
@@ -397,7 +400,8 @@ impl<'a> RecoveryScan<'a> {
                 && self.last.is_none()
                 && header.lsn != 0
             {
-                self.log.start_at(head, header.first_index, &self.before);
+                let next = self.first_entries.range(header.lsn..).next();
+                self.log.start_at(head, next.map(|(_, first)| first.index), &self.before);
             }
             self.report.entries += u64::from(matches!(frame, Frame::Entry(_)));
             self.log.replay(frame).map_err(|_| {
@@ -405,12 +409,7 @@ impl<'a> RecoveryScan<'a> {
             })?;
         }
         if let Some(index) = header.first_index {
-            let sample = ScanStart { index, lsn: header.lsn };
-            if header.is_first() {
-                self.log.sample_head(sample);
-            } else {
-                self.log.sample(sample);
-            }
+            self.log.index_block(ScanStart { index, lsn: header.lsn }, self.config.segment_bytes);
         }
         self.report.blocks += 1;
         self.last = Some(block);
@@ -447,12 +446,12 @@ impl<'a> RecoveryScan<'a> {
     ///
     /// Without a checkpoint, this is the oldest segment. With one, it is the last segment that
     /// starts at or before the first entry that the checkpoint lacks. Its head repeats the earlier
-    /// state, so only the first header of each earlier segment is read. No entry is missed, because
+    /// state, so earlier segments are read only up to their first entry. No entry is missed, because
     /// an entry is never written before a segment that starts with the same or an earlier index. A
     /// segment with an incomplete first block may be the torn tail, so the scan starts one segment
     /// earlier.
     fn find_start(&mut self, base: Option<&CheckpointBase>) -> Result<u64, OpenError> {
-        self.heads = self.first_headers()?;
+        self.read_heads()?;
         let Some((&oldest, _)) = self.heads.first_key_value() else {
             return Err(quarantine_error(0, "the first segment is missing"));
         };
@@ -481,10 +480,15 @@ impl<'a> RecoveryScan<'a> {
         let mut before = SkippedSegments::default();
         let mut start = oldest;
         while start < from {
-            let head = self.heads.get(&start).copied().flatten();
-            let head =
-                head.ok_or_else(|| quarantine_error(start, "a segment has no valid first header"))?;
-            before.samples.extend(head.first_index.map(|index| ScanStart { index, lsn: start }));
+            if self.heads.get(&start).copied().flatten().is_none() {
+                return Err(quarantine_error(start, "a segment has no valid first header"));
+            }
+            if let Some(&first) = self.first_entries.get(&start) {
+                // After a truncation, a segment can start at a lower index than earlier ones.
+                let kept = before.samples.partition_point(|sample| sample.index < first.index);
+                before.samples.truncate(kept);
+                before.samples.push(first);
+            }
             start += self.config.segment_bytes;
         }
         before.terms = base.map(|base| base.terms.clone()).unwrap_or_default();
@@ -501,19 +505,39 @@ impl<'a> RecoveryScan<'a> {
         Ok(before)
     }
 
-    fn first_headers(&self) -> Result<BTreeMap<u64, Option<BlockHeader>>, OpenError> {
-        let starts = self.files.keys();
-        let heads = starts.map(|start| {
-            let head = self.header_at(*start)?.map(|checked| checked.header);
-            Ok((*start, head.filter(BlockHeader::is_first)))
-        });
-        heads.collect()
+    /// Reads the headers of each segment up to its first entry.
+    fn read_heads(&mut self) -> Result<(), OpenError> {
+        for &start in self.files.keys() {
+            let head = self.header_at(start)?.map(|checked| checked.header);
+            self.heads.insert(start, head.filter(BlockHeader::is_first));
+            // Nothing precedes the first segment, so its first entry decides nothing.
+            if start != 0
+                && let Some(first) = self.first_entry(start)?
+            {
+                self.first_entries.insert(start, first);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the first block with entries in a segment, judging by the headers alone.
+    fn first_entry(&self, start: u64) -> Result<Option<ScanStart>, OpenError> {
+        let mut lsn = start;
+        while lsn < start + self.config.segment_bytes
+            && let Some(checked) = self.header_at(lsn)?
+        {
+            if let Some(index) = checked.header.first_index {
+                return Ok(Some(ScanStart { index, lsn }));
+            }
+            lsn += checked.header.block_len();
+        }
+        Ok(None)
     }
 
     /// Checks that leading segments are missing only if all of their entries were purged.
     fn check_oldest(&self) -> Result<(), OpenError> {
         let oldest = self.heads.keys().next().copied().unwrap_or(0);
-        let first = self.heads.values().flatten().find_map(|head| head.first_index);
+        let first = self.first_entries.values().map(|first| first.index).min();
         let next = self.log.purged.map(|purged| purged.upto.index.saturating_add(1));
         if oldest == 0 || next.is_some_and(|next| first.is_some_and(|first| first <= next)) {
             return Ok(());
@@ -526,9 +550,8 @@ impl<'a> RecoveryScan<'a> {
         let files = self.files.keys();
         files
             .map(|&start_lsn| {
-                let head = self.heads.get(&start_lsn).copied().flatten();
-                let head = head.filter(|_| start_lsn < position);
-                Segment { start_lsn, first_index: head.and_then(|head| head.first_index) }
+                let first = self.first_entries.get(&start_lsn).filter(|first| first.lsn < position);
+                Segment { start_lsn, first_index: first.map(|first| first.index) }
             })
             .collect()
     }

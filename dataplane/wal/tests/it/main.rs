@@ -151,6 +151,49 @@ fn checkpoint_is_usable_after_a_purge_mark_is_lost() {
     assert_eq!(wal.base(ids[11]).terms, [ids[4], ids[6], ids[8], ids[10]]);
 }
 
+#[test]
+fn segments_that_start_with_an_idle_block_are_freed() {
+    let disk = new_disk();
+    let (wal, _, mut driver) = open(&disk).unwrap();
+    let mut now = Duration::ZERO;
+    let mut flush_and_idle = || {
+        driver.turn(now);
+        now += Duration::from_millis(10);
+        driver.turn(now);
+    };
+    // A small entry and its idle block take a third of a segment, so segments 1 to 12 start with an
+    // idle block. The large entry 37 starts segment 13, where a scan from a checkpoint begins.
+    let entry = |index: u64| LogEntry {
+        id: LogId { term: 1, index },
+        payload: Bytes::from(vec![index as u8; if index < 36 { 3000 } else { 10_000 }]),
+    };
+    // In segment 10, the first purge mark precedes the first entry.
+    for (first, last, purged, oldest) in [(1, 30, 16, 5), (31, 37, 31, 10)] {
+        for index in first..=last {
+            wal.append(vec![entry(index)], Box::new(|result| result.unwrap())).unwrap();
+            flush_and_idle();
+        }
+        let mark = PurgeMark { upto: entry(purged).id, complete_at: purged };
+        wal.purge(mark, Box::new(|result| result.unwrap())).unwrap();
+        flush_and_idle();
+        let name = format!("{:016x}.wal", oldest * workload::config().segment_bytes);
+        assert_eq!(disk.list("wal").unwrap().into_iter().min(), Some(name));
+
+        let expected: Vec<_> = (purged + 1..=last).map(entry).collect();
+        assert_eq!(wal.entries(0..u64::MAX, None).unwrap(), expected);
+        let base = wal.base(entry(last).id);
+        for base in [None, Some(&base)] {
+            for crashed in [disk.after_kill(), disk.after_power_cut(|_| false)] {
+                let (config, identity) = (workload::config(), &workload::IDENTITY);
+                let (reopened, opened, _driver) =
+                    Wal::open_driven(Arc::new(crashed), config, identity, base).unwrap();
+                assert_eq!(opened.purged, Some(mark));
+                assert_eq!(reopened.entries(0..u64::MAX, None).unwrap(), expected);
+            }
+        }
+    }
+}
+
 // The log remembers where it ended at startup until its volume has been compared with the bucket.
 
 fn append(wal: &Wal, driver: &mut WalDriver, indexes: std::ops::RangeInclusive<u64>) {
