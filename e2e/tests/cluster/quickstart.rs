@@ -86,7 +86,13 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
     }
     let orders = complete.context("the page has no Remove section")?;
     ensure!(orders >= ORDERS_MIN, "only {orders} orders were delivered");
-    cluster.shell(CLEANUP_SCRIPT).await.map(drop)
+    cluster.shell(CLEANUP_SCRIPT).await?;
+    // The next installation would refuse to found its Writer beside these objects.
+    let store = cluster.s3().open().await?;
+    for key in cluster.s3().list("").await? {
+        store.delete(&key).await?;
+    }
+    Ok(())
 }
 
 /// Waits until orders from the Job and the producer have been delivered.

@@ -144,7 +144,14 @@ impl InvariantState {
     fn check(&mut self, member: &Member, wal: &Wal, state: &State, unchecked: &mut u64) {
         let index = member.node_id;
         let Some(applied) = state.applied().filter(|id| id.index >= *unchecked) else { return };
-        let first = wal.log_state().first_index.unwrap_or(0).max(*unchecked);
+        let log = wal.log_state();
+        // Between the installation of a snapshot and its purge, the log may end in abandoned entries.
+        let is_replaced = log.last.is_some_and(|last| last.index < applied.index);
+        let first = if is_replaced {
+            applied.index + 1
+        } else {
+            log.first_index.unwrap_or(0).max(*unchecked)
+        };
         // A read fails if the disk has just crashed. Another process then shows the same entries.
         let Ok(entries) = wal.entries(first..applied.index + 1, None) else { return };
         for entry in entries {

@@ -638,7 +638,8 @@ impl SimEnv {
             delay: rate(),
         };
         self.writer.store.fail_at_random(rates, self.rng.random());
-        if self.rng.random_range(0..4) == 0 {
+        // A hanging upload would outlast that scenario's time limit for shipping.
+        if self.rng.random_range(0..4) == 0 && self.plan.scenario != Scenario::DefectiveMinority {
             self.writer.store.fail_next(StoreOperation::Put, StoreFault::Hang);
         }
         self.schedule(Duration::from_secs(5), ScheduledAction::HealStore);

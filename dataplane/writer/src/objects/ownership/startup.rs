@@ -83,7 +83,11 @@ impl BucketParts {
         {
             progress.mark_unchanged();
             let applied = self.view.read(|state, _| (state.epoch(), state.applied()));
-            let own_term = term_at(&self.wal, object.last.index);
+            // Between the installation of a snapshot and its purge, the log may end in abandoned
+            // entries.
+            let is_current = self.wal.log_state().last.map(|last| last.index)
+                >= applied.1.map(|last| last.index);
+            let own_term = term_at(&self.wal, object.last.index).filter(|_| is_current);
             let comparison = compare((object.epoch, object.last), own_term, applied);
             if comparison == Comparison::Contained {
                 break;
