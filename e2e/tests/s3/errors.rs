@@ -1,7 +1,7 @@
 //! Misconfigured object stores produce errors that name the fix and contain no secrets.
 //!
-//! Most causes are tested on the store alone. For two of them, a Writer must keep serving, report
-//! an error from `docs/errors.md`, and ship its chunks after the fix.
+//! Most causes are tested on the store alone. For two of them, a Writer must keep serving and
+//! report an error from `docs/errors.md`.
 
 use pyramid_e2e::process::{log_line, wait_until};
 use pyramid_e2e::seaweed::Credentials;
@@ -154,14 +154,15 @@ async fn expect_shipped(env: &TestEnv) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bucket_created_late_receives_the_chunks() {
+async fn missing_bucket_is_reported_and_an_empty_one_is_not_adopted() {
     let mut env = founded(41).await;
     env.bucket.name.push_str("-late");
     env.spec.set("--object-store", format!("s3://{}", env.bucket.name));
     let why = format!("the bucket {} does not exist at {}", env.bucket.name, env.proxy.url());
     expect_shipping_error(&mut env, &why).await;
     env.bucket.server.create_bucket(&env.bucket.name).await.unwrap();
-    expect_shipped(&env).await;
+    let is_refused = async || Ok(shipping_error(&env).await?.contains("is not the original store"));
+    wait_until("the empty bucket is refused", DEADLINE, is_refused).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
