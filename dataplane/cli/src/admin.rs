@@ -149,6 +149,14 @@ impl AdminConnection {
         set.await?.map(drop).map_err(status_error)
     }
 
+    /// Has the objects deleted that only a recovery to an earlier time needs.
+    pub(crate) async fn end_recovery_window(&mut self) -> anyhow::Result<()> {
+        let request = pb::EndRecoveryWindowRequest { cluster_id: self.cluster_id.clone() };
+        let end =
+            self.call(request, |mut rpc, it| async move { rpc.end_recovery_window(it).await });
+        end.await?.map(drop).map_err(status_error)
+    }
+
     /// Returns all configured objects of a kind, sorted by name.
     pub(crate) async fn list_config(
         &mut self,

@@ -1,4 +1,6 @@
 //! `pyramid keys`: shows and rotates the key-encryption keys of a Writer.
+//!
+//! Creating a key and installing it are two commands, so that it is backed up before it is used.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -11,11 +13,12 @@ use clap::Subcommand;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::{Entropy, SystemEntropy};
 use pyramid_storage::Keks;
+use pyramid_storage::keys::FINGERPRINT_LEN;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::admin::{AdminConnection, CallerIdentity};
-use crate::output::{Output, format_table, pluralize, print_notice};
+use crate::output::{Output, confirm, format_table, format_time, pluralize, print_notice};
 use crate::{connection, dev_dir};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,8 +39,12 @@ pub(crate) struct Args {
 enum Command {
     /// Show the Writer's keys, whether they are still in use, and the progress of a rotation.
     Status(StatusArgs),
-    /// Add a new key to the Writer's key file and give every stream a new key generation.
-    Rotate(RotateArgs),
+    /// Write a copy of the Writer's key file with a new key, to back up and then install.
+    Create(CreateArgs),
+    /// Install a key file from `keys create`, and give every stream a new key generation.
+    Install(InstallArgs),
+    /// After a leak: end the recovery window, and delete all objects that the old keys decrypt.
+    EndWindow(EndWindowArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -50,41 +57,90 @@ A new key is waiting until all running replicas have the same key material under
 STREAMS counts the streams whose key is wrapped with that key. Once a retiring key has none, it
 cannot decrypt any record that is appended from then on.
 
-A key is unused when nothing in the object store is encrypted with it. Remove it from the key
-file once no backup depends on it, or at once if it has leaked. During a rotation, all older keys
-are retiring.")]
+A retiring key is needed until the recovery window has passed. It is unused when nothing in the
+object store is encrypted with it. Remove it from the key file once no backup depends on it, or at
+once if it has leaked.")]
 struct StatusArgs {}
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid keys rotate
-  pyramid keys rotate --no-wait                # Track progress with `pyramid keys status`
+  pyramid keys create kek.new
 
-The Writer picks up the new key within seconds. It then adds a generation to every stream key,
-which protects all later chunks, and replaces the key objects and snapshots in the object store.
-When the rotation is complete, nothing in the object store depends on the older keys.
+The Writer and its key file do not change. Back up the new file, and then pass it to
+`pyramid keys install`. It has all keys, so it replaces the previous backup.")]
+struct CreateArgs {
+    /// The file to create.
+    #[arg(value_name = "NEW_FILE")]
+    new_file: PathBuf,
+
+    /// Local path of the Writer's key file. Default: the key file of `pyramid dev`.
+    #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
+    kek_file: Option<PathBuf>,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid keys create kek.new                  # Back up this file before you install it
+  pyramid keys install kek.new
+
+Within seconds, a recovery needs the new key. The Writer adds a generation to every stream key,
+which protects all later chunks. The older keys stay in use until the recovery window has passed,
+which `pyramid keys status` shows.
 
 Existing chunks are not rewritten. An old key and a copy of an old key object still decrypt them.")]
-struct RotateArgs {
+struct InstallArgs {
+    /// The file from `pyramid keys create`, which must be backed up.
+    #[arg(value_name = "NEW_FILE")]
+    new_file: PathBuf,
+
     /// Local path of the Writer's key file. Default: the key file of `pyramid dev`.
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
     kek_file: Option<PathBuf>,
 
-    /// Return immediately instead of waiting for the rotation to complete.
+    /// Return immediately instead of waiting until all streams use the new key.
     #[arg(long)]
     no_wait: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid keys end-window --yes
+
+Install the new key first. The command waits until the older keys are unused. It also hastens the
+erasure of deleted streams and trimmed records.
+
+No recovery can end at an earlier time afterwards, and a copy of the bucket may be unusable until it
+has caught up. A new window starts at once.")]
+struct EndWindowArgs {
+    /// Do not ask for confirmation. Required if standard input is not a terminal.
+    #[arg(long)]
+    yes: bool,
 }
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args { connection, command } = args;
     let connection = connection.require_writer(
-        "the Writer's keys are stored in a Secret; to rotate them, add a key under the next unused \
-         number with `kubectl patch secret`",
+        "the Writer's keys are stored in a Secret; to rotate them, create a key, back it up, and add \
+         it under the next unused number with `kubectl patch secret`",
     )?;
     match command {
         Command::Status(StatusArgs {}) => status(connection, output).await,
-        Command::Rotate(args) => rotate(args, connection, output).await,
+        Command::Create(CreateArgs { new_file, kek_file }) => {
+            let kek_file = kek_file.unwrap_or_else(|| connection.data_dir().join("kek"));
+            let (id, path) = (create_file(&kek_file, &new_file)?, new_file.display());
+            output.print(
+                &format!(
+                    "created key {id} in {path}; back up this file, and then run `pyramid keys \
+                     install {path}`"
+                ),
+                &json!({ "key": id, "file": path.to_string() }),
+            )
+        }
+        Command::Install(args) => install(args, connection, output).await,
+        Command::EndWindow(EndWindowArgs { yes }) => end_window(yes, connection, output).await,
     }
 }
 
@@ -97,25 +153,27 @@ async fn status(connection: connection::Args, output: &mut Output) -> anyhow::Re
     let lines = format_table(1, &["KEY", "STREAMS", "STATE"], &rows);
     let waiting = keys.iter().filter(|key| key_state(key) == "waiting");
     let notes = waiting.map(|key| format!("key {} is waiting: {}", key.id, key.waiting));
-    let progress = keys.iter().find(|key| key.active).and_then(|key| {
+    let active = keys.iter().find(|key| key.active);
+    let progress = active.and_then(|key| {
         Some(format!("rotation to key {}: {}", key.id, pending_step(&key.id, &keys)?))
     });
-    output.print_all(lines.into_iter().chain(notes).chain(progress), keys.iter().map(to_json))
+    let notes = notes.chain(progress).chain(keys.iter().filter_map(needed_until));
+    output.print_all(lines.into_iter().chain(notes), keys.iter().map(to_json))
 }
 
-async fn rotate(
-    args: RotateArgs,
+async fn install(
+    args: InstallArgs,
     connection: connection::Args,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let RotateArgs { kek_file, no_wait } = args;
+    let InstallArgs { new_file, kek_file, no_wait } = args;
     let kek_file = kek_file.unwrap_or_else(|| connection.data_dir().join("kek"));
     // Check first that the Writer uses this file, to avoid modifying the wrong one.
     let mut admin = connection.target()?.admin().await?;
     let replica = admin.leader_info().await?;
     let is_replicated = !replica.peers.is_empty();
     check_file(&kek_file, &mut admin).await?;
-    let id = add_key(&kek_file)?;
+    let id = install_file(&kek_file, &new_file)?;
     let path = kek_file.display();
     // The replicas of `pyramid dev` share one key file.
     if is_replicated && !matches!(admin.caller(), CallerIdentity::Dev { .. }) {
@@ -124,33 +182,64 @@ async fn rotate(
         ));
     }
     let json = json!({ "key": id, "kek_file": path.to_string() });
+    let installed = format!("installed key {id} in {path}");
     if no_wait {
-        return output.print(
-            &format!("added key {id} to {path}; track the rotation with `pyramid keys status`"),
-            &json,
-        );
+        let text = format!("{installed}; track the rotation with `pyramid keys status`");
+        return output.print(&text, &json);
     }
-    let start = Instant::now();
-    let mut last_notice = String::new();
+    let keys = wait(&mut admin, &installed, |keys| pending_step(&id, keys)).await?;
+    let mut parts = vec![installed, "it protects all new records".to_owned()];
+    parts.extend(keys.iter().filter_map(needed_until));
+    output.print(&parts.join("; "), &json)
+}
+
+async fn end_window(
+    yes: bool,
+    connection: connection::Args,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let mut admin = connection.target()?.admin().await?;
+    let keys = fetch_keys(&mut admin).await?;
+    // The end would not cover a rotation that starts after it.
+    if let Some(key) = keys.iter().find(|key| keys.len() > 1 && key_state(key) == "waiting") {
+        bail!("key {} is not in use yet: {}", key.id, key.waiting);
+    }
+    if !yes {
+        confirm("End the recovery window? No recovery can end at an earlier time afterwards.")
+            .await?;
+    }
+    admin.end_recovery_window().await?;
+    let ended = "ended the recovery window";
+    let keys = wait(&mut admin, ended, |keys| {
+        let key = keys.iter().find(|key| key_state(key) == "retiring")?;
+        needed_until(key).or_else(|| Some(format!("key {} is still needed", key.id)))
+    });
+    let keys = keys.await?;
+    let unused: Vec<_> = keys.iter().filter(|key| key.unused).map(|key| key.id.as_str()).collect();
+    let mut parts = vec![ended.to_owned()];
+    parts.extend(unused.iter().map(|id| format!("key {id} is unused")));
+    output.print(&parts.join("; "), &json!({ "unused": unused }))
+}
+
+/// Polls the keys until nothing is `pending`, and returns them. `done` describes what the command has
+/// already changed.
+async fn wait(
+    admin: &mut AdminConnection,
+    done: &str,
+    pending: impl Fn(&[pb::KekInfo]) -> Option<String>,
+) -> anyhow::Result<Vec<pb::KekInfo>> {
+    let (mut notice_at, mut last_notice) = (Instant::now() + NOTICE_DELAY, String::new());
     loop {
-        let keys = fetch_keys(&mut admin).await.with_context(|| {
-            format!("added key {id} to {path}; track the rotation with `pyramid keys status`")
-        })?;
-        let pending = pending_step(&id, &keys);
-        let Some(pending) = pending else { break };
-        if start.elapsed() >= NOTICE_DELAY && pending != last_notice {
-            print_notice(&format!("added key {id}; {pending}; Ctrl-C does not stop the rotation"));
-            last_notice = pending;
+        let keys = fetch_keys(admin)
+            .await
+            .with_context(|| format!("{done}; track the rotation with `pyramid keys status`"))?;
+        let Some(step) = pending(&keys) else { return Ok(keys) };
+        if Instant::now() >= notice_at && step != last_notice {
+            print_notice(&format!("{done}; {step}; Ctrl-C does not stop the rotation"));
+            (notice_at, last_notice) = (Instant::now() + NOTICE_DELAY, step);
         }
         sleep(POLL_INTERVAL).await;
     }
-    output.print(
-        &format!(
-            "added key {id} to {path}; rotation is complete, and the older keys are no longer in \
-             use; back up the key file"
-        ),
-        &json,
-    )
 }
 
 /// Checks that the Writer uses this key file, allowing a few seconds for it to reload a change.
@@ -178,7 +267,8 @@ async fn check_file(kek_file: &Path, admin: &mut AdminConnection) -> anyhow::Res
     }
 }
 
-/// Describes what the rotation to key `id` is waiting for, or returns `None` if it is complete.
+/// Describes what the rotation to key `id` is waiting for, or returns `None` if all streams have a
+/// new key generation.
 fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
     // Another rotation may have added a newer key since.
     let Some(older) = keys.iter().position(|key| key.id == id).and_then(|at| keys.get(..at)) else {
@@ -190,19 +280,14 @@ fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
     if let Some(key) = keys.last().filter(|key| key.id == id && !key.waiting.is_empty()) {
         return Some(format!("waiting to use it: {}", key.waiting));
     }
-    if older.iter().all(|key| key.unused) {
-        return None;
-    }
     let count = |keys: &[pb::KekInfo]| keys.iter().map(|key| key.stream_count).sum::<u64>();
-    Some(match count(older) {
-        0 => "all streams have a new key generation; waiting for old key objects, old snapshots \
-              and the objects of deleted streams to be removed, which can take 10 minutes"
-            .to_owned(),
-        left => format!(
-            "waiting for {left} of {} to get a new key generation",
-            pluralize(count(keys), "stream")
-        ),
-    })
+    let (left, all) = (count(older), pluralize(count(keys), "stream"));
+    (left > 0).then(|| format!("waiting for {left} of {all} to get a new key generation"))
+}
+
+fn needed_until(key: &pb::KekInfo) -> Option<String> {
+    let until = format_time(key.needed_until_ms?);
+    Some(format!("key {} is needed until about {until}", key.id))
 }
 
 async fn fetch_keys(admin: &mut AdminConnection) -> anyhow::Result<Vec<pb::KekInfo>> {
@@ -225,25 +310,57 @@ fn key_state(key: &pb::KekInfo) -> &'static str {
 
 fn to_json(key: &pb::KekInfo) -> Value {
     let waiting = Some(&key.waiting).filter(|reason| !reason.is_empty());
-    json!({ "key": key.id, "stream_count": key.stream_count, "state": key_state(key), "waiting": waiting })
+    json!({
+        "key": key.id,
+        "stream_count": key.stream_count,
+        "state": key_state(key),
+        "waiting": waiting,
+        "needed_until_ms": key.needed_until_ms,
+    })
 }
 
-/// Appends a random key to the file and returns its id. The update is atomic and preserves the
-/// file's owner. It follows symbolic links, and refuses a file with several hard links.
-fn add_key(path: &Path) -> anyhow::Result<String> {
-    if path.is_dir() {
-        bail!(
-            "{} is a directory, probably a mounted Secret; add the key to the Secret instead",
-            path.display()
-        );
-    }
+fn read_key_file(path: &Path) -> anyhow::Result<(Keks, String)> {
+    ensure!(
+        !path.is_dir(),
+        "{} is a directory, probably a mounted Secret; add the key to the Secret instead",
+        path.display()
+    );
+    let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+    Ok((Keks::parse(&text).with_context(|| format!("read {}", path.display()))?, text))
+}
+
+/// Creates `new_file` with the keys of `path` and a random one. Returns the id of that key.
+fn create_file(path: &Path, new_file: &Path) -> anyhow::Result<String> {
+    let (_, text) = read_key_file(path)?;
+    let id = new_id();
+    let generated = Keks::generate(&id, &SystemEntropy);
+    let line = generated.lines().last().context("the generated key file is empty")?;
+    let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(new_file);
+    let written = created.and_then(|mut file| {
+        writeln!(file, "{}\n{line}", text.trim_end()).and_then(|()| file.sync_all())
+    });
+    written.with_context(|| format!("create {}", new_file.display()))?;
+    Ok(id)
+}
+
+/// Gives the key file the content of `new_file`, and returns the id of its last key. The update is
+/// atomic and preserves the file's owner. It follows symbolic links, and refuses a file with several
+/// hard links.
+fn install_file(path: &Path, new_file: &Path) -> anyhow::Result<String> {
+    let (new_keks, text) = read_key_file(new_file)?;
     let path = &dev_dir::follow_links(path).with_context(|| format!("read {}", path.display()))?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     let dir = dir.unwrap_or(Path::new("."));
     // Without the lock, concurrent rotations would overwrite each other's key.
     let locked = File::open(dir).and_then(|dir| dir.lock().map(|()| dir));
     let locked = locked.with_context(|| format!("lock {}", dir.display()))?;
-    Keks::load(path)?;
+    let (keks, _) = read_key_file(path)?;
+    ensure!(
+        fingerprints(&new_keks).starts_with(&fingerprints(&keks)),
+        "{} does not start with the keys of {}; run `pyramid keys create` again",
+        new_file.display(),
+        path.display()
+    );
     let links = fs::metadata(path).with_context(|| format!("read {}", path.display()))?.nlink();
     ensure!(
         links == 1,
@@ -251,15 +368,6 @@ fn add_key(path: &Path) -> anyhow::Result<String> {
          with symbolic links or copies",
         path.display()
     );
-    let id = new_id();
-    let generated = Keks::generate(&id, &SystemEntropy);
-    let line = generated.lines().last().context("the generated key file is empty")?;
-    let mut text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-    if !text.ends_with('\n') {
-        text.push('\n');
-    }
-    text.push_str(line);
-    text.push('\n');
     let new = path.with_extension(format!("new-{:016x}", SystemEntropy.u64()));
     let written = write_with_ownership(path, &new, &text).and_then(|()| fs::rename(&new, path));
     if written.is_err() {
@@ -270,7 +378,11 @@ fn add_key(path: &Path) -> anyhow::Result<String> {
     written
         .and_then(|()| locked.sync_all())
         .with_context(|| format!("write {}", path.display()))?;
-    Ok(id)
+    Ok(new_keks.newest_id().to_owned())
+}
+
+fn fingerprints(keks: &Keks) -> Vec<(&str, Option<[u8; FINGERPRINT_LEN]>)> {
+    keks.ids().map(|id| (id, keks.fingerprint(id))).collect()
 }
 
 /// Returns a random id. Ids must never be reused, because a backup may still need a removed key.
@@ -294,10 +406,8 @@ fn write_with_ownership(old: &Path, new: &Path, text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::fs::Permissions;
     use std::os::unix::fs::{PermissionsExt, symlink};
-    use std::thread;
 
     use super::*;
 
@@ -307,23 +417,29 @@ mod tests {
         (file.uid(), file.gid(), file.mode())
     }
 
+    /// Creates a key and installs it.
+    fn add_key(path: &Path) -> anyhow::Result<String> {
+        let dir = tempfile::tempdir()?;
+        let new_file = dir.path().join("new");
+        create_file(path, &new_file)?;
+        install_file(path, &new_file)
+    }
+
     #[test]
-    fn rotation_waits_until_older_keys_are_unused() {
-        let key = |id: &str, stream_count, unused| pb::KekInfo {
+    fn rotation_waits_until_all_streams_have_the_new_key() {
+        let key = |id: &str, stream_count| pb::KekInfo {
             id: id.into(),
             stream_count,
-            unused,
             ..Default::default()
         };
-        let (old, new) = (key("a", 3, false), key("b", 7, false));
+        let (old, new) = (key("a", 3), key("b", 7));
         let pending = |keys: &[pb::KekInfo]| pending_step("b", keys).unwrap_or_default();
         assert!(
             pending(std::slice::from_ref(&old))
                 .starts_with("waiting for the Writer to load the new key")
         );
         assert!(pending(&[old, new.clone()]).starts_with("waiting for 3 of 10 streams"));
-        assert!(pending(&[key("a", 0, false), new.clone()]).starts_with("all streams have"));
-        assert_eq!(pending_step("b", &[key("a", 0, true), new]), None);
+        assert_eq!(pending_step("b", &[key("a", 0), new]), None);
     }
 
     #[test]
@@ -345,18 +461,21 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_rotations_each_add_a_key() {
+    fn file_that_lacks_an_installed_key_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("kek");
+        let [path, first, second, other] = ["kek", "1", "2", "3"].map(|it| dir.path().join(it));
         fs::write(&path, Keks::generate("first", &SystemEntropy)).unwrap();
-        let add = || add_key(&path).unwrap();
-        let added: BTreeSet<String> = thread::scope(|scope| {
-            let threads: Vec<_> = (0..8).map(|_| scope.spawn(add)).collect();
-            threads.into_iter().map(|thread| thread.join().unwrap()).collect()
-        });
-        let keks = Keks::load(&path).unwrap();
-        assert_eq!(keks.ids().skip(1).map(ToOwned::to_owned).collect::<BTreeSet<_>>(), added);
-        assert_eq!((keks.ids().count(), added.len()), (9, 8));
+        fs::write(&other, Keks::generate("first", &SystemEntropy)).unwrap();
+        let [id, _] = [&first, &second].map(|it| create_file(&path, it).unwrap());
+        assert_eq!(Keks::load(&path).unwrap().newest_id(), "first");
+        assert!(create_file(&path, &first).is_err(), "a backed up key is never overwritten");
+        assert!(install_file(&path, &other).is_err(), "the id has other material");
+        for _ in 0..2 {
+            assert_eq!(install_file(&path, &first).unwrap(), id);
+        }
+        let error = install_file(&path, &second).unwrap_err().to_string();
+        assert!(error.contains("does not start with the keys of"), "{error}");
+        assert_eq!(fs::read(&path).unwrap(), fs::read(&first).unwrap());
     }
 
     #[test]

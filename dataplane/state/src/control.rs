@@ -52,9 +52,13 @@ impl State {
             Command::PageTrimmed(command) => self.page_trimmed(at, command, change),
             Command::GarbageDeleted(command) => self.garbage_deleted(command, change),
             Command::SealAbandoned(command) => self.seal_abandoned(command),
-            Command::StreamKeyStored(command) => self.stream_key_stored(command, change),
+            Command::StreamKeyStored(command) => self.stream_key_stored(at, command, change),
             Command::StreamObjectsDeleted(command) => self.stream_objects_deleted(command, change),
             Command::SnapshotPublished(command) => self.snapshot_published(at, command),
+            Command::EndRecoveryWindow(_) => {
+                self.end_window(at.index);
+                Ok(ControlOutcome::WindowEnded)
+            }
             Command::InitProducer(command) => self.init_producer(command),
             Command::PutSubscription(command) => self.put_subscription(command, change),
             Command::DeleteSubscription(command) => self.delete_subscription(command, change),
@@ -214,7 +218,7 @@ impl State {
             self.streams.delete(id, at.index, running_ms).ok_or(ControlRefusal::NotFound)?;
         if !stream.uses_only_kek(&self.kek_id) {
             // Its remaining objects need an older KEK, and no entry will rotate its key.
-            self.keys_changed_index = at.index;
+            self.continue_rotation(at.index);
         }
         *change = Some(StateChange::StreamDeleted { stream_id: id, name: stream.name.clone() });
         Ok(ControlOutcome::Deleted)
@@ -342,6 +346,7 @@ impl State {
     /// The first key object of a generation wins. All of them hold the same keys.
     fn stream_key_stored(
         &mut self,
+        at: LogId,
         command: &stored::StreamKeyStored,
         change: &mut Option<StateChange>,
     ) -> Result {
@@ -350,8 +355,11 @@ impl State {
         if let Some(r) = stream.key_object_r {
             return Ok(ControlOutcome::KeyStored { r });
         }
-        let id = stream.id;
+        let (id, replaces) = (stream.id, stream.replaced_key_r.is_some());
         self.existing_stream_mut(id)?.key_object_r = Some(command.r);
+        if replaces {
+            self.replace_key_object(at.index);
+        }
         *change = Some(StateChange::KeyStored { stream_id: id });
         Ok(ControlOutcome::KeyStored { r: command.r })
     }
@@ -622,7 +630,7 @@ impl State {
             stream.replaced_key_r = stream.key_object_r.take().or(stream.replaced_key_r);
             stream.wrapped_key = wrapped_key;
         })?;
-        self.keys_changed_index = at.index;
+        self.continue_rotation(at.index);
         Ok(ControlOutcome::KeyRotated)
     }
 
@@ -749,6 +757,7 @@ impl State {
             return Err(ControlRefusal::StaleSnapshot { newest: newest.index });
         }
         self.snapshot = Some(Arc::new(snapshot.clone()));
+        self.retain_snapshot(snapshot, &command.released_indexes);
         Ok(ControlOutcome::SnapshotPublished)
     }
 }

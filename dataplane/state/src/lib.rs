@@ -37,6 +37,7 @@ mod skips;
 mod stream;
 mod subscriptions;
 pub mod view;
+mod window;
 
 #[cfg(test)]
 mod model;

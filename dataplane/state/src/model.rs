@@ -540,6 +540,7 @@ impl StateModel {
                 Ok(ControlOutcome::FeatureLevelSet)
             }
             Command::SetIncarnation(set) => self.set_incarnation(set),
+            Command::EndRecoveryWindow(_) => Ok(ControlOutcome::WindowEnded),
             Command::SetTime(_) => Ok(ControlOutcome::TimeSet { time_ms: self.time_ms() }),
             Command::StartEpoch(start) => self.start_epoch(start),
             Command::SetDrained(set) => {

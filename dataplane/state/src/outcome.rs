@@ -272,6 +272,8 @@ pub enum ControlOutcome {
     EpochStarted,
     /// Appends are stopped or accepted, as requested.
     DrainedSet,
+    /// The recovery window was ended.
+    WindowEnded,
     /// The incarnation was set.
     IncarnationSet,
     /// The clocks were advanced.

@@ -231,7 +231,7 @@ pub struct LimitArgs {
     pub chunk_bytes: u64,
 
     /// Seal a chunk when its oldest record reaches this age in milliseconds. A snapshot is started
-    /// this often too, and trimmed chunks are deleted after three of them.
+    /// this often too, and trimmed chunks wait for two of them and for the recovery window.
     #[arg(long, env = "PYRAMID_CHUNK_AGE_MS", default_value_t = 3_600_000, value_name = "MS",
         value_parser = clap::value_parser!(u64).range(1..))]
     pub chunk_age_ms: u64,
@@ -272,15 +272,17 @@ pub struct LimitArgs {
 #[derive(Clone, Copy, Debug, ClapArgs)]
 #[command(next_help_heading = "Deletion options")]
 pub struct DeletionArgs {
-    /// Lifetime of the chunk URLs that are given to readers (1 to 604800 seconds).
+    /// Lifetime of the chunk URLs that are given to readers (1 to 604800 seconds). A chunk stays
+    /// for at least twice as long after it is trimmed or deleted.
     #[arg(long, env = "PYRAMID_URL_LIFETIME_SECONDS", default_value_t = 300, value_name = "SECONDS",
         value_parser = clap::value_parser!(u64).range(1..=604_800))]
     pub url_lifetime_seconds: u64,
 
-    /// Delay before trimmed and merged chunks and the objects of deleted streams are removed from
-    /// the object store. Default and minimum: twice the URL lifetime.
-    #[arg(long, env = "PYRAMID_DELETE_WAIT_SECONDS", value_name = "SECONDS")]
-    pub delete_wait_seconds: Option<u64>,
+    /// How far back a recovery can end, and how far a copy of the bucket may lag (1 second to 30
+    /// days). A deleted stream or an old key leaves the object store after one to three such windows.
+    #[arg(long, env = "PYRAMID_RECOVERY_WINDOW_SECONDS", default_value_t = 3_600,
+        value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
+    pub recovery_window_seconds: u64,
 
     /// Minimum age at which orphaned objects, left over from failed uploads, are deleted. For the
     /// same time after a recovery, retention is off and no chunk is deleted.
@@ -357,12 +359,6 @@ pub enum Error {
     /// The object store settings are invalid.
     #[error(transparent)]
     ObjectStore(#[from] SettingsError),
-    /// Objects could be deleted while readers still hold valid URLs for them.
-    #[error(
-        "--delete-wait-seconds {wait_seconds}: must be at least twice --url-lifetime-seconds, which \
-         is {url_lifetime_seconds}"
-    )]
-    DeleteWait { wait_seconds: u64, url_lifetime_seconds: u64 },
     /// The memory limit given by the flag is too small.
     #[error("--memory-bytes-max {bytes}: must be at least {bytes_min}")]
     MemoryFlag { bytes: u64, bytes_min: u64 },
@@ -393,12 +389,8 @@ impl ReplicaArgs {
             claim,
             raft,
         } = self;
-        let DeletionArgs { url_lifetime_seconds, delete_wait_seconds, orphan_age_seconds } = waits;
-        let wait_seconds_min = 2 * url_lifetime_seconds;
-        let wait_seconds = delete_wait_seconds.unwrap_or(wait_seconds_min);
-        if wait_seconds < wait_seconds_min {
-            return Err(Error::DeleteWait { wait_seconds, url_lifetime_seconds });
-        }
+        let DeletionArgs { url_lifetime_seconds, recovery_window_seconds, orphan_age_seconds } =
+            waits;
         let memory = limits.memory()?;
         let LimitArgs { chunk_bytes, chunk_age_ms, wal_bytes_max, segment_bytes, .. } = limits;
         let (object_store, object_prefix) = objects.into_settings(&object_store)?;
@@ -417,7 +409,8 @@ impl ReplicaArgs {
                 chunk_bytes_max: chunk_bytes_max(memory.uploads, chunk_bytes),
                 chunk_age: Duration::from_millis(chunk_age_ms),
                 chunk_memory_bytes_max: memory.uploads,
-                delete_wait: Duration::from_secs(wait_seconds),
+                delete_wait: Duration::from_secs(2 * url_lifetime_seconds),
+                recovery_window: Duration::from_secs(recovery_window_seconds),
                 orphan_age: Duration::from_secs(orphan_age_seconds),
                 archive_interval: Duration::from_millis(limits.archive_interval_ms),
                 archive_bytes_max: memory.archive.min(archive::OBJECT_BYTES_MAX),
@@ -440,13 +433,14 @@ impl Config {
     /// Returns the settings with which a Writer would behave differently depending on its leader, as
     /// command-line flags. A difference is safe, so each can be changed one replica at a time.
     pub(crate) fn shared_settings(&self) -> Vec<String> {
-        let ShipperSettings { chunk_bytes, chunk_age, delete_wait, orphan_age, .. } = self.chunks;
+        let ShipperSettings { chunk_bytes, chunk_age, recovery_window, orphan_age, .. } =
+            self.chunks;
         vec![
             format!("--chunk-bytes={chunk_bytes}"),
             format!("--chunk-age-ms={}", chunk_age.as_millis()),
             format!("--archive-interval-ms={}", self.chunks.archive_interval.as_millis()),
             format!("--url-lifetime-seconds={}", self.url_lifetime.as_secs()),
-            format!("--delete-wait-seconds={}", delete_wait.as_secs()),
+            format!("--recovery-window-seconds={}", recovery_window.as_secs()),
             format!("--orphan-age-seconds={}", orphan_age.as_secs()),
             format!("--election-timeout-ms={}", self.timing.election_min.as_millis()),
         ]
@@ -491,18 +485,16 @@ mod tests {
     }
 
     #[test]
-    fn delete_wait_is_at_least_twice_the_url_lifetime() {
-        let waits = |flags: &[&str]| {
-            let config = config(flags)?;
-            Ok((config.url_lifetime.as_secs(), config.chunks.delete_wait.as_secs()))
-        };
-        assert_eq!(waits(&[]), Ok((300, 600)));
-        assert_eq!(waits(&["--url-lifetime-seconds=3"]), Ok((3, 6)));
-        assert_eq!(waits(&["--url-lifetime-seconds=3", "--delete-wait-seconds=6"]), Ok((3, 6)));
-        let text =
-            "--delete-wait-seconds 5: must be at least twice --url-lifetime-seconds, which is 3";
-        let short = waits(&["--url-lifetime-seconds=3", "--delete-wait-seconds=5"]);
-        assert_eq!(short, Err(text.to_owned()));
+    fn delete_wait_is_twice_the_url_lifetime() {
+        let wait = |flags: &[&str]| config(flags).unwrap().chunks.delete_wait.as_secs();
+        assert_eq!([wait(&[]), wait(&["--url-lifetime-seconds=3"])], [600, 6]);
+    }
+
+    #[test]
+    fn recovery_window_is_between_a_second_and_30_days() {
+        assert_eq!(config(&[]).unwrap().chunks.recovery_window.as_secs(), 3_600);
+        let is_valid = |it: u64| parse(&[&format!("--recovery-window-seconds={it}")]).is_ok();
+        assert_eq!([0, 1, 2_592_000, 2_592_001].map(is_valid), [false, true, true, false]);
     }
 
     #[test]

@@ -18,8 +18,8 @@ pub enum Task {
     KeyRotation,
     /// Applies retention, replaces key objects, and deletes garbage and orphaned objects.
     Cleaner,
-    /// Writes checkpoints, publishes and installs snapshots, and purges the log. A snapshot waits for
-    /// the shipper and the archiver.
+    /// Writes checkpoints, publishes, installs and prunes snapshots, and purges the log. A snapshot
+    /// waits for the shipper and the archiver.
     Checkpointer,
     /// Writes the positions that pushers report to the log.
     PositionRecorder,

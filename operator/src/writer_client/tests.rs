@@ -82,6 +82,13 @@ impl Admin for FakeAdmin {
         Ok(Response::new(pb::SetDrainedResponse {}))
     }
 
+    async fn end_recovery_window(
+        &self,
+        _: Request<pb::EndRecoveryWindowRequest>,
+    ) -> Result<Response<pb::EndRecoveryWindowResponse>, Status> {
+        unexpected_call()
+    }
+
     async fn recover(
         &self,
         _: Request<pb::RecoverRequest>,

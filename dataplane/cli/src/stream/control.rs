@@ -295,8 +295,8 @@ pub(super) async fn trim(
 Examples:
   pyramid stream rm orders --yes
 
-Removal cannot be undone. The Writer deletes the stream's chunks and key object from the object
-store after its --delete-wait-seconds, 10 minutes by default. Its volume holds a copy until that
+Only a recovery within the Writer's recovery window, an hour by default, gets the records back. They
+leave the object store after one to three such windows. The Writer's volume holds a copy until that
 part of the log is reused. On a Kubernetes cluster, the deletionPolicy of the Stream object decides
 whether the records are deleted. By default, they are retained.")]
 pub(super) struct RemoveArgs {

@@ -193,8 +193,10 @@ fn try_examples(help: &HelpPage, sandbox: &ExampleSandbox) {
     let has_commands = !help.section("Commands:").is_empty();
     let has_example = examples.iter().any(|example| example.contains(&name_words.join(" ")));
     assert!(has_example || has_commands, "the help of {name_words:?} has no example");
-    // Objects of the streams that other examples removed would delay the rotation for minutes.
-    let other = (help.subcommands == ["keys", "rotate"]).then(|| ExampleSandbox::new("1"));
+    // A rotation and the end of the window would affect the examples of other commands.
+    let changes_keys = [["keys", "install"], ["keys", "end-window"]];
+    let other = changes_keys.iter().any(|it| help.subcommands == *it);
+    let other = other.then(|| ExampleSandbox::new("1"));
     let other = other.or_else(|| {
         (help.subcommands == ["replica", "transfer"]).then(|| ExampleSandbox::new("3"))
     });
@@ -240,7 +242,7 @@ fn dev_help_groups_its_flags() {
          --store-ca --store-credentials",
         "Chunk, disk and memory options: --chunk-bytes --chunk-age-ms --archive-interval-ms \
          --wal-bytes-max --segment-bytes --memory-bytes-max",
-        "Deletion options: --url-lifetime-seconds --delete-wait-seconds --orphan-age-seconds",
+        "Deletion options: --url-lifetime-seconds --recovery-window-seconds --orphan-age-seconds",
         "Recovery options: --restore-cluster-file --read-only",
         "Log options: --log --log-format",
     ];

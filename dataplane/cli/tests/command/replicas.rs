@@ -87,9 +87,13 @@ fn commands_continue_after_the_leader_is_killed() {
 fn rotation_completes_only_after_all_streams() {
     let dev = start().with_orders(&["tea"]);
     let admin = admin_address(&dev, &wait_until_caught_up(&dev, 3)[1]);
+    let new_file = dev.data_dir().join("kek.new").display().to_string();
+    dev.run(["keys", "create", &new_file]).ok();
+    let installed = dev.run(["keys", "install", &new_file, "--admin", &admin]);
+    assert_eq!(installed.code, Some(0), "{installed:?}");
     // A follower never reports a key as unused, so the command must find the leader.
-    let rotated = dev.run(["keys", "rotate", "--admin", &admin]);
-    assert_eq!(rotated.code, Some(0), "{rotated:?}");
+    let ended = dev.run(["keys", "end-window", "--yes", "--admin", &admin]);
+    assert_eq!(ended.code, Some(0), "{ended:?}");
     let keys = dev.run(["keys", "status", "--output", "json"]).json();
     assert_eq!(keys.iter().map(|key| &key["stream_count"]).collect::<Vec<_>>(), [0, 1]);
 }

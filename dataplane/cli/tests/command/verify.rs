@@ -385,12 +385,17 @@ fn old_key_decrypts_nothing_after_a_rotation() {
     let kek_file = dev.data_dir().join("kek");
     let before = fs::read_to_string(&kek_file).unwrap();
 
-    // On a slow machine, the command also prints progress notices.
-    let rotated = dev.run(["keys", "rotate"]);
-    assert_eq!(rotated.code, Some(0), "{rotated:?}");
-    assert!(rotated.stderr.lines().all(|line| line.starts_with("added key ")), "{rotated:?}");
-    let output = rotated.stdout;
-    assert!(output.ends_with("are no longer in use; back up the key file\n"), "{output}");
+    let new_file = dev.data_dir().join("kek.new");
+    dev.run(["keys", "create", path_str(&new_file)]).ok();
+    assert_eq!(fs::read_to_string(&kek_file).unwrap(), before);
+    // On a slow machine, these commands also print progress notices.
+    let installed = dev.run(["keys", "install", path_str(&new_file)]);
+    assert_eq!(installed.code, Some(0), "{installed:?}");
+    assert!(installed.stdout.contains(" is needed until about "), "{installed:?}");
+    assert!(dev.run(["keys", "status"]).ok().contains(" is needed until about "));
+    let ended = dev.run(["keys", "end-window", "--yes"]);
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    assert!(ended.stdout.ends_with(" is unused\n"), "{ended:?}");
     let status = dev.run(["keys", "status", "--output", "json"]).json();
     assert_eq!(status.len(), 2);
     assert_eq!((&status[0]["state"], &status[0]["stream_count"]), (&"unused".into(), &0.into()));

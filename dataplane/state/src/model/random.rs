@@ -833,6 +833,7 @@ fn create(name: &str, stream_id: u64, generation: u64) -> Command {
 
 fn snapshot(index: u64, complete_at: u64, epoch: u32) -> Command {
     Command::SnapshotPublished(stored::SnapshotPublished {
+        released_indexes: Vec::new(),
         snapshot: Some(stored::SnapshotDescriptor {
             term: 1,
             index,

@@ -629,7 +629,10 @@ fn snapshot_descriptor(index: u64, complete_at: u64) -> stored::SnapshotDescript
 }
 
 fn publish(snapshot: stored::SnapshotDescriptor) -> Command {
-    Command::SnapshotPublished(stored::SnapshotPublished { snapshot: Some(snapshot) })
+    Command::SnapshotPublished(stored::SnapshotPublished {
+        snapshot: Some(snapshot),
+        released_indexes: Vec::new(),
+    })
 }
 
 #[test]
@@ -648,6 +651,42 @@ fn newest_snapshot_is_recorded_and_older_is_refused() {
         restored.snapshot().map(|newest| (**newest).clone()),
         Some(snapshot_descriptor(3, 4))
     );
+}
+
+#[test]
+fn snapshot_is_retained_until_a_later_one_releases_it() {
+    let mut log = TestLog::with_orders(1);
+    log.appended(op(ORDERS, 1));
+    for (index, released_indexes) in [(1, vec![]), (2, vec![]), (3, vec![2])] {
+        let snapshot = Some(snapshot_descriptor(index, 3));
+        let published = stored::SnapshotPublished { snapshot, released_indexes };
+        log.command(Command::SnapshotPublished(published));
+    }
+    let restored = State::decode(&log.state.encode()).unwrap();
+    let snapshots = &restored.recovery_window().snapshots;
+    assert_eq!(snapshots.iter().map(|it| it.index).collect::<Vec<_>>(), [1, 3]);
+    assert_eq!(snapshots[1].running_ms, log.state.running_ms());
+}
+
+#[test]
+fn end_of_the_window_covers_only_the_running_rotation() {
+    let mut log = TestLog::with_orders(1);
+    let stored = |r, key_generation| {
+        Command::StreamKeyStored(stored::StreamKeyStored { stream_id: ORDERS, r, key_generation })
+    };
+    log.command(stored(3, 1));
+    log.command(use_kek("second"));
+    log.command(Command::EndRecoveryWindow(stored::EndRecoveryWindow {}));
+    log.command(rotate("second", 2));
+    let replaced = log.next_id().index;
+    log.command(stored(4, 2));
+    log.command(use_kek("third"));
+    log.command(rotate("third", 3));
+    let replaced_again = log.next_id().index;
+    log.command(stored(5, 3));
+    let window = log.state.recovery_window();
+    assert_eq!(window.ended_index, Some(replaced));
+    assert_eq!(window.key_object_replaced_index, replaced_again);
 }
 
 #[test]

@@ -370,8 +370,10 @@ fn merge_is_refused_after_a_trim_or_another_change() {
         membership: Some(stored::Membership::default()),
         ..Default::default()
     };
-    let published =
-        Command::SnapshotPublished(stored::SnapshotPublished { snapshot: Some(snapshot) });
+    let published = Command::SnapshotPublished(stored::SnapshotPublished {
+        snapshot: Some(snapshot),
+        released_indexes: Vec::new(),
+    });
     for first in [trim(ORDERS, 2), replace(&before, None, 1..3), published] {
         let mut log = before.clone();
         assert_eq!(log.control(first).command_result(), Ok(()));

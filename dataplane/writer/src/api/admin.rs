@@ -188,6 +188,16 @@ impl Admin for AdminService {
         Ok(Response::new(pb::SetDrainedResponse {}))
     }
 
+    async fn end_recovery_window(
+        &self,
+        request: Request<pb::EndRecoveryWindowRequest>,
+    ) -> Result<Response<pb::EndRecoveryWindowResponse>, Status> {
+        let pb::EndRecoveryWindowRequest { cluster_id } = request.into_inner();
+        let command = Command::EndRecoveryWindow(stored::EndRecoveryWindow {});
+        self.leader(&cluster_id).await?.command(command).await?;
+        Ok(Response::new(pb::EndRecoveryWindowResponse {}))
+    }
+
     async fn put_streams(
         &self,
         request: Request<pb::PutStreamsRequest>,

@@ -840,6 +840,7 @@ impl EntryClass {
             | Command::RotateStreamKey(_)
             | Command::KeyObjectDeleted(_)
             | Command::SnapshotPublished(_)
+            | Command::EndRecoveryWindow(_)
             | Command::DeleteSubscription(_)
             | Command::SetFeatureLevel(_)
             | Command::SetIncarnation(_)

@@ -26,15 +26,16 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::log::appender::AppenderFailure;
 use crate::metrics::Metrics;
-use crate::objects::archive::{self, ArchiveBuilder};
+use crate::objects::archive::{self, ArchiveBuilder, ListedArchive};
 use crate::objects::archive_progress::Positions;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::handle::ShipperHandle;
 use crate::objects::ownership;
 use crate::objects::period::LeaderPeriod;
-use crate::objects::retry::{LogLimiter, retry_delay};
+use crate::objects::retry::{ListPaginator, LogLimiter, retry_delay};
 use crate::objects::settings::ShipperSettings;
+use crate::objects::window;
 
 /// How often the archiver checks for work.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
@@ -209,7 +210,20 @@ impl ArchiveUploader {
     pub(crate) async fn first_missing(&self, epoch: u32) -> Result<u64, Error> {
         let snapshot = self.view.snapshot();
         let (oldest, next) = snapshot.map_or((0, 0), |it| (it.epoch, it.index + 1));
-        let listed = within_timeout(0, archive::list(&self.chunks)).await?.map_err(Error::Store)?;
+        // The object that reaches the snapshot may continue after it. It starts after the snapshot
+        // before, which had waited for the archive.
+        let earlier = self.view.read(|state, _| window::known(state));
+        let earlier = earlier.iter().rfind(|it| it.epoch == oldest && it.index + 1 < next);
+        let first = earlier.map_or(0, |it| it.index);
+        let ChunkStore { store, names, .. } = &self.chunks;
+        let start = names.archive(&ArchiveName { epoch: oldest, first, last: 0, term: 0, r: 0 });
+        let (prefix, mut listed) = (names.archive_prefix(), Vec::new());
+        let mut pages = ListPaginator::new(&**store, &prefix).starting_after(Some(start));
+        while let Some(page) = within_timeout(0, pages.next()).await?.map_err(Error::Store)? {
+            listed.extend(page.iter().filter_map(|object| {
+                Some(ListedArchive { name: names.parse_archive(&object.key)?, len: object.len })
+            }));
+        }
         let next = archive::first_missing(&listed, oldest..epoch.saturating_add(1), next);
         Ok(next.min(self.view.read(|state, _| state.next_index())))
     }

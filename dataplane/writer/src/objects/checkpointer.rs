@@ -11,8 +11,8 @@
 //! the Writer's budget. A replica that is left behind then installs a snapshot, which this task does
 //! too. A voter whose log has overflowed is left behind at once, because nothing else frees its space.
 //!
-//! Trimmed and merged chunks wait for regular snapshots. Only the deletion of a stream, a key
-//! rotation or a filling log forces one, which seals the records of all streams early.
+//! A candidate normally waits until its records are sealed for their size or age. They are sealed
+//! early if the log fills up, or if objects wait for their deletion and a snapshot is overdue.
 //!
 //! When a replica fails to install the newest snapshot, the leader reads that object itself, and
 //! replaces it if it is missing or damaged. The word of the replica alone forces no snapshot.
@@ -73,11 +73,6 @@ const FORCE_SEAL_DIVISOR: u64 = 4;
 /// by this.
 const ARCHIVE_WAIT_DIVISOR: u64 = 16;
 
-/// Deleted streams force at most this many snapshots per delete wait, after a burst that covers two
-/// deletions.
-const FORCED_SNAPSHOTS_PER_WAIT: u32 = 10;
-const FORCED_SNAPSHOTS_BURST: u32 = 6;
-
 /// How long a checkpoint waits for the local log, which may be stalled while others commit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -134,22 +129,15 @@ struct SnapshotPublisher {
     unshipped_stream: Option<StreamId>,
     /// When the last candidate was taken.
     candidate_at: Instant,
-    /// Until when the snapshots that deleted streams have forced count against their limit.
-    forced_until: Instant,
     /// The index at which all records of the candidate were in committed chunks.
     complete_at: Option<u64>,
-    /// The running publication. It yields the result of [`snapshot::remove_old`], or `None` if the
-    /// period ends first.
-    task: JoinSet<Option<Result<u64, Error>>>,
+    /// The running publication or verification. It yields `None` if the period ends first.
+    task: JoinSet<Option<Result<(), Error>>>,
     /// The proposal in flight. The checkpointer must not wait for it, because a majority may be able to
     /// commit only after a purge.
     proposal: JoinSet<()>,
-    /// When the snapshots in the object store were last listed.
-    listed_at: Instant,
     /// When the newest snapshot was last verified.
     verified_at: Option<Instant>,
-    /// The index of the last snapshot that was found missing or damaged.
-    lost_index: Option<u64>,
     retry: RetryTimer,
 }
 
@@ -254,7 +242,6 @@ impl Checkpointer {
         // Only a leader takes a candidate, and only one at a time.
         let idle = self.publisher.as_ref().filter(|_| self.candidate().is_none());
         let is_unpublished = changed > published && idle.is_some();
-        let has_garbage = idle.is_some_and(|publisher| publisher.period.snapshots.is_behind());
         let wants_snapshot = idle.is_some_and(|publisher| publisher.needs_snapshot(&self.parts));
         let wants_purge =
             shipper.local_usage().is_under_pressure() || self.parts.overflowed_at().is_some();
@@ -266,7 +253,7 @@ impl Checkpointer {
             // A checkpoint that was no candidate does not delay the next snapshot.
             age: now
                 .duration_since(idle.map_or(self.last.at, |it| it.candidate_at.min(self.last.at))),
-            is_unsaved: changed > self.newest_index() || is_unpublished || has_garbage,
+            is_unsaved: changed > self.newest_index() || is_unpublished,
             is_blocking: is_purge_stuck || needs_space || wants_snapshot,
         };
         if !self.limits.within_budget(&self.parts.consensus).is_due(&since)
@@ -277,7 +264,7 @@ impl Checkpointer {
         let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
         if applied == self.newest_index() {
             // A new checkpoint needs a new entry, and clients may be unable to append one.
-            if (since.is_blocking || has_garbage)
+            if since.is_blocking
                 && let Some(publisher) = &mut self.publisher
             {
                 let appender = self.parts.appender.clone();
@@ -286,7 +273,7 @@ impl Checkpointer {
             }
             return;
         }
-        match self.write(is_unpublished || has_garbage || wants_snapshot).await {
+        match self.write(is_unpublished || wants_snapshot).await {
             Ok(()) => self.write_retry = RetryTimer::READY,
             Err(error) => {
                 self.write_retry.record_failure(now);
@@ -419,29 +406,23 @@ impl SnapshotPublisher {
             candidate_bytes: 0,
             unshipped_stream: None,
             candidate_at: Instant::now(),
-            forced_until: Instant::now(),
             complete_at: None,
             task: JoinSet::new(),
             proposal: JoinSet::new(),
-            listed_at: Instant::now(),
             verified_at: None,
-            lost_index: None,
             retry: RetryTimer::READY,
         }
     }
 
     /// Returns whether a snapshot is needed even without a change.
     fn needs_snapshot(&self, parts: &CheckpointerParts) -> bool {
-        let snapshots = &self.period.snapshots;
-        // Another snapshot does not help until the old ones have been removed.
-        let is_known = parts.view.snapshot().is_none() || snapshots.is_known();
-        (is_known && self.is_forced(&parts.shipper)) || self.lacks_installable(parts)
+        parts.shipper.is_snapshot_overdue(&self.period.snapshots) || self.lacks_installable(parts)
     }
 
     /// Returns whether a replica could not catch up from the newest snapshot.
     fn lacks_installable(&self, parts: &CheckpointerParts) -> bool {
         let newest = parts.view.snapshot().map(|snapshot| snapshot.index);
-        self.lost_index.is_some_and(|lost| newest == Some(lost))
+        newest.is_some_and(|index| self.period.snapshots.is_lost(index))
             || parts.overflowed_at().is_some_and(|last| newest <= Some(last))
     }
 
@@ -451,27 +432,21 @@ impl SnapshotPublisher {
         let has_failed = |peer: &PeerStatus| {
             peer.is_reachable && peer.needed_snapshot == Some(newest.index) && peer.error.is_some()
         };
-        let is_due = self.lost_index != Some(newest.index)
+        let is_due = !self.period.snapshots.is_lost(newest.index)
             && self.verified_at.is_none_or(|at| at.elapsed() >= VERIFY_INTERVAL)
             && parts.consensus.peers().iter().any(has_failed);
         if is_due {
             self.verified_at = Some(Instant::now());
-            let (period, is_on_hold) = (Arc::clone(&self.period), parts.shipper.is_on_hold());
+            let period = Arc::clone(&self.period);
             self.spawn(async move {
-                snapshot::verify(&period.ownership.parts.chunks, &newest).await?;
-                snapshot::remove_old(&period.ownership, is_on_hold).await
+                let verified = snapshot::verify(&period.ownership.parts.chunks, &newest).await;
+                match verified {
+                    Err(error) if !period.snapshots.record_loss(newest.index, &error) => Err(error),
+                    Ok(()) | Err(_) => Ok(()),
+                }
             });
         }
         is_due
-    }
-
-    /// Returns whether a key rotation or the deletion of a stream calls for a snapshot now.
-    fn is_forced(&self, shipper: &ShipperHandle) -> bool {
-        let snapshots = &self.period.snapshots;
-        let used = self.forced_until.saturating_duration_since(Instant::now());
-        let is_allowed = used <= forced_interval(shipper) * (FORCED_SNAPSHOTS_BURST - 1);
-        shipper.rotation_needs_snapshot(snapshots)
-            || (is_allowed && shipper.deletion_needs_snapshot(snapshots))
     }
 
     /// Returns whether a publication may start.
@@ -484,29 +459,15 @@ impl SnapshotPublisher {
             return;
         }
         let CheckpointerParts { view, wal, shipper, .. } = parts;
-        let snapshots = &self.period.snapshots;
-        let Some(candidate) = snapshots.candidate() else {
-            // List the snapshots after an election, and periodically to detect lost ones.
-            let is_due =
-                !snapshots.is_known() || self.listed_at.elapsed() >= shipper.sweep_interval();
-            if is_due && view.snapshot().is_some() {
-                let (period, is_on_hold) = (Arc::clone(&self.period), shipper.is_on_hold());
-                self.spawn(
-                    async move { snapshot::remove_old(&period.ownership, is_on_hold).await },
-                );
-            }
-            return;
-        };
+        let Some(candidate) = self.period.snapshots.candidate() else { return };
         let unshipped = &mut self.unshipped_stream;
         self.complete_at = self
             .complete_at
             .or_else(|| view.read(|state, live| complete_at(state, live, candidate, unshipped)));
         let held_bytes = wal.flushed_lsn().saturating_sub(self.candidate_lsn);
         let limits = limits.within_budget(&parts.consensus);
-        let is_urgent = limits.is_late(held_bytes)
-            || parts.needs_space()
-            || self.is_forced(shipper)
-            || self.lacks_installable(parts);
+        let is_urgent =
+            limits.is_late(held_bytes) || parts.needs_space() || self.needs_snapshot(parts);
         if let Some(complete_at) = self.complete_at {
             // The canary is a deliberate bug for `make canaries`.
             if self.period.archive.covers(complete_at) || Canary::PurgesBeforeArchive.is_planted() {
@@ -540,16 +501,10 @@ impl SnapshotPublisher {
     }
 
     fn publish(&mut self, parts: &CheckpointerParts, candidate: u64, complete_at: u64) {
-        if self.is_forced(&parts.shipper)
-            && parts.shipper.deletion_needs_snapshot(&self.period.snapshots)
-        {
-            self.forced_until =
-                self.forced_until.max(Instant::now()) + forced_interval(&parts.shipper);
-        }
         let priority = parts.shipper.usage(&parts.wal).background_priority();
         let (disk, cluster_id, threads) =
             (Arc::clone(&parts.disk), parts.cluster_id, parts.threads);
-        let (period, is_on_hold) = (Arc::clone(&self.period), parts.shipper.is_on_hold());
+        let (period, window) = (Arc::clone(&self.period), parts.shipper.defaults.recovery_window);
         let (memory, len_bytes) = (parts.shipper.memory.clone(), self.candidate_bytes);
         self.spawn(async move {
             let permit = memory.acquire_bytes(len_bytes * snapshot::MEMORY_FACTOR).await;
@@ -557,13 +512,12 @@ impl SnapshotPublisher {
                 threads.spawn_blocking(move || ImageReader::open(&*disk, &cluster_id, candidate));
             let read = reading.await.expect("reading a checkpoint does not panic");
             let state = read.map_err(Error::Checkpoint)?.ok_or(Error::Damaged)?;
-            snapshot::publish(&period.ownership, state, complete_at, priority, permit).await?;
-            snapshot::remove_old(&period.ownership, is_on_hold).await
+            snapshot::publish(&period.ownership, state, complete_at, priority, window, permit).await
         });
     }
 
     /// Runs `work` until the period ends, even if the checkpointer is busy at that time.
-    fn spawn(&mut self, work: impl Future<Output = Result<u64, Error>> + Send + 'static) {
+    fn spawn(&mut self, work: impl Future<Output = Result<(), Error>> + Send + 'static) {
         self.task.spawn(self.period.ended().clone().run_until_cancelled_owned(work));
     }
 
@@ -585,35 +539,23 @@ impl SnapshotPublisher {
         None
     }
 
-    fn handle_published(&mut self, published: Result<u64, Error>, view: &View) {
+    fn handle_published(&mut self, published: Result<(), Error>, view: &View) {
         let snapshots = &self.period.snapshots;
         let is_given_up = published.as_ref().is_err_and(Error::is_final);
-        let newest = view.snapshot().map(|newest| newest.index);
-        let is_published = newest >= snapshots.candidate();
-        self.listed_at = Instant::now();
-        let is_lost = matches!(published, Err(Error::Missing { .. } | Error::Corrupt { .. }));
+        let is_published = view.snapshot().map(|newest| newest.index) >= snapshots.candidate();
         match published {
-            Ok(oldest) => {
+            Ok(()) => {
                 self.retry = RetryTimer::READY;
-                snapshots.set_oldest(Some(oldest));
-                // If no candidate was published, the task only listed the snapshots.
+                // If no candidate was published, the task only verified a snapshot.
                 if let Some(index) = snapshots.candidate().filter(|_| is_published) {
                     tracing::info!(index, "published a snapshot");
                 }
             }
             Err(error) => {
                 self.retry.record_failure(Instant::now());
-                snapshots.set_oldest(None);
                 let error = error_chain(&error);
-                if is_lost {
-                    self.lost_index = newest;
-                    tracing::warn!(
-                        error,
-                        "publishing a replacement snapshot; check what else deletes or changes \
-                         objects in the object store"
-                    );
-                } else if is_published {
-                    tracing::warn!(error, "removing old snapshots failed; retrying");
+                if is_published {
+                    tracing::warn!(error, "checking the newest snapshot failed; retrying");
                 } else {
                     tracing::warn!(
                         error,
@@ -626,12 +568,6 @@ impl SnapshotPublisher {
             snapshots.set_candidate(None);
         }
     }
-}
-
-/// Returns the average time between two snapshots that deleted streams force.
-fn forced_interval(shipper: &ShipperHandle) -> Duration {
-    // The flag has no upper limit, and the result is added to an instant.
-    (shipper.defaults.delete_wait / FORCED_SNAPSHOTS_PER_WAIT).min(Duration::from_secs(3_600))
 }
 
 /// Returns the last log index that a start from this checkpoint does not need.

@@ -12,7 +12,6 @@
 mod delete;
 mod sweep;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use pyramid_protocol::{Canary, Offset, StreamId};
 use pyramid_runtime::text::error_chain;
 use pyramid_state::{ControlRefusal, State, Stream, StreamCursor};
 use pyramid_storage::object_store;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 pub(super) use self::delete::ObjectDeleter;
 use self::sweep::Sweep;
@@ -42,10 +41,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of failures or lost chunks that one round logs.
 const LOGGED_FAILURES_MAX: usize = 10;
 
-/// Garbage stays for the delete wait, but at most this long, after the last snapshot that needed it
-/// is gone. A copy of the bucket thereby gets the newer objects before the deletions.
-const BUCKET_COPY_WAIT_MAX: Duration = Duration::from_secs(3_600);
-
 /// Cleans during one term. Never returns.
 pub(super) async fn run(handle: ShipperHandle, deleter: Arc<ObjectDeleter>) {
     ObjectCleaner::new(handle, deleter).run().await;
@@ -56,8 +51,6 @@ struct ObjectCleaner {
     handle: ShipperHandle,
     deleter: Arc<ObjectDeleter>,
     cursor: StreamCursor,
-    /// Since when no snapshot has predated each of these log indexes, in ascending order.
-    barriers: VecDeque<(u64, Instant)>,
     sweep: Sweep,
     /// The failures of the current round, each with its stream if it has one.
     failures: Vec<(Option<StreamId>, Error)>,
@@ -66,7 +59,7 @@ struct ObjectCleaner {
 impl ObjectCleaner {
     fn new(handle: ShipperHandle, deleter: Arc<ObjectDeleter>) -> Self {
         let (sweep, cursor) = (Sweep::new(&handle), StreamCursor::default());
-        Self { handle, deleter, cursor, barriers: VecDeque::new(), sweep, failures: Vec::new() }
+        Self { handle, deleter, cursor, sweep, failures: Vec::new() }
     }
 
     async fn run(mut self) {
@@ -126,7 +119,8 @@ impl ObjectCleaner {
     async fn run_round(&mut self, running_ms: u64) -> Result<(), Error> {
         self.repair_suspects().await?;
         let streams = self.handle.view.read(|state, _| state.next_streams(&mut self.cursor));
-        let (is_on_hold, barrier) = (self.handle.is_on_hold(), self.settled_barrier());
+        let (is_on_hold, barrier) =
+            (self.handle.is_on_hold(), self.deleter.period.snapshots.barrier());
         let wait = self.handle.defaults.delete_wait;
         for stream in streams.iter().filter(|_| !is_on_hold) {
             let trimmed = self.trim(stream, running_ms).await;
@@ -158,18 +152,6 @@ impl ObjectCleaner {
         }
         drop(streams);
         self.sweep_if_due().await
-    }
-
-    /// Returns the newest log index that no snapshot has predated for the bucket copy wait.
-    fn settled_barrier(&mut self) -> Option<u64> {
-        let barrier = self.deleter.period.snapshots.barrier()?;
-        if self.barriers.back().is_none_or(|(newest, _)| *newest < barrier) {
-            self.barriers.push_back((barrier, Instant::now()));
-        }
-        let wait = self.handle.defaults.delete_wait.min(BUCKET_COPY_WAIT_MAX);
-        let settled = self.barriers.partition_point(|(_, since)| since.elapsed() >= wait);
-        self.barriers.drain(..settled.checked_sub(1)?);
-        self.barriers.front().map(|(index, _)| barrier.min(*index))
     }
 
     /// Trims the expired pages and chunks, and then the start of the first page. State decides
@@ -255,14 +237,19 @@ impl ObjectCleaner {
     }
 
     /// Takes the next step for a stream whose key was rotated: stores a key object with all
-    /// generations, or deletes the older ones.
+    /// generations, or deletes the older ones once the recovery window has passed.
     async fn replace_key_object(&self, stream_id: StreamId) -> Result<(), Error> {
-        let found = self.handle.view.read(|state, _| state.stream(stream_id).cloned());
+        let (found, replaced_index) = self.handle.view.read(|state, _| {
+            (state.stream(stream_id).cloned(), state.recovery_window().key_object_replaced_index)
+        });
         let Some(stream) = found else { return Ok(()) };
         let Some(r) = stream.key_object_r else {
             self.deleter.check_bucket().await?;
             return self.commit(key_objects::store(&self.handle.parts, &stream).await?).await;
         };
+        if !self.deleter.period.snapshots.all_at_or_after(replaced_index) {
+            return Ok(());
+        }
         // The deleter spares a listed key object that a later rotation or leader has stored.
         let names = &self.deleter.chunks.names;
         let mut older = self.deleter.list_all(&names.key_objects_prefix(stream_id)).await?;

@@ -25,6 +25,7 @@ use crate::objects::ownership::BucketParts;
 use crate::objects::period::LeaderPeriod;
 use crate::objects::settings::{ShipperSettings, chunk_bytes};
 use crate::objects::snapshot::SnapshotRetention;
+use crate::objects::window;
 
 /// The maximum number of open seals, not counting explicit seal requests. Each one needs space in a
 /// log that may already be full.
@@ -144,33 +145,56 @@ impl ShipperHandle {
         start.is_some_and(|it| !has_elapsed(it.running_ms, running_ms, self.defaults.orphan_age))
     }
 
-    /// Returns whether all snapshots and archive objects, and the keys in them, are encrypted with
-    /// the active KEK.
-    fn snapshots_use_active_kek(&self, state: &State, snapshots: &SnapshotRetention) -> bool {
+    /// Returns the index before which snapshots, archive objects and key objects may need a KEK other
+    /// than the active one.
+    fn rotated_index(&self, state: &State) -> Option<u64> {
         let is_only_kek =
             !state.has_retired_keks() && self.parts.chunks.keks.loaded().ids().count() == 1;
-        is_only_kek || snapshots.all_at_or_after(state.keys_changed_index())
+        let replaced = state.recovery_window().key_object_replaced_index;
+        (!is_only_kek).then_some(state.keys_changed_index().max(replaced))
     }
 
-    /// Returns whether the objects of a deleted stream are waiting only for newer snapshots.
-    #[must_use]
-    pub(super) fn deletion_needs_snapshot(&self, snapshots: &SnapshotRetention) -> bool {
+    /// Returns whether objects wait for newer snapshots, and the last one is too long ago. This bounds
+    /// the time to their deletion, whatever the chunk ages of the streams are.
+    pub(super) fn is_snapshot_overdue(&self, snapshots: &SnapshotRetention) -> bool {
         let running_ms = self.appender.running_ms().filter(|_| !self.is_on_hold());
-        let Some(running_ms) = running_ms else { return false };
-        let wait = self.defaults.delete_wait;
+        let barrier = snapshots.settled_barrier(self.view.snapshot().map(|it| it.index));
+        let (Some(running_ms), Some(barrier)) = (running_ms, barrier) else { return false };
+        let has_garbage = barrier < snapshots.required();
         self.view.read(|state, _| {
-            let mut deleting = state.all_deleting();
-            deleting.any(|(_, it)| is_due(it, running_ms, wait) && !is_unreferenced(it, snapshots))
+            let recorded = state.recovery_window();
+            let interval = if Some(barrier) < recorded.ended_index {
+                Duration::ZERO
+            } else if Some(barrier) < self.rotated_index(state)
+                || barrier < recorded.key_object_replaced_index
+                || state.all_deleting().any(|(_, it)| it.had_records && barrier < it.index)
+            {
+                window::erasure_interval(&self.defaults)
+            } else if has_garbage {
+                window::garbage_interval(&self.defaults)
+            } else {
+                return false;
+            };
+            has_elapsed(window::published_ms(state), running_ms, interval)
         })
     }
 
-    /// Returns whether the retirement of an older KEK is waiting only for newer snapshots.
-    #[must_use]
-    pub(super) fn rotation_needs_snapshot(&self, snapshots: &SnapshotRetention) -> bool {
-        !self.is_on_hold()
-            && self.view.read(|state, _| {
-                !self.snapshots_use_active_kek(state, snapshots) && state.is_rotated()
-            })
+    /// Returns the log time by which the retired KEKs should be unused. Only the leader knows it.
+    pub(crate) fn retired_keks_needed_until_ms(&self, state: &State) -> Option<u64> {
+        let (now_ms, running_ms) = (self.appender.log_time_ms()?, self.appender.running_ms()?);
+        let (index, settings) = (self.rotated_index(state)?, &self.defaults);
+        let mut until_ms = if state.recovery_window().ended_index >= Some(index) {
+            running_ms
+        } else {
+            window::erased_by_ms(&window::known(state), index, settings, running_ms)
+        };
+        if let Some(start) = state.epoch_starts().last().filter(|_| self.is_on_hold()) {
+            let released_ms = start.running_ms.saturating_add(millis(settings.orphan_age));
+            until_ms = until_ms.max(window::erased_by_ms(&[], index, settings, released_ms));
+        }
+        let deleted = state.all_deleting().filter(|(_, it)| it.had_uploads && it.index <= index);
+        let read_until = deleted.map(|(_, it)| it.deleted_ms + millis(settings.delete_wait));
+        Some(now_ms.saturating_add(read_until.fold(until_ms, u64::max).saturating_sub(running_ms)))
     }
 
     /// Returns the keys for wrapping and encrypting.
@@ -196,7 +220,7 @@ impl ShipperHandle {
             let is_other = state.kek_id() != kek_id && !state.kek_id().is_empty();
             is_other
                 && !state.needs_older_kek()
-                && self.snapshots_use_active_kek(state, &period.snapshots)
+                && self.rotated_index(state).is_none_or(|it| period.snapshots.all_at_or_after(it))
         })
     }
 

@@ -8,6 +8,7 @@
 //! | [`shipper`] | seals streams into chunks, and uploads them |
 //! | [`compactor`] | merges small chunks, and stores index pages |
 //! | [`rotation`] | gives the streams new keys after a KEK was added |
+//! | [`pruner`] | deletes the snapshots and archive objects from before the recovery window |
 //! | [`cleaner`] | applies retention, and deletes what is no longer referenced |
 //!
 //! The tasks coordinate through the log, the [`ShipperHandle`] and the [`LeaderPeriod`].
@@ -24,7 +25,7 @@ use crate::objects::cleaner::{self, ObjectDeleter};
 use crate::objects::handle::ShipperHandle;
 use crate::objects::period::LeaderPeriod;
 use crate::objects::shipper::upload::ChunkUploader;
-use crate::objects::{archiver, compactor, rotation, shipper, store_monitor};
+use crate::objects::{archiver, compactor, pruner, rotation, shipper, store_monitor};
 use crate::task::Task;
 
 /// How often the usage of the WAL is checked for the log.
@@ -75,7 +76,8 @@ fn spawn(
             Task::Compactor => running.spawn(compactor::run(uploader)),
             Task::KeyRotation => running.spawn(rotation::run(handle)),
             Task::Cleaner => running.spawn(cleaner::run(handle, deleter)),
-            Task::Checkpointer | Task::PositionRecorder => continue,
+            Task::Checkpointer => running.spawn(pruner::run(handle, period)),
+            Task::PositionRecorder => continue,
         };
     }
     running

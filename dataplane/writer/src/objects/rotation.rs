@@ -4,7 +4,7 @@
 //! 2. The log gives each stream key a new generation, which only that KEK wraps. This protects every
 //!    record that is appended afterwards.
 //! 3. The cleaner stores a key object with all generations, unless an upload needs it first.
-//! 4. The cleaner deletes the older key objects, and the checkpointer replaces the older snapshots.
+//! 4. After the recovery window, the older snapshots, archive objects and key objects are deleted.
 //!
 //! This task takes the first two steps. It never waits for the object store.
 

@@ -26,8 +26,10 @@ pub struct ShipperSettings {
     pub chunk_age: Duration,
     /// The memory limit for chunks that are being built or uploaded.
     pub chunk_memory_bytes_max: u64,
-    /// How long trimmed and merged chunks and the objects of deleted streams are kept.
+    /// How long an object stays for the readers that already have its location.
     pub delete_wait: Duration,
+    /// How far back a recovery can end, in running time.
+    pub recovery_window: Duration,
     /// How long an object must have been unreferenced before it is deleted as an orphan.
     pub orphan_age: Duration,
     /// The minimum time between two rounds of the archiver.
@@ -78,5 +80,6 @@ pub(super) const TEST_SETTINGS: ShipperSettings = ShipperSettings {
     chunk_age: Duration::from_millis(600),
     chunk_memory_bytes_max: 4 << 20,
     delete_wait: Duration::from_secs(6),
+    recovery_window: Duration::from_secs(10),
     orphan_age: Duration::from_secs(60),
 };

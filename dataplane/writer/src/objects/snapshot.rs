@@ -6,22 +6,22 @@
 //!
 //! Publishing reads the checkpoint, encrypts its State, decrypts and compares it, puts it under a
 //! new name, reads it back, and commits it to the log. A crash between any two steps leaves at most
-//! an unreferenced object, which the next snapshot removes.
+//! an unreferenced object, which the [pruner](super::pruner) removes.
 //!
 //! The image is read and encrypted frame by frame, so only the compressed object is in memory.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Entropy, Priority};
 use pyramid_state::{ControlRefusal, State};
 use pyramid_storage::keys::UnwrapError;
-use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{self, Condition};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{ObjectKey, ObjectStore, key_object};
@@ -29,24 +29,18 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 
 use crate::log::appender::AppenderFailure;
-use crate::objects::archive::{self, ListedArchive};
 use crate::objects::checkpoint::{self, ImageReader};
 use crate::objects::chunk_memory::ChunkPermit;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::ownership::{self, BucketParts, Ownership};
-use crate::objects::retry::{ListPaginator, call_timeout};
-
-/// The number of snapshots retained in the object store.
-const RETAINED_SNAPSHOTS: usize = 3;
+use crate::objects::retry::call_timeout;
+use crate::objects::window;
 
 /// The memory needed to encrypt a checkpoint that does not compress, as a multiple of its length.
 pub(super) const MEMORY_FACTOR: u64 = 2;
 
 /// The maximum size of one request that reads a snapshot back.
 const READ_BACK_BYTES_MAX: usize = 2 << 20;
-
-/// The maximum number of concurrent deletions.
-const DELETES_MAX: usize = 8;
 
 /// An error from publishing a snapshot. The checkpointer retries.
 #[derive(Debug, thiserror::Error)]
@@ -142,68 +136,22 @@ pub(super) async fn publish(
     state: ImageReader,
     complete_at: u64,
     priority: Priority,
+    recovery_window: Duration,
     mut memory: ChunkPermit,
 ) -> Result<(), Error> {
-    let BucketParts { chunks, entropy, appender, .. } = &*ownership.parts;
+    let BucketParts { chunks, entropy, appender, view, .. } = &*ownership.parts;
     ownership.check().await.map_err(Error::Ownership)?;
     let stored = store(chunks, entropy, state, complete_at, priority, Some(&mut memory)).await?;
     drop(memory);
     // An empty log has nothing to publish.
     let Some(snapshot) = stored else { return Ok(()) };
-    let command =
-        Command::SnapshotPublished(stored::SnapshotPublished { snapshot: Some(snapshot) });
+    let released_indexes = view.read(|state, _| {
+        window::released(&state.recovery_window().snapshots, recovery_window, state.running_ms())
+    });
+    let published = stored::SnapshotPublished { snapshot: Some(snapshot), released_indexes };
+    let command = Command::SnapshotPublished(published);
     let (_, applied) = appender.command_retrying_when_full(command).await.map_err(Error::Log)?;
     applied.command_result().map_err(Error::Refused)
-}
-
-/// Deletes all but the newest few snapshots, the leftovers of abandoned attempts, and the archive
-/// objects that no remaining snapshot needs. While `is_on_hold`, the objects of earlier epochs stay.
-/// Returns the newest index that no remaining object predates, or 0 if no snapshot is published.
-///
-/// Also deletes snapshots that are newer than the last applied entry. The previous owner may have
-/// stored such a snapshot late, and it would block the next start because the volume would appear
-/// to be rolled back. A snapshot that a former leader stores late is an abandoned attempt.
-///
-/// # Errors
-///
-/// Fails if an object store request fails or the newest snapshot is missing. Safe to retry.
-pub(super) async fn remove_old(ownership: &Ownership, is_on_hold: bool) -> Result<u64, Error> {
-    let BucketParts { chunks, view, .. } = &*ownership.parts;
-    let names = list(chunks).await?;
-    let archived = within_timeout(0, archive::list(chunks)).await?.map_err(Error::Store)?;
-    // Check after listing: a later leader, or a Writer that took over, may have stored snapshots.
-    ownership.check_before_deleting().await.map_err(Error::Ownership)?;
-    let Some(newest) = view.snapshot() else { return Ok(0) };
-    let applied = view.read(|state, _| (state.epoch(), state.applied().map_or(0, |at| at.index)));
-    let stored::SnapshotDescriptor { epoch, index, term, r, .. } = *newest;
-    let key = chunks.names.snapshot(epoch, index, term, r);
-    if !names.iter().any(|(stored_name, _)| *stored_name == key) {
-        return Err(Error::Missing { key });
-    }
-    let oldest = oldest_retained(names.iter().map(|(_, name)| name), &newest);
-    let is_held = |epoch| is_on_hold && epoch < applied.0;
-    let (mut obsolete, mut barrier) = (Vec::new(), oldest.1);
-    for (key, name) in names {
-        if is_held(name.epoch) {
-            barrier = barrier.min(name.index);
-        } else if is_obsolete(&name, &newest, oldest, applied) {
-            obsolete.push(key);
-        }
-    }
-    // The object that reaches the oldest snapshot stays, so that a recovery notices a lost archive.
-    for ListedArchive { name, .. } in archived {
-        if is_held(name.epoch) || (name.epoch, name.last) >= oldest {
-            barrier = barrier.min(name.first.saturating_sub(1));
-        } else {
-            obsolete.push(chunks.names.archive(&name));
-        }
-    }
-    let deletions = obsolete.into_iter().map(async |key| {
-        ownership.check_if_expired().await.map_err(Error::Ownership)?;
-        within_timeout(0, chunks.store.delete(&key)).await?.map_err(Error::Store)
-    });
-    stream::iter(deletions).buffered(DELETES_MAX).try_collect::<()>().await?;
-    Ok(barrier)
 }
 
 /// Stores the image of a State under a new name, and returns its descriptor for the log. Returns
@@ -368,48 +316,8 @@ async fn put(store: &dyn ObjectStore, key: &ObjectKey, bytes: Bytes) -> Result<(
     Ok(())
 }
 
-/// Returns the epoch and index of the oldest snapshot to retain. `names` is sorted oldest first. An
-/// abandoned attempt may share its position with another snapshot, and is counted once.
-fn oldest_retained<'a>(
-    names: impl Iterator<Item = &'a SnapshotName>,
-    newest: &stored::SnapshotDescriptor,
-) -> (u32, u64) {
-    let published = (newest.epoch, newest.index);
-    let mut positions: Vec<_> = names.map(|name| (name.epoch, name.index)).collect();
-    // An unreferenced snapshot may be newer than the published one. It is not counted.
-    positions.retain(|place| *place <= published);
-    positions.dedup();
-    let oldest = positions.len().saturating_sub(RETAINED_SNAPSHOTS);
-    positions.get(oldest).copied().unwrap_or(published)
-}
-
-fn is_obsolete(
-    name: &SnapshotName,
-    newest: &stored::SnapshotDescriptor,
-    oldest: (u32, u64),
-    applied: (u32, u64),
-) -> bool {
-    let place = (name.epoch, name.index);
-    place < oldest
-        || place > applied
-        || (place == (newest.epoch, newest.index) && name.r != newest.r)
-}
-
-/// Lists all snapshots in the store, oldest first.
-pub(crate) async fn list(chunks: &ChunkStore) -> Result<Vec<(ObjectKey, SnapshotName)>, Error> {
-    let prefix = chunks.names.snapshots_prefix();
-    let (mut found, mut pages) = (Vec::new(), ListPaginator::new(&*chunks.store, &prefix));
-    while let Some(page) = within_timeout(0, pages.next()).await?.map_err(Error::Store)? {
-        found.extend(page.into_iter().filter_map(|object| {
-            let name = chunks.names.parse_snapshot(&object.key)?;
-            Some((object.key, name))
-        }));
-    }
-    Ok(found)
-}
-
 /// Applies the timeout for a request that transfers `len` bytes.
-async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T, Error> {
+pub(super) async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T, Error> {
     timeout(call_timeout(len), call).await.map_err(|_| Error::Timeout)
 }
 
@@ -425,10 +333,14 @@ pub struct SnapshotRetention(Mutex<SnapshotIndexes>);
 struct SnapshotIndexes {
     /// The index of the checkpoint that is waiting to be published.
     candidate: Option<u64>,
-    /// The result of [`remove_old`]. `None` if there is no snapshot or the result is unknown.
+    /// The newest index that no snapshot and no archive object predates, once the pruner knows it.
     oldest: Option<u64>,
+    /// The snapshot that was the newest when the pruner found `oldest`.
+    pruned_for: Option<u64>,
     /// The newest entry whose garbage is known to wait for snapshots.
     required: u64,
+    /// The last snapshot that was found missing or damaged.
+    lost: Option<u64>,
 }
 
 impl SnapshotRetention {
@@ -445,16 +357,22 @@ impl SnapshotRetention {
         oldest.map(|oldest| oldest.min(candidate.unwrap_or(u64::MAX)))
     }
 
-    /// Asks for regular snapshots, even without a change, until none predates `index`.
+    /// Asks for snapshots, even without a change, until none predates `index`.
     pub(crate) fn require(&self, index: u64) {
         let mut indexes = self.0.lock();
         indexes.required = indexes.required.max(index);
     }
 
-    /// Returns whether a snapshot is known to predate what was [required](Self::require).
-    pub(crate) fn is_behind(&self) -> bool {
-        let SnapshotIndexes { oldest, required, .. } = *self.0.lock();
-        oldest.is_some_and(|oldest| oldest < required)
+    /// Returns the highest index that was [required](Self::require).
+    pub(crate) fn required(&self) -> u64 {
+        self.0.lock().required
+    }
+
+    /// Returns the barrier, or `None` until the pruner has handled the `newest` snapshot. Another
+    /// snapshot would not move the barrier before that.
+    pub(crate) fn settled_barrier(&self, newest: Option<u64>) -> Option<u64> {
+        let SnapshotIndexes { oldest, pruned_for, .. } = *self.0.lock();
+        (pruned_for == newest).then_some(oldest.unwrap_or(0))
     }
 
     /// Returns the index of the checkpoint that is waiting to be published.
@@ -463,17 +381,31 @@ impl SnapshotRetention {
         self.0.lock().candidate
     }
 
-    /// Returns whether the oldest snapshot in the store is known.
-    pub(crate) fn is_known(&self) -> bool {
-        self.0.lock().oldest.is_some()
+    /// Returns whether the snapshot at `index` was found missing or damaged.
+    pub(crate) fn is_lost(&self, index: u64) -> bool {
+        self.0.lock().lost == Some(index)
+    }
+
+    /// Returns whether `error` shows that the snapshot at `index` is lost, and if so records that.
+    pub(crate) fn record_loss(&self, index: u64, error: &Error) -> bool {
+        let is_lost = matches!(error, Error::Missing { .. } | Error::Corrupt { .. });
+        if is_lost && self.0.lock().lost.replace(index) != Some(index) {
+            tracing::warn!(
+                error = error_chain(error),
+                "publishing a replacement snapshot; check what else deletes or changes objects in \
+                 the object store"
+            );
+        }
+        is_lost
     }
 
     pub(crate) fn set_candidate(&self, candidate: Option<u64>) {
         self.0.lock().candidate = candidate;
     }
 
-    pub(crate) fn set_oldest(&self, oldest: Option<u64>) {
-        self.0.lock().oldest = oldest;
+    pub(crate) fn set_oldest(&self, oldest: u64, newest: u64) {
+        let mut indexes = self.0.lock();
+        (indexes.oldest, indexes.pruned_for) = (Some(oldest), Some(newest));
     }
 }
 
@@ -481,40 +413,12 @@ impl SnapshotRetention {
 mod tests {
     use super::*;
 
-    /// Returns the oldest retained index and the retained `(index, r)` pairs. The last applied
-    /// entry is 9.
-    fn retained_snapshots(
-        stored_name: &[(u64, u64)],
-        newest: (u64, u64),
-    ) -> (u64, Vec<(u64, u64)>) {
-        let name = |(index, r)| SnapshotName { epoch: 1, index, term: 1, r };
-        let names: Vec<_> = stored_name.iter().copied().map(name).collect();
-        let (index, r) = newest;
-        let newest = stored::SnapshotDescriptor { epoch: 1, index, r, ..Default::default() };
-        let oldest = oldest_retained(names.iter(), &newest);
-        let retained = names.iter().filter(|name| !is_obsolete(name, &newest, oldest, (1, 9)));
-        (oldest.1, retained.map(|name| (name.index, name.r)).collect())
-    }
-
-    #[test]
-    fn newest_three_are_kept_despite_failed_attempts() {
-        assert_eq!(retained_snapshots(&[(5, 1)], (5, 1)), (5, vec![(5, 1)]));
-        let four = [(5, 1), (6, 1), (7, 1), (8, 1)];
-        assert_eq!(retained_snapshots(&four, (8, 1)), (6, four[1..].to_vec()));
-        // Unreferenced duplicates of the newest snapshot are deleted and displace no others.
-        let left = [(5, 1), (6, 1), (6, 9), (8, 0), (8, 1), (8, 2), (8, 3)];
-        assert_eq!(retained_snapshots(&left, (8, 1)), (5, vec![(5, 1), (6, 1), (6, 9), (8, 1)]));
-        // A newer snapshot may be about to be committed.
-        assert_eq!(retained_snapshots(&[(5, 1), (6, 1), (7, 1), (9, 1)], (7, 1)).1.len(), 4);
-        // This log cannot have produced a snapshot that is newer than its last entry.
-        assert_eq!(retained_snapshots(&[(5, 1), (10, 1)], (5, 1)), (5, vec![(5, 1)]));
-    }
-
     #[test]
     fn objects_are_kept_while_an_older_snapshot_exists() {
         let retention = SnapshotRetention::default();
         assert!(!retention.all_at_or_after(0), "the snapshots have not been listed yet");
-        retention.set_oldest(Some(7));
+        retention.set_oldest(7, 9);
+        assert_eq!([9, 10].map(|it| retention.settled_barrier(Some(it))), [Some(7), None]);
         assert_eq!([6, 7, 8].map(|index| retention.all_at_or_after(index)), [true, true, false]);
         retention.set_candidate(Some(6));
         assert_eq!([6, 7].map(|index| retention.all_at_or_after(index)), [true, false]);

@@ -45,6 +45,9 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The WAL segment size. It is small because each replica preallocates three segments.
 const SEGMENT_BYTES: u64 = 2 << 20;
 
+/// The recovery window. It is the shortest one, so that deletions happen within [`DEADLINE`].
+const RECOVERY_WINDOW: Duration = Duration::from_secs(1);
+
 /// Flags for the smallest segment size that the binary accepts. Used for directories that the
 /// binary also opens, and for tests of sizes.
 pub(crate) const BINARY_SEGMENT_FLAGS: [&str; 2] = ["--segment-bytes", "16777216"];
@@ -88,6 +91,9 @@ impl TestDir {
             <Args as clap::Parser>::try_parse_from(line).unwrap().replica.into_config().unwrap();
         if !flags.contains(&BINARY_SEGMENT_FLAGS[0]) {
             config.segment_bytes = SEGMENT_BYTES;
+        }
+        if !flags.contains(&"--recovery-window-seconds") {
+            config.chunks.recovery_window = RECOVERY_WINDOW;
         }
         // A single replica can start its election immediately.
         config.timing = RaftTiming {

@@ -263,10 +263,11 @@ async fn slow_snapshot_upload_does_not_delay_chunks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deleted_streams_force_snapshots_at_a_bounded_rate() {
-    // Each forced snapshot seals the stream `a`. The limit is a burst of six, and one per minute.
+async fn deleted_streams_cause_one_snapshot_per_window() {
+    // Each snapshot seals the stream `a`.
+    let flags = ["--recovery-window-seconds", "100"];
     let (_machine, mut writer) =
-        Machine::with_stream_a(&[Archiver, Shipper, Checkpointer], &[]).await;
+        Machine::with_stream_a(&[Archiver, Shipper, Checkpointer], &flags).await;
     for _ in 0..30 {
         writer.put_stream("short").await;
         for stream in ["a", "short"] {
@@ -275,8 +276,7 @@ async fn deleted_streams_force_snapshots_at_a_bounded_rate() {
         writer.delete_stream("short").await;
         sleep(Duration::from_secs(5)).await;
     }
-    let chunks = writer.info("a").await.chunk_count;
-    assert!((2..=8).contains(&chunks), "{chunks} chunks");
+    assert_eq!(writer.info("a").await.chunk_count, 1);
     writer.stop().await;
 }
 

@@ -4,6 +4,7 @@ mod archive;
 mod keys;
 mod losses;
 mod refused;
+mod window;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

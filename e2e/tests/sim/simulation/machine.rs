@@ -518,7 +518,7 @@ impl StoreLayer for StoreClient {
 
 fn config(sizes: &WriterSizes) -> anyhow::Result<Config> {
     let line = "pyramid-writer --data-dir data --object-store file:objects --kek-file kek \
-                --memory-bytes-max 201326592";
+                --memory-bytes-max 201326592 --recovery-window-seconds 10";
     let mut config = Args::try_parse_from(line.split_whitespace())?.replica.into_config()?;
     config.segment_bytes = sizes.segment_bytes;
     config.cache_bytes_max = sizes.cache_bytes;
@@ -595,7 +595,7 @@ impl KeyFile {
         Ok(copy)
     }
 
-    /// Appends a new key, like `pyramid keys rotate`.
+    /// Appends a new key, like `pyramid keys install`.
     pub(super) fn rotate(&mut self, seed: u64) -> anyhow::Result<()> {
         self.count += 1;
         let key = Keks::generate(&format!("kek-{}", self.count), &SeededEntropy::new(seed));

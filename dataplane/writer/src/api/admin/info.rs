@@ -129,13 +129,18 @@ fn kek_infos(member: &Member, state: &State) -> Vec<pb::KekInfo> {
         Ok(Some(_)) => "it is being activated".to_owned(),
         Err(reason) => reason,
     };
-    let info = |id: &str| pb::KekInfo {
-        id: id.to_owned(),
-        stream_count: state.streams().filter(|stream| stream.wrapped_key.kek_id == id).count()
-            as u64,
-        unused: member.shipper.is_unused(id),
-        active: has_active && id == state.kek_id(),
-        waiting: if id == keks.newest_id() { waiting.clone() } else { String::new() },
+    let needed_until_ms = member.shipper.retired_keks_needed_until_ms(state);
+    let info = |id: &str| {
+        let unused = member.shipper.is_unused(id);
+        pb::KekInfo {
+            id: id.to_owned(),
+            stream_count: state.streams().filter(|stream| stream.wrapped_key.kek_id == id).count()
+                as u64,
+            unused,
+            needed_until_ms: needed_until_ms.filter(|_| !unused && state.is_kek_retired(id)),
+            active: has_active && id == state.kek_id(),
+            waiting: if id == keks.newest_id() { waiting.clone() } else { String::new() },
+        }
     };
     keks.ids().map(info).collect()
 }

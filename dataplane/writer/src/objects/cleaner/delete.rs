@@ -9,7 +9,8 @@
 //! else is stored there.
 //!
 //! Deletion also waits until no snapshot predates it, because a recovery from such a snapshot would
-//! need the objects. By then, the archive objects with its records are gone.
+//! need the objects. That takes at least the recovery window. By then, the archive objects with its
+//! records are gone.
 //!
 //! Every DELETE of a chunk, page or key object goes through [`ObjectDeleter::deletable`], which keeps
 //! a deposed leader from deleting what its successor has stored.

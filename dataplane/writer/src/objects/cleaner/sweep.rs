@@ -357,6 +357,8 @@ impl ObjectCleaner {
             // The first key object that was committed for a generation is final.
             match state.stream(id).and_then(|stream| stream.key_object_r) {
                 Some(current) if current == r => drop(with_key.insert(id)),
+                // Replaced key objects stay for the recovery window, and then go together.
+                Some(_) if state.stream(id).is_some_and(|it| it.replaced_key_r.is_some()) => {}
                 None if !is_gone(&state, id) => {}
                 Some(_) | None => self.sweep.add_orphan(key),
             }

@@ -146,7 +146,7 @@ async fn snapshots_of_the_last_leader_are_no_rollback() {
         cluster[old].ship("a", "old").await;
         sleep(Duration::from_secs(2)).await;
     }
-    assert_eq!(cluster.snapshot_terms().len(), 3);
+    wait_until("the pruning", async || cluster.snapshot_terms().len() == 2).await;
     cluster.kill(old).await;
     let new = cluster.leader().await;
     cluster.ship_and_publish(new, "new").await;
@@ -562,7 +562,7 @@ async fn new_kek_is_used_once_the_reachable_replicas_have_it() {
     let new_key = cluster.add_kek(&[old]);
     sleep(Duration::from_secs(15)).await;
     cluster[old].put_stream("b").await;
-    // `pyramid keys rotate` waits for this order and these flags.
+    // `pyramid keys install` waits for this order and these flags.
     let keks = cluster[old].get_info().await.keks;
     let keks: Vec<_> = keks.iter().map(|kek| (&*kek.id, kek.stream_count, kek.unused)).collect();
     assert_eq!(keks, [("kek-1", 2, false), ("second", 0, false)]);

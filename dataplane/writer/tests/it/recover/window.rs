@@ -1,0 +1,209 @@
+//! Tests of the recovery window: what it keeps, and how long erasure takes.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::time::Duration;
+
+use bytes::Bytes;
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_runtime::SystemEntropy;
+use pyramid_storage::key_object::sealing_kek_id;
+use pyramid_storage::object_names::ArchiveName;
+use pyramid_storage::{Keks, MemoryStore, ObjectKey};
+use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper};
+use tokio::time::sleep;
+
+use super::{TAKE_OVER, archive, assert_serves, recover, snapshot, snapshots, with_copy_of_store};
+use crate::harness::{CLUSTER, Writer, wait_until};
+use crate::machine::Machine;
+use crate::store::{chunk_bases, names};
+
+/// All tasks that delete objects, and those that a deletion waits for.
+const TASKS: &[Task] = &[Archiver, Shipper, KeyRotation, Cleaner, Checkpointer];
+
+const SECOND: Duration = Duration::from_secs(1);
+const WINDOW: Duration = Duration::from_secs(100);
+
+/// The documented bound of 3.1 windows, and time to archive and to prune.
+const ERASURE_TIME_MAX: Duration = Duration::from_secs(320);
+
+/// Returns flags with which only the window delays a deletion.
+fn flags(chunk_age_ms: &'static str) -> Vec<&'static str> {
+    let waits = ["--url-lifetime-seconds", "1", "--orphan-age-seconds", "1"];
+    [&waits[..], &["--recovery-window-seconds", "100", "--chunk-age-ms", chunk_age_ms]].concat()
+}
+
+fn keys(store: &MemoryStore) -> BTreeSet<ObjectKey> {
+    store.objects().into_iter().map(|(key, _)| key).collect()
+}
+
+/// Returns the ids of the KEKs that the stored objects need.
+fn needed_keks(store: &MemoryStore) -> Vec<String> {
+    let ids = store.objects().into_iter().filter_map(|(_, bytes)| sealing_kek_id(&bytes));
+    ids.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Adds a KEK, and waits until it wraps the keys of all streams.
+async fn rotate(machine: &Machine, writer: &Writer, id: &str) {
+    let path = machine.dir.path().join("kek");
+    let new = Keks::generate(id, &SystemEntropy);
+    fs::write(&path, format!("{}\n{}", fs::read_to_string(&path).unwrap(), *new)).unwrap();
+    wait_until("the rotation", async || {
+        let keks = writer.get_info().await.keks;
+        keks.iter().all(|kek| (kek.id == id) == (kek.stream_count > 0))
+    })
+    .await;
+}
+
+/// Appends to a stream every second.
+async fn keep_busy(writer: &mut Writer, stream: &str, time: Duration) {
+    for _ in 0..time.as_secs() {
+        writer.append(stream, &["x"]).await;
+        sleep(SECOND).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_that_gets_only_the_deletions_of_a_window_recovers() {
+    let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &flags("1000")).await;
+    writer.put_streams(&["busy".to_owned(), "trimmed".to_owned()]).await;
+    writer.ship("a", "0").await;
+    writer.ship("trimmed", "0").await;
+    keep_busy(&mut writer, "busy", 2 * WINDOW).await;
+    let copy = with_copy_of_store(&machine);
+
+    writer.delete_stream("a").await;
+    writer.trim("trimmed", 1).await.unwrap();
+    rotate(&machine, &writer, "kek-2").await;
+    keep_busy(&mut writer, "busy", WINDOW - 30 * SECOND).await;
+    // The window moves on in the running time of the next process.
+    machine.kill(writer).await;
+    machine.set_clock_ahead(100 * WINDOW);
+    let mut writer = machine.start(&flags("1000")).await;
+    keep_busy(&mut writer, "busy", 3 * SECOND).await;
+    writer.stop().await;
+    let count = snapshots(&machine.store).len();
+    assert!((10..=24).contains(&count), "{count} snapshots");
+
+    let deleted: Vec<_> = keys(&copy.store).difference(&keys(&machine.store)).cloned().collect();
+    assert!(deleted.iter().any(|key| names().parse_archive(key).is_some()));
+    assert!(deleted.iter().all(|key| names().parse_key_object(key).is_none()));
+    deleted.iter().for_each(|key| copy.store.lose(key));
+    // The copy has only the old key.
+    recover(&copy, TAKE_OVER).await.unwrap();
+    assert_serves(&copy, &["0"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn erasure_and_retirement_are_bounded_whatever_the_chunk_age() {
+    for (chunk_age_ms, is_busy) in [("86400000", true), ("86400000", false), ("1000", true)] {
+        let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags(chunk_age_ms)).await;
+        let settings = pb::StreamSettings { chunk_age_ms: 86_400_000, ..Default::default() };
+        writer.put_stream_with("slow", settings).await;
+        writer.ship("slow", "0").await;
+        writer.ship("a", "0").await;
+        let mut stored = keys(&machine.store);
+        stored.retain(|key| {
+            names().parse_key_object(key).is_some() || names().parse_chunk(key).is_some()
+        });
+        let start_ms = writer.append("slow", &["1"]).await.append_time_ms;
+        writer.delete_stream("a").await;
+        rotate(&machine, &writer, "kek-2").await;
+        sleep(WINDOW - 10 * SECOND).await;
+        assert!(stored.is_subset(&keys(&machine.store)));
+        let info = writer.get_info().await;
+        let until_ms = info.keks[0].needed_until_ms.expect("the old key is needed");
+        let needed = Duration::from_millis(until_ms - start_ms);
+        assert!((WINDOW..ERASURE_TIME_MAX).contains(&needed), "{needed:?}");
+        assert_eq!(info.keks[1].needed_until_ms, None);
+
+        let rest = ERASURE_TIME_MAX - WINDOW;
+        if is_busy {
+            keep_busy(&mut writer, "slow", rest).await;
+        } else {
+            sleep(rest).await;
+        }
+        // Only the chunk of the slow stream remains.
+        assert_eq!(stored.intersection(&keys(&machine.store)).count(), 1);
+        assert_eq!(needed_keks(&machine.store), ["kek-2"]);
+        let old = writer.get_info().await.keks.remove(0);
+        assert_eq!((old.unused, old.needed_until_ms), (true, None));
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn trimmed_chunk_does_not_wait_for_a_slow_stream() {
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("50000")).await;
+    let settings = pb::StreamSettings { chunk_age_ms: 86_400_000, ..Default::default() };
+    writer.put_stream_with("slow", settings).await;
+    writer.ship("a", "0").await;
+    writer.ship("a", "1").await;
+    writer.ship("a", "2").await;
+    writer.append("slow", &["0"]).await;
+    writer.trim("a", 2).await.unwrap();
+    sleep(WINDOW - SECOND).await;
+    assert!(chunk_bases(&machine.store).contains(&1));
+    // The documented bound is two chunk ages and 1.1 windows.
+    sleep(WINDOW + 20 * SECOND).await;
+    assert!(!chunk_bases(&machine.store).contains(&1));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn ending_the_window_retires_a_key_at_once_and_only_once() {
+    let flags = ["--recovery-window-seconds", "3600"];
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
+    writer.ship("a", "0").await;
+    writer.append("a", &["1"]).await;
+    rotate(&machine, &writer, "kek-2").await;
+    let request = pb::EndRecoveryWindowRequest { cluster_id: CLUSTER.to_vec().into() };
+    writer.admin.end_recovery_window(request).await.unwrap();
+    sleep(15 * SECOND).await;
+    assert!(writer.get_info().await.keks[0].unused);
+    assert_eq!(needed_keks(&machine.store), ["kek-2"]);
+
+    rotate(&machine, &writer, "kek-3").await;
+    writer.stop().await;
+    let writer = machine.start(&flags).await;
+    sleep(60 * SECOND).await;
+    assert_eq!(needed_keks(&machine.store), ["kek-2", "kek-3"]);
+    assert!(!writer.get_info().await.keks[1].unused);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_archive_that_cannot_be_deleted_delays_nothing() {
+    let flags = ["--chunk-age-ms", "1000"];
+    let tasks: &'static [Task] = &[Archiver, Shipper, Checkpointer];
+    let (mut machine, mut writer) = Machine::with_stream_a(tasks, &flags).await;
+    for _ in 0..3 {
+        writer.append("a", &["x"]).await;
+        snapshot(&writer, &machine.store).await;
+        sleep(5 * SECOND).await;
+    }
+    writer.stop().await;
+    // A bucket without deletions has collected 30 pages of old objects.
+    let old = |r| names().archive(&ArchiveName { epoch: 0, first: 0, last: 0, term: 1, r });
+    (0..30_000).for_each(|r| machine.store.tamper(&old(r), Bytes::new()));
+
+    machine.tasks = &[Archiver];
+    let mut writer = machine.start(&flags).await;
+    writer.append("a", &["x"]).await;
+    let calls = machine.store.calls();
+    writer.stop().await;
+    let calls = machine.store.calls() - calls;
+    assert!((1..30).contains(&calls), "the last upload took {calls} requests");
+
+    machine.tasks = tasks;
+    machine.store.lock(&old(0));
+    let mut writer = machine.start(&flags).await;
+    keep_busy(&mut writer, "a", 40 * SECOND).await;
+    let newest = snapshots(&machine.store).pop().unwrap().1.index;
+    let applied = writer.get_info().await.applied_index;
+    assert!(applied - newest < 40, "the newest snapshot is at {newest} of {applied}");
+    machine.store.clear_faults();
+    sleep(70 * SECOND).await;
+    assert!(archive(&machine.store).len() < 10);
+    writer.stop().await;
+}
