@@ -357,6 +357,11 @@ pub struct ObjectStorage {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 600))]
     pub archive_interval_seconds: Option<i32>,
+    /// How far back a recovery can end, and how far a copy of the bucket may lag, in seconds. Deleted
+    /// Streams and old keys leave the bucket after one to three such windows. Defaults to 3600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 2_592_000))]
+    pub recovery_window_seconds: Option<i32>,
     /// The region of an S3 bucket, such as "eu-north-1". Defaults to the region configured in the
     /// environment.
     #[serde(default, skip_serializing_if = "Option::is_none")]

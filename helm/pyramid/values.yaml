@@ -176,8 +176,7 @@ waits:
   # The duration of the leader lease: how long other replicas wait after the leader is cut off.
   leaseSeconds: 15
   # How long a chunk URL that a Writer gives to a pusher is valid. The chunks of a permanently
-  # deleted Stream are removed from the bucket after twice this time. Changing this restarts
-  # Writers.
+  # deleted Stream stay in the bucket for at least twice this time. Changing this restarts Writers.
   chunkUrlSeconds: 300
   # How long after an update of a Writer its feature level is raised. Until then, it writes the
   # formats of the previous version, to which you can roll back.

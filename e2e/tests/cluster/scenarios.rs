@@ -58,8 +58,10 @@ const CHART_VALUES: &str = "--set waits.chunkUrlSeconds=5 --set waits.statsSecon
                       --set pki.writerLifetimeSeconds=420 --set pki.operatorLifetimeSeconds=360 \
                       --set pki.podLifetimeSeconds=360";
 
-/// The scenarios that share the default Writer need only one replica, which saves CPU time.
-const ONE_REPLICA: &str = "--set defaultWriter.spec.replicas=1";
+/// The scenarios that share the default Writer need only one replica, which saves CPU time. They
+/// wait for the erasure of deleted Streams, so its recovery window is short.
+const WRITER_VALUES: &str = "--set defaultWriter.spec.replicas=1 \
+                             --set defaultWriter.spec.objectStorage.recoveryWindowSeconds=5";
 
 /// Returns [`CHART_VALUES`] with [`REMOTE_NAMESPACE`] enabled as a Writer namespace.
 fn values() -> String {
@@ -70,7 +72,7 @@ fn values() -> String {
 pub(crate) fn install() -> String {
     format!(
         "kubectl create namespace {REMOTE_NAMESPACE} --dry-run=client -o yaml | kubectl apply -f -\n\
-         {INSTALL_COMMAND} {ONE_REPLICA} {}\n",
+         {INSTALL_COMMAND} {WRITER_VALUES} {}\n",
         values()
     )
 }

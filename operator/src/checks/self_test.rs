@@ -227,8 +227,8 @@ async fn check_stream(
             },
         }
     }
-    // The Stream is from an earlier run and has records in the bucket, which are purged ten minutes
-    // later.
+    // The Stream is from an earlier run and has records in the bucket, which are purged after the
+    // recovery window.
     if was_ready && state.contains(reasons::PURGE_PENDING) {
         return Ok(());
     }

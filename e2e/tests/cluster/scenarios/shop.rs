@@ -40,6 +40,7 @@ pub(crate) fn dedicated_writer(name: &str) -> String {
          metadata: {{name: {name}}}\n\
          spec:\n  allowedStreams: {{from: All}}\n  storage: {{size: 1Gi}}\n  objectStorage:\n    \
          bucket: {BUCKET}\n    endpoint: {ENDPOINT}\n    prefix: {name}\n    \
+         recoveryWindowSeconds: 5\n    \
          credentialsSecretRef: {{name: bucket}}\n"
     )
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::metrics::PodMetrics;
 use super::shop::{Shop, TIMEOUT_FLAG, dedicated_writer, example};
-use super::{ONE_REPLICA, SYSTEM_NAMESPACE, values};
+use super::{SYSTEM_NAMESPACE, WRITER_VALUES, values};
 
 const DEFAULT_WRITER: &str = "writers.pyramid.dev/default";
 const ORDERS_STREAM: &str = "streams.pyramid.dev/orders";
@@ -231,7 +231,7 @@ pub(crate) async fn missing_bucket_suggests_a_working_fix(cluster: &Cluster) -> 
     let storage = "--set defaultWriter.spec.objectStorage";
     let given = format!(
         "{command} --wait --timeout 600s {storage}.endpoint=$S3_ENDPOINT \
-         {storage}.credentialsSecretRef.name=bucket {ONE_REPLICA}\n"
+         {storage}.credentialsSecretRef.name=bucket {WRITER_VALUES}\n"
     );
     cluster.shell(&given).await?;
     let named = named?;

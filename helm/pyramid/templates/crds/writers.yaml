@@ -250,6 +250,15 @@ spec:
                     - GCS
                     - Azure
                     type: string
+                  recoveryWindowSeconds:
+                    description: >-
+                      How far back a recovery can end, and how far a copy of the bucket may lag, in
+                      seconds. Deleted Streams and old keys leave the bucket after one to three such
+                      windows. Defaults to 3600.
+                    format: int32
+                    maximum: 2592000
+                    minimum: 1
+                    type: integer
                   region:
                     description: >-
                       The region of an S3 bucket, such as "eu-north-1". Defaults to the region

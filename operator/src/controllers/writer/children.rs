@@ -550,6 +550,7 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
     let storage = &parent.writer.spec.object_storage;
     let ObjectStorage {
         archive_interval_seconds,
+        recovery_window_seconds,
         provider: _,
         account: _,
         bucket: _,
@@ -584,6 +585,7 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         ),
         ("STORE_CA", ca_config_map_ref.as_ref().map(|_| format!("{STORE_CA_PATH}/{CA_KEY}"))),
         ("ARCHIVE_INTERVAL_MS", archive_interval_seconds.map(|seconds| format!("{seconds}000"))),
+        ("RECOVERY_WINDOW_SECONDS", recovery_window_seconds.map(|seconds| seconds.to_string())),
         ("CHUNK_BYTES", chunk_bytes.map(|bytes| bytes.to_string())),
         ("CHUNK_AGE_MS", max_age_seconds.map(|seconds| format!("{seconds}000"))),
         ("WAL_BYTES_MAX", Some(wal_bytes.to_string())),

@@ -1,0 +1,8 @@
+apiVersion: pyramid.dev/v1alpha1
+kind: Writer
+metadata:
+  name: billing
+spec:
+  objectStorage:
+    bucket: acme-events
+    recoveryWindowSeconds: 2592000
