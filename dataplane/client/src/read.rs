@@ -155,6 +155,8 @@ struct ReadDriver {
     failing_since: Option<Instant>,
     /// The number of chunk failures since the last success.
     chunk_failures: u32,
+    /// Whether the chunk at the position was missing or damaged, which the next call reports.
+    chunk_failed: bool,
     /// Whether the next call continues a stale read without a failure in between. Searching for a
     /// leader again would stall a long read at every `moved` item if a replica hangs.
     continues_stale_read: bool,
@@ -208,6 +210,7 @@ impl ReadDriver {
             retry: Retry::default(),
             failing_since: None,
             chunk_failures: 0,
+            chunk_failed: false,
             continues_stale_read: false,
         }
     }
@@ -266,8 +269,11 @@ impl ReadDriver {
 
     /// Runs one `Read` call until it ends.
     async fn call(&mut self, writer: &ReplicaHandle, window: Window) -> CallResult<Infallible> {
-        let request =
-            pb::ReadRequest { window_bytes: window.bytes as u64, ..self.progress.request() };
+        let request = pb::ReadRequest {
+            window_bytes: window.bytes as u64,
+            chunk_failed: std::mem::take(&mut self.chunk_failed),
+            ..self.progress.request()
+        };
         let timed = request.min_next_offset.is_none();
         let mut calls = writer.read_client();
         let opening = async {
@@ -463,6 +469,7 @@ impl ReadDriver {
     /// Handles a chunk error by requesting the chunk again or falling back to the Writer.
     fn handle_chunk_error(&mut self, error: &ChunkError) -> ReadCallOutcome {
         self.chunk_failures += 1;
+        self.chunk_failed = matches!(error, ChunkError::Read(error) if error.is_loss());
         let is_exhausted = error.is_refused() || self.chunk_failures >= CHUNK_FAILURES_MAX;
         if is_exhausted && self.progress.options().falls_back {
             self.progress.disable_fetcher();

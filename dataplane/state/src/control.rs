@@ -77,6 +77,8 @@ impl State {
                 Ok(ControlOutcome::DrainedSet)
             }
             Command::ChunksReplaced(command) => self.chunks_replaced(at, command),
+            Command::LossesChecked(command) => self.losses_checked(command),
+            Command::AcceptLoss(command) => self.accept_loss(command),
             Command::SweepAdvanced(command) => {
                 self.swept_after.clone_from(&command.after);
                 Ok(ControlOutcome::ObjectsDeleted)
@@ -162,6 +164,7 @@ impl State {
             producers: Arc::default(),
             last_digest: FIRST_DIGEST,
             safe_offsets: Vec::new(),
+            losses: Vec::new(),
         });
         *change = Some(StateChange::StreamCreated { stream_id: id, name });
         Ok(ControlOutcome::Created)

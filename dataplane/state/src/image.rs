@@ -21,6 +21,7 @@ use super::control::{check_snapshot, check_subscription, key_generation, object}
 use super::data::{Incarnation, State};
 use super::extents::{Extents, contiguous_offsets};
 use super::fields::{field, field_header, read_field, split_field};
+use super::losses::are_ordered;
 use super::producers::{Producer, Producers};
 use super::stream::{DIGEST_LEN, DeletingStream, Stream, StreamShards};
 use super::subscriptions::Subscriptions;
@@ -84,12 +85,22 @@ impl State {
     ///
     /// Fails if the image is not valid protobuf, or describes an inconsistent State.
     pub fn decode_known_fields(image: &[u8]) -> Result<Self> {
+        Self::decode_streams(image, |_| true)
+    }
+
+    /// Works like [`Self::decode_known_fields`], but keeps only the streams with a wanted id.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::decode_known_fields`].
+    pub fn decode_streams(image: &[u8], is_wanted: impl Fn(u64) -> bool) -> Result<Self> {
         let malformed =
             |error| invalid(format!("the image is not a valid protobuf message: {error}"));
         let (streams, rest) = split_field(image, STREAMS_FIELD).map_err(malformed)?;
         // Decoding from a slice copies, so the result does not keep the image in memory.
         let rest = stored::State::decode(rest.as_slice()).map_err(malformed)?;
         let streams = streams.into_iter().map(|it| stored::Stream::decode(it).map_err(malformed));
+        let streams = streams.filter(|it| !matches!(it, Ok(stream) if !is_wanted(stream.id)));
         Self::from_parts(streams, rest)
     }
 
@@ -340,7 +351,11 @@ impl Stream {
     /// limit.
     fn encode_parts(&self) -> impl Iterator<Item = Vec<u8>> {
         let before = self.fields_before_pages().encode_to_vec();
-        let after = stored::Stream { index_revision: self.index_revision, ..Default::default() };
+        let after = stored::Stream {
+            index_revision: self.index_revision,
+            losses: self.losses.clone(),
+            ..Default::default()
+        };
         let pages = self.pages.iter().map(|page| message::encoded_len(PAGES_FIELD, page));
         let len = before.len() + pages.sum::<usize>() + after.encoded_len();
         let pages = self.pages.iter().map(|page| field(PAGES_FIELD, page));
@@ -374,6 +389,7 @@ impl Stream {
             garbage: self.garbage.clone(),
             pages: Vec::new(),
             index_revision: 0,
+            losses: Vec::new(),
             created_epoch: self.created_epoch,
             created_index: self.created_index,
             replaced_key_r: self.replaced_key_r,
@@ -428,7 +444,9 @@ impl Stream {
             producers: Arc::new(producers(image.producers)?),
             last_digest,
             safe_offsets: image.safe_offsets,
+            losses: image.losses,
         };
+        check(are_ordered(&stream.losses), || "losses are not sorted".into())?;
         check(stream.garbage.is_sorted_by_key(|it| it.index), || "garbage is not sorted".into())?;
         let unpaged_from = image.chunks.first().map_or(image.shipped_offset, |it| it.base_offset);
         let ends = [contiguous_offsets(&image.pages), contiguous_offsets(&image.chunks)];

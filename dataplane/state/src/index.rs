@@ -97,6 +97,7 @@ impl State {
         self.resize(id, |stream| {
             stream.pages.replace(rest.offsets(), &[rest]);
             stream.first = first;
+            stream.trim_losses();
             stream.add_garbage(trimmed, true, at.index, running_ms);
         })?;
         *change = Some(StateChange::Trimmed { stream_id: id });
@@ -253,9 +254,10 @@ impl Stream {
         self.garbage.iter().rfind(covers).map(|range| range.index)
     }
 
-    /// Removes the pages and chunks that are entirely below the first offset.
+    /// Removes the pages, chunks and losses that are entirely below the first offset.
     pub(super) fn mark_trimmed(&mut self, index: u64, marked_ms: u64) {
         let trimmed = 0..self.first.get();
+        self.trim_losses();
         let removed = [self.pages.replace(trimmed.clone(), &[]), self.chunks.replace(trimmed, &[])];
         for offsets in removed.into_iter().flatten() {
             self.add_garbage(offsets, true, index, marked_ms);

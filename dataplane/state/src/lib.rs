@@ -29,6 +29,7 @@ mod growth;
 mod image;
 mod index;
 pub mod live_index;
+mod losses;
 mod outcome;
 mod positions;
 mod producers;

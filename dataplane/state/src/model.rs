@@ -549,6 +549,9 @@ impl StateModel {
             }
             Command::SetWalBudgets(_) => unreachable!("the tests of commands cover this"),
             Command::RememberPositions(_) => unreachable!("the tests of positions cover this"),
+            Command::LossesChecked(_) | Command::AcceptLoss(_) => {
+                unreachable!("the tests of losses cover these")
+            }
             Command::ChunksReplaced(_)
             | Command::PageTrimmed(_)
             | Command::GarbageDeleted(_)

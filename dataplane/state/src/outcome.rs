@@ -274,6 +274,11 @@ pub enum ControlOutcome {
     DrainedSet,
     /// The recovery window was ended.
     WindowEnded,
+    /// The known losses of the stream were updated.
+    LossesRecorded {
+        /// The number of lost records whose loss is not accepted.
+        lost_records: u64,
+    },
     /// The incarnation was set.
     IncarnationSet,
     /// The clocks were advanced.

@@ -7,14 +7,16 @@ use std::sync::Arc;
 
 use pyramid_protocol::checksum::crc32c;
 use pyramid_protocol::pb::stored::v1::{
-    ChunkRef, GarbageRange, ObjectRef, OpenSeal, PageRef, SafeOffset, WrappedKey,
+    ChunkRef, GarbageRange, LostRange, ObjectRef, OpenSeal, PageRef, SafeOffset, WrappedKey,
 };
 use pyramid_protocol::pb::v1::{StreamPermissions, StreamSettings};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 
 use super::extents::Extents;
 use super::producers::Producers;
-use super::size::{DELETED_STREAM_BYTES, PRODUCER_BYTES, STREAM_BYTES, permissions_bytes};
+use super::size::{
+    DELETED_STREAM_BYTES, LOSS_BYTES, PRODUCER_BYTES, STREAM_BYTES, permissions_bytes,
+};
 
 /// The length in bytes of a 32-byte key after AES-256 key wrap.
 pub const WRAPPED_KEY_LEN: usize = 40;
@@ -85,6 +87,8 @@ pub struct Stream {
     pub last_digest: [u8; DIGEST_LEN],
     /// The offsets at which recoveries have cut the stream, sorted by epoch.
     pub safe_offsets: Vec<SafeOffset>,
+    /// The retained offsets that are known to be lost, in offset order.
+    pub losses: Vec<LostRange>,
 }
 
 impl Stream {
@@ -92,6 +96,7 @@ impl Stream {
         let memory_bytes = STREAM_BYTES
             + self.wrapped_key.wrapped.len().saturating_sub(WRAPPED_KEY_LEN)
             + permissions_bytes(&self.permissions)
+            + self.losses.len() * LOSS_BYTES
             + self.producers.len() * PRODUCER_BYTES;
         StreamsSize { memory_bytes, chunks: self.chunks.len(), pages: self.pages.len() }
     }
@@ -204,7 +209,7 @@ impl StreamShards {
     }
 
     /// Returns the stream for modification. It is copied first if a clone or a reader shares it.
-    /// Changes to its key, permissions, seals, chunks or number of producers must use
+    /// Changes to its key, permissions, seals, chunks, losses or number of producers must use
     /// [`StreamShards::resize`].
     pub(super) fn stream_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.shard_mut(id).streams.get_mut(&id).map(Arc::make_mut)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_telemetry::metrics::{
-    Counter, Counters, Gauge, Gauges, Histogram, Histograms, Label, Registry, Unit,
+    Counter, Counters, Gauges, Histogram, Histograms, Label, Registry, Unit,
 };
 
 /// The prefix of all metric names.
@@ -160,8 +160,6 @@ metrics! {
         "Number of attempts to archive the log that failed and will be retried";
     key_objects_restored: Counter = "key_objects_restored",
         "Number of key objects uploaded again because they were missing or damaged";
-    chunks_lost: Gauge = "chunks_lost",
-        "Number of chunks and index pages that the sweep has found to be lost";
     chunks: Counter = "chunks_shipped", "Number of chunks shipped";
     chunk_plain_bytes: Counter = "chunks_shipped_plain" in Bytes,
         "Size of the shipped chunks before compression";
@@ -170,7 +168,7 @@ metrics! {
     chunks_merged: Counter = "chunks_merged", "Number of small chunks that were merged into larger ones";
     pages_stored: Counter = "index_pages_stored", "Number of index pages stored";
     repairs: Counter = "index_repairs",
-        "Number of times that a lost index page or chunk was replaced using other objects";
+        "Number of times that a lost index page or chunk was replaced using other objects or the log";
     store_calls: Counters<(StoreCall, StoreResult)> = "store_calls",
         "Number of object store calls, by call and result";
     store_latency: Histograms<StoreCall> = "store_latency" in Seconds,

@@ -24,6 +24,7 @@ pub mod ownership;
 pub mod page_cache;
 mod period;
 mod pruner;
+mod rebuild;
 pub(crate) mod retry;
 mod rotation;
 pub mod settings;

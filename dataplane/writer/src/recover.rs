@@ -207,6 +207,7 @@ impl Recovery {
         let (chunks, entropy) = (&scanner.chunks, &fencer.entropy);
         let epoch = NewEpoch::new(&replay.state, &listing, fence, chunks, &**entropy);
         repair(chunks, &mut replay, epoch.at, &**entropy).await?;
+        report.streams.iter().for_each(|it| replay.state.add_losses(it.stream_id, &it.missing));
         if options.from_chunks && replay.state.unpaged_chunk_count() > PAGE_CHUNKS_MAX {
             store_pages(scanner, &mut replay.state, epoch.at, &**entropy).await?;
         }

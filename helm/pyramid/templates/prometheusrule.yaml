@@ -133,7 +133,9 @@ spec:
             summary: A Writer's archive is over a minute late; the newest records would be lost with its volumes.
             runbook_url: {{ $runbooks }}#pyramidrecoverypointold
         - alert: PyramidChunksLost
-          expr: max by (namespace, pod) (pyramid_writer_chunks_lost) > 0
+          expr: >-
+            max by (namespace, pod) (pyramid_writer_chunks_lost) > 0
+            unless on (namespace, pod) pyramid_writer_role{role="follower"} == 1
           labels:
             severity: critical
           annotations:

@@ -217,6 +217,7 @@ fn read_options(request: pb::ReadRequest) -> Result<read::Options, Refusal> {
         follow,
         // The application has neither a fetcher nor permissions on the object store.
         want_locations: _,
+        chunk_failed: _,
         max_records,
         max_bytes,
         min_next_offset,

@@ -99,6 +99,7 @@ impl ReadProgress {
             max_bytes: self.bytes_left.unwrap_or(0),
             min_next_offset: options.min_next_offset.map(Offset::get),
             window_bytes: 0,
+            chunk_failed: false,
         }
     }
 

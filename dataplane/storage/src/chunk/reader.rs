@@ -55,6 +55,14 @@ pub enum ReadError {
     Store(#[source] object_store::Error),
 }
 
+impl ReadError {
+    /// Returns whether the object was missing or damaged. A refusal or a timeout shows neither.
+    #[must_use]
+    pub fn is_loss(&self) -> bool {
+        matches!(self, Self::Damaged(_) | Self::Store(object_store::Error::NotFound { .. }))
+    }
+}
+
 type FrameResult = Result<Vec<Batch>, ReadError>;
 
 /// Reads the batches of one chunk in order. Dropping the reader cancels its background work.

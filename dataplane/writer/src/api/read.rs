@@ -27,9 +27,7 @@ use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
 use pyramid_runtime::text::error_chain;
 use pyramid_state::view::Subscription;
 use pyramid_state::{State, Stream as StreamState};
-use pyramid_storage::chunk::{
-    ChunkReader, LocateError, ReadError, StartPosition as ChunkStart, is_placeholder,
-};
+use pyramid_storage::chunk::{ChunkReader, LocateError, ReadError, StartPosition as ChunkStart};
 use pyramid_storage::object_store;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -287,6 +285,9 @@ async fn open_session(
     if stale && (position == stream.next || request.min_next_offset > Some(stream.next.get())) {
         return Err(member.not_leader());
     }
+    if request.chunk_failed {
+        member.chunks.pages.suspect(stream.id, position);
+    }
     let start = pb::ReadStart {
         position: Some(Position { stream_id: stream.id, epoch, offset: position }.into()),
         first_offset: stream.first.get(),
@@ -331,6 +332,16 @@ fn trimmed_refusal(stream: &StreamState, offset: Offset) -> Refusal {
         format!("offset {offset} is trimmed; the first retained offset is {}", stream.first),
     )
     .with_detail(Detail::FirstOffset(stream.first.get()))
+}
+
+/// Returns the refusal for a failed read at `offset`, if that is known to be lost.
+fn known_loss_refusal(stream: &StreamState, offset: Offset) -> Option<Refusal> {
+    let end = stream.loss_end(offset)?;
+    let message = format!(
+        "offsets {offset} to {end} (exclusive) are lost, because their objects are missing or \
+         damaged; restore the objects, or continue at offset {end}"
+    );
+    Some(Refusal::new(Reason::Damaged, message).with_detail(Detail::NextOffset(end.get())))
 }
 
 /// Returns the memory needed to read a chunk, in bytes.
@@ -499,7 +510,10 @@ impl ReadSession {
             match self.next_source().await? {
                 // The index has changed while the page was read.
                 NextSource::Page(..) => {}
-                NextSource::Chunk(stream, chunk, _) if self.want_locations => {
+                // The Writer tries a lost chunk itself, because it may have been restored.
+                NextSource::Chunk(stream, chunk, _)
+                    if self.want_locations && stream.loss_end(self.position).is_none() =>
+                {
                     let located = self.locate(&stream, &chunk).await?;
                     // The permission may have been revoked during the object store call, and the
                     // location contains keys.
@@ -562,6 +576,10 @@ impl ReadSession {
             plain_bytes += reference.plain_bytes;
         }
         self.chunk = Some(current);
+        if stream.loss_end(self.position).is_some() {
+            self.member.chunks.pages.suspect(stream.id, self.position);
+            return Ok(());
+        }
         while let Some(next) = index::chunk_at(page, Offset::new(end))
             .or_else(|| stream.chunks.at(Offset::new(end)))
             .filter(|next| next.base_offset == end)
@@ -605,7 +623,11 @@ impl ReadSession {
         self.check_permission()?;
         match self.member.view.read(|state, _| self.step(state))? {
             NextSource::Page(stream, current) if current.r == page.r => {
-                let chunks = chunks?;
+                let chunks = chunks.map_err(|refusal| {
+                    // Only the refusal for a lost page has a detail.
+                    let known = known_loss_refusal(&stream, self.position);
+                    known.filter(|_| refusal.detail.is_some()).unwrap_or(refusal)
+                })?;
                 let chunk = index::chunk_at(&chunks, self.position).cloned();
                 let chunk = chunk.ok_or_else(|| self.gap_refusal())?;
                 Ok(NextSource::Chunk(stream, chunk, Some(chunks)))
@@ -691,21 +713,16 @@ impl ReadSession {
 
     /// Returns the refusal for a chunk that cannot be read, and asks the cleaner to repair a loss.
     fn loss_refusal(&self, stream: &StreamState, error: &ReadError) -> Refusal {
+        if error.is_loss()
+            && let Some(refusal) = known_loss_refusal(stream, self.position)
+        {
+            return refusal;
+        }
         let refusal = read_refusal(&self.member, error);
         if refusal.reason() != Reason::Damaged {
             return refusal;
         }
         self.member.chunks.pages.suspect(self.stream_id, self.position);
-        let open = self.chunk.as_ref().map(|chunk| &chunk.reference);
-        if let Some(ChunkRef { base_offset, next_offset, .. }) =
-            open.filter(|it| is_placeholder(it))
-        {
-            let message = format!(
-                "the chunks with offsets {base_offset} to {next_offset} were missing when the \
-                 Writer was recovered; restore the objects"
-            );
-            return Refusal::new(Reason::Damaged, message);
-        }
         if stream.garbage_index(self.position).is_none() {
             return refusal;
         }
@@ -921,10 +938,16 @@ async fn offset_at_time(
     }
     let base = match in_chunk {
         Some(chunk) => {
+            let base = Offset::new(chunk.base_offset).max(stream.first);
             let start = ChunkStart::Time(time_ms);
             let mut chunk = open(member, account, &stream, chunk, start)?;
-            let batches =
-                chunk.reader.next().await.map_err(|error| read_refusal(member, &error))?;
+            let batches = chunk.reader.next().await.map_err(|error| {
+                if !error.is_loss() {
+                    return read_refusal(member, &error);
+                }
+                member.chunks.pages.suspect(stream.id, base);
+                known_loss_refusal(&stream, base).unwrap_or_else(|| read_refusal(member, &error))
+            })?;
             batches.and_then(|batches| batches.first().map(|batch| batch.base_offset))
         }
         None => in_log.map(|batch| batch.base),

@@ -852,6 +852,8 @@ impl EntryClass {
             | Command::Retain(_)
             | Command::PageTrimmed(_)
             | Command::ChunksReplaced(_)
+            | Command::LossesChecked(_)
+            | Command::AcceptLoss(_)
             | Command::SweepAdvanced(_) => Self::Trim,
             Command::CreateStream(_)
             | Command::PutStream(_)

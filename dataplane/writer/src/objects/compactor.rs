@@ -217,6 +217,7 @@ impl Compactor {
         let unreadable = self.unreadable.lock();
         MergeRule::new(&stream.settings, handle.defaults).next_merge(chunks, |chunk| {
             chunk.base_offset >= stream.first.get()
+                && !stream.has_loss(&chunk.offsets())
                 && (unreadable.is_empty()
                     || !unreadable.contains(store.names.chunk_of(stream.id, chunk).as_str()))
         })

@@ -21,9 +21,9 @@ pub enum Error {
     Read(#[source] live::Error),
     #[error("the records to seal are neither in the write-ahead log nor in a chunk")]
     RecordsMissing,
-    #[error("read the entries to archive")]
+    #[error("read entries of the write-ahead log")]
     Entries(#[source] wal::ReadError),
-    #[error("decode an entry to archive")]
+    #[error("decode an entry of the write-ahead log")]
     Entry(#[source] entry::Error),
     #[error("unwrap the stream key; is this the KEK file of this cluster?")]
     Key(#[source] UnwrapError),

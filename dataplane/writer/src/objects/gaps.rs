@@ -1,17 +1,18 @@
 //! Checks that the objects of an index exist, and finds others that can replace the lost ones.
 //!
-//! A lost chunk may have a repeated upload, or still have the sources from which it was merged. An
-//! administrator may restore the chunks of a gap that a recovery has left. A lost page is such a gap
-//! whose chunks are all there.
+//! A lost chunk may have a repeated upload, be [rebuilt](super::rebuild) from the log, or still have
+//! the sources from which it was merged. An administrator may restore the chunks of a gap that a
+//! recovery has left. A lost page is such a gap whose chunks are all there.
 //!
 //! The log pins the chunk after a gap, whose head has the digest of all earlier records. An object
 //! is accepted only if its content leads to that digest, so not even a leaked key can forge one.
+//! If that chunk is lost too, the digest is taken from the log entry that committed the lost one.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use futures::future::try_join_all;
-use pyramid_protocol::pb::stored::v1::{ChunkRef, PageRef};
+use pyramid_protocol::pb::stored::v1::{ChunkCommitted, ChunkRef, PageRef};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
 use pyramid_state::{DIGEST_LEN, Extent as _, Stream};
@@ -45,6 +46,26 @@ pub(crate) struct CheckedSection {
     pub(crate) repaired: Vec<ObjectKey>,
     /// The objects that could not be replaced, each with the retained offsets that are lost.
     pub(crate) lost: Vec<(ObjectKey, Range<u64>)>,
+    /// The lost offsets that `lost` leaves out, because an administrator has accepted their loss.
+    pub(crate) accepted: Vec<Range<u64>>,
+}
+
+/// What the leader knows about a section, beyond State and the listing.
+#[derive(Default)]
+pub(super) struct Hints {
+    /// The offsets at which a read has failed. Their chunks are read in full.
+    pub(super) suspects: Vec<u64>,
+    /// The log entries that committed lost chunks.
+    pub(super) commits: Vec<ChunkCommitted>,
+}
+
+impl Hints {
+    /// Returns the digest after a chunk, according to the commit of the same head.
+    fn digest_after(&self, chunk: &ChunkRef) -> Option<[u8; DIGEST_LEN]> {
+        let is_same = |it: &ChunkRef| it.head_sha256 == chunk.head_sha256;
+        let commit = self.commits.iter().find(|it| it.chunk.as_ref().is_some_and(is_same))?;
+        <[u8; DIGEST_LEN]>::try_from(&commit.digest_after[..]).ok()
+    }
 }
 
 /// Checks the sections of one stream.
@@ -58,11 +79,20 @@ pub(crate) struct SectionChecker<'a> {
 
 impl SectionChecker<'_> {
     /// Compares a section with a listing. The heads of the chunks from the log index `first_intent`
-    /// on are verified too.
+    /// on are verified too, and chunks that are known to be lost are read in full.
     pub(crate) async fn check(
         &self,
         section: &Section,
         first_intent: u64,
+    ) -> Result<CheckedSection, Error> {
+        self.check_with(section, first_intent, &Hints::default()).await
+    }
+
+    pub(super) async fn check_with(
+        &self,
+        section: &Section,
+        first_intent: u64,
+        hints: &Hints,
     ) -> Result<CheckedSection, Error> {
         let (Self { chunks: store, stream, .. }, offsets) = (self, section.offsets());
         let stream_key = store.stream_key(stream).map_err(Error::Key)?;
@@ -73,9 +103,9 @@ impl SectionChecker<'_> {
             (chunks, _) => (chunks?, None),
         };
         let listed = self.list(offsets.clone()).await?;
-        let checks = chunks.iter().map(|chunk| self.is_stored(chunk, &listed, first_intent));
+        let checks = chunks.iter().map(|chunk| self.is_stored(chunk, &listed, first_intent, hints));
         let are_stored = try_join_all(checks.collect::<Vec<_>>()).await?;
-        let (mut lost, mut repaired) = (Vec::new(), Vec::new());
+        let (mut lost, mut accepted, mut repaired) = (Vec::new(), Vec::new(), Vec::new());
         // Each repair may provide the digest for the one before it.
         for (at, _) in are_stored.into_iter().enumerate().rev().filter(|(_, is_stored)| !is_stored)
         {
@@ -87,17 +117,24 @@ impl SectionChecker<'_> {
             let mut parts = Vec::new();
             if chunks.len() < SECTION_CHUNKS_MAX {
                 let needed = (&gap, if is_divisible { gap.next_offset } else { first });
-                parts = self.find_parts(needed, chunks.get(at + 1), &listed, &stream_key).await?;
+                let next = chunks.get(at + 1);
+                parts = self.find_parts(needed, next, &listed, &stream_key, hints).await?;
             }
             let missing = first..parts.first().map_or(gap.next_offset, |part| part.base_offset);
-            lost.extend((!missing.is_empty()).then(|| (key.clone(), missing)));
+            if !missing.is_empty() {
+                if stream.is_loss_accepted(&missing) {
+                    accepted.push(missing);
+                } else {
+                    lost.push((key.clone(), missing));
+                }
+            }
             if !parts.is_empty() {
                 repaired.push(key);
                 chunks.splice(at..=at, rest_of(gap, &parts).into_iter().chain(parts));
             }
         }
         lost.reverse();
-        Ok(CheckedSection { chunks, repaired, lost })
+        Ok(CheckedSection { chunks, repaired, lost, accepted })
     }
 
     /// Returns the placeholder for the chunks of a lost page.
@@ -132,17 +169,24 @@ impl SectionChecker<'_> {
         chunk: &ChunkRef,
         listed: &ListedLengths,
         first_intent: u64,
+        hints: &Hints,
     ) -> Result<bool, Error> {
         let (Self { chunks, stream, .. }, is_merged) = (self, chunk.generation > 0);
         // Damage inside a merged chunk can be repaired only as long as its sources exist.
         let has_sources = is_merged && self.inside(chunk, listed).next().is_some();
         let len = listed.get(&chunks.names.chunk_of(stream.id, chunk));
-        if len == Some(&chunk.total_len) && chunk.intent < first_intent && !has_sources {
+        let is_known_loss = stream.has_loss(&chunk.offsets());
+        if is_known_loss && len.is_none() {
+            return Ok(false);
+        }
+        let is_suspect = hints.suspects.iter().any(|offset| chunk.offsets().contains(offset));
+        let reads_all = has_sources || is_known_loss || is_suspect;
+        if len == Some(&chunk.total_len) && chunk.intent < first_intent && !reads_all {
             return Ok(true);
         }
         // The semaphore is never closed.
         let _permit = self.gets.acquire().await.ok();
-        if has_sources {
+        if reads_all {
             is_intact(chunks, stream, chunk).await
         } else {
             is_stored(chunks, stream.id, chunk).await
@@ -170,6 +214,7 @@ impl SectionChecker<'_> {
         next: Option<&ChunkRef>,
         listed: &ListedLengths,
         stream_key: &StreamKey,
+        hints: &Hints,
     ) -> Result<Vec<ChunkRef>, Error> {
         let inside = self.inside(gap, listed).take(CANDIDATES_MAX);
         let heads: Vec<_> = inside.map(|name| self.head(name, stream_key)).collect();
@@ -181,7 +226,9 @@ impl SectionChecker<'_> {
             Some((_, pinned)) => Some(pinned.after),
             None => self.digest_before(gap.next_offset, next, stream_key).await?,
         };
-        let Some(digest) = digest else { return Ok(Vec::new()) };
+        let Some(digest) = digest.or_else(|| hints.digest_after(gap)) else {
+            return Ok(Vec::new());
+        };
         // A merged chunk is tried before its sources, some of which may be deleted already.
         heads.sort_by_key(|(chunk, _)| (std::cmp::Reverse(chunk.next_offset), chunk.base_offset));
         // The records are read only once the heads promise success, because there may be gigabytes.

@@ -45,7 +45,6 @@ pub(crate) async fn run(handle: ShipperHandle, metrics: Arc<Metrics>, tasks: &[T
                 // The panic hook terminates the process, so only tests get here.
                 Some(_) = running.join_next() => return,
             }
-            metrics.chunks_lost.set(0);
         }
     };
     tokio::select! {

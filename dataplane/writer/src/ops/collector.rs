@@ -50,6 +50,7 @@ struct StateSample {
     live_index_bytes: u64,
     memory_bytes: u64,
     open_seals: u64,
+    losses: u64,
     streams_deleting: u64,
     /// The running time of the oldest seal that is waiting to be uploaded.
     oldest_sealed_ms: Option<u64>,
@@ -327,6 +328,7 @@ impl StateSample {
             live_index_bytes: count(live.memory_bytes()),
             memory_bytes: count(state.memory_bytes() + state.index_bytes()),
             open_seals: count(state.open_seal_count()),
+            losses: count(state.streams().map(|one| one.unaccepted_losses().count()).sum()),
             streams_deleting: count(state.all_deleting().count()),
             oldest_sealed_ms: oldest_seals.map(|seal| seal.sealed_running_ms).min(),
             next_offsets,
@@ -354,6 +356,9 @@ impl StateSample {
                  subscriptions";
             "state_memory_max" in Bytes = member.map(|member| member.memory.shares.state),
                 "Limit on metadata memory; streams, producers and subscriptions may use 90% of it";
+            "chunks_lost" = Some(self.losses),
+                "Number of ranges of records whose chunks are known to be missing or damaged, \
+                 without accepted losses";
             "open_seals" = Some(self.open_seals),
                 "Number of sealed ranges that are waiting to be shipped";
             "streams_deleting" = Some(self.streams_deleting),

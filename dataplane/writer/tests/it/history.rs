@@ -1,4 +1,4 @@
-//! Tests of long histories: index pages and merged chunks.
+//! Tests of long histories: index pages, merged chunks and lost objects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::harness::{Writer, append, read, values, wait_until};
 use crate::machine::Machine;
-use crate::ops::wait_for_metric;
+use crate::ops::{scrape, wait_for_metric};
 use crate::store::{chunk_bases, names};
 
 /// The tasks that merge and page chunks, and delete what no snapshot needs any more.
@@ -111,6 +111,42 @@ async fn recover(machine: &mut Machine, from_chunks: bool) -> Writer {
     Box::pin(recovery.run(&mut directory, &wal)).await.unwrap();
     drop(directory);
     machine.start(&[]).await
+}
+
+/// Starts a Writer whose stream `a` has ten chunks of one record, which no log has any more.
+async fn without_log(machine: &mut Machine, flags: &[&str]) -> Writer {
+    let mut writer = machine.bootstrap(&[]).await;
+    writer.put_stream("a").await;
+    ship(&mut writer, "a", 0..10).await;
+    writer.stop().await;
+    let keys = machine.store.objects().into_iter().map(|(key, _)| key);
+    keys.filter(|key| names().parse_archive(key).is_some())
+        .for_each(|key| machine.store.lose(&key));
+    recover(machine, true).await.stop().await;
+    machine.try_start(small_pages(machine, &[flags, &NO_MERGES].concat())).await.unwrap().0
+}
+
+/// Flips the last bit of the first chunk with this base offset, which leaves its head intact.
+fn damage(store: &MemoryStore, base: u64) {
+    let (key, bytes) = chunk(store, base);
+    let mut bytes = bytes.to_vec();
+    *bytes.last_mut().unwrap() ^= 1;
+    store.tamper(&key, bytes.into());
+}
+
+/// Reports a chunk of `a` like a reader that has failed to fetch it.
+async fn report_failure(writer: &mut Writer, offset: u64) {
+    writer
+        .read(pb::ReadRequest { want_locations: true, chunk_failed: true, ..read("a", offset) })
+        .await;
+}
+
+/// Reads `a` with locations. Returns the offset after the known loss that ends the read, if one does.
+async fn loss_end(writer: &mut Writer, from: u64) -> Option<u64> {
+    let items = writer.read(pb::ReadRequest { want_locations: true, ..read("a", from) }).await;
+    let Some(Item::Refused(refusal)) = items.last() else { return None };
+    let Some(pb::refusal::Detail::NextOffset(end)) = refusal.detail else { return None };
+    (refusal.reason() == Reason::Damaged).then_some(end)
 }
 
 #[tokio::test(start_paused = true)]
@@ -311,17 +347,139 @@ async fn lost_page_fails_only_its_range_and_is_rebuilt() {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_deleted_under_a_page_that_cannot_be_rebuilt() {
-    let machine = Machine::new(CLEANUP_TASKS);
-    let (mut writer, store) = (with_two_pages(&machine, &SHORT_WAITS).await, &machine.store);
+    let mut machine = Machine::new(CLEANUP_TASKS);
+    let mut writer = without_log(&mut machine, &SHORT_WAITS).await;
+    wait_for_metric(&writer, "index_pages_stored_total", 2.0).await;
+    let store = &machine.store;
     let (key, bytes) = chunk(store, 3);
     store.lose(&key);
     store.lose(&pages(store)[0]);
     wait_for_metric(&writer, "chunks_lost", 1.0).await;
     sleep(Duration::from_secs(60)).await;
     assert_eq!(chunk_bases(store), [0, 1, 2, 4, 5, 6, 7, 8, 9]);
+    assert_eq!(loss_end(&mut writer, 1).await, Some(4));
     store.tamper(&key, bytes);
     wait_for_metric(&writer, "chunks_lost", 0.0).await;
     assert_eq!(writer.values("a", 0).await, records(0..10));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_chunks_are_built_again_from_the_wal() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper, Cleaner], &[]).await;
+    writer.put_stream("b").await;
+    for offset in 0..4 {
+        // These appends are in the log too, but must not get into the chunks.
+        writer.append("b", &["other"]).await;
+        let refused = pb::AppendRequest { expected_next_offset: Some(99), ..append("a", &["no"]) };
+        writer.session().await.append(refused).await.unwrap_err();
+        ship(&mut writer, "a", offset..offset + 1).await;
+    }
+    damage(&machine.store, 0);
+    (1..4).for_each(|base| machine.store.lose(&chunk(&machine.store, base).0));
+    report_failure(&mut writer, 0).await;
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(writer.values("a", 0).await, records(0..4));
+    wait_for_metric(&writer, "chunks_lost", 0.0).await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_merged_chunk_is_built_again_from_the_wal() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper, Compactor, Cleaner], &[]).await;
+    ship(&mut writer, "a", 0..16).await;
+    wait_for_metric(&writer, "chunks_merged_total", 16.0).await;
+    let keys = machine.store.objects().into_iter().map(|(key, _)| key);
+    keys.filter(|key| names().parse_chunk(key).is_some()).for_each(|key| machine.store.lose(&key));
+    assert_eq!(writer.values("a", 0).await, []);
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(writer.values("a", 0).await, records(0..16));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_chunk_is_built_again_from_the_archive() {
+    let (mut machine, mut writer) =
+        Machine::with_stream_a(&[Archiver, Shipper, Cleaner], &[]).await;
+    writer.append("a", &["0"]).await;
+    // The archive omits only the records that are shipped within its interval.
+    sleep(Duration::from_secs(5)).await;
+    writer.seal("a").await;
+    writer.stop().await;
+    let mut writer = recover(&mut machine, false).await;
+    machine.store.lose(&chunk(&machine.store, 0).0);
+    assert_eq!(writer.values("a", 0).await, []);
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(writer.values("a", 0).await, records(0..1));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn rebuild_starts_at_a_snapshot() {
+    let mut machine = Machine::new(&[Shipper, Cleaner]);
+    let mut writer = without_log(&mut machine, &[]).await;
+    ship(&mut writer, "a", 10..11).await;
+    (9..11).for_each(|base| machine.store.lose(&chunk(&machine.store, base).0));
+    report_failure(&mut writer, 9).await;
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(loss_end(&mut writer, 9).await, Some(10));
+    assert_eq!(writer.values("a", 10).await, records(10..11));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_is_known_across_restarts_until_it_is_restored() {
+    let mut machine = Machine::new(&[Shipper, Cleaner]);
+    let mut writer = without_log(&mut machine, &[]).await;
+    let originals = [3, 4].map(|base| chunk(&machine.store, base));
+    damage(&machine.store, 3);
+    machine.store.lose(&originals[1].0);
+    assert_eq!(loss_end(&mut writer, 0).await, None, "no read has failed yet");
+    report_failure(&mut writer, 3).await;
+    sleep(Duration::from_secs(5)).await;
+    writer.stop().await;
+
+    let mut writer = machine.start(&SHORT_WAITS).await;
+    // The sweep must not take the damaged chunk for intact because it is listed.
+    sleep(Duration::from_secs(10)).await;
+    wait_for_metric(&writer, "chunks_lost", 1.0).await;
+    assert_eq!(loss_end(&mut writer, 0).await, Some(5));
+    assert_eq!(writer.values("a", 5).await, records(5..10));
+    originals.into_iter().for_each(|(key, bytes)| machine.store.tamper(&key, bytes));
+    assert_eq!(writer.values("a", 0).await, records(0..10));
+    wait_for_metric(&writer, "chunks_lost", 0.0).await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn damage_that_the_compactor_meets_is_repaired() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper, Compactor, Cleaner], &[]).await;
+    ship(&mut writer, "a", 0..4).await;
+    damage(&machine.store, 3);
+    ship(&mut writer, "a", 4..16).await;
+    wait_for_metric(&writer, "index_repairs_total", 1.0).await;
+    assert_eq!(writer.values("a", 0).await, records(0..16));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_request_is_never_a_loss() {
+    let mut machine = Machine::new(&[Shipper, Cleaner]);
+    let mut writer = without_log(&mut machine, &[]).await;
+    for fault in [Fault::Refuse, Fault::FailBefore] {
+        // The first requests may be for cluster.json.
+        for offset in 0..3 {
+            let passing = (0..offset).map(|_| Fault::Delay(Duration::ZERO));
+            let faults = passing.chain(std::iter::repeat_n(fault.clone(), 4));
+            faults.for_each(|fault| machine.store.fail_next(StoreOperation::Get, fault));
+            report_failure(&mut writer, offset).await;
+            for _ in 0..40 {
+                sleep(Duration::from_secs(1)).await;
+                assert_eq!(scrape(&writer).await["chunks_lost"], 0.0);
+            }
+            machine.store.clear_faults();
+        }
+    }
     writer.stop().await;
 }
 

@@ -55,7 +55,7 @@ async fn health(writer: &Writer) -> ([u16; 3], String) {
 }
 
 /// Returns all series, keyed by name and labels without the metric prefix.
-async fn scrape(writer: &Writer) -> BTreeMap<String, f64> {
+pub(crate) async fn scrape(writer: &Writer) -> BTreeMap<String, f64> {
     let (status, text) = get(&writer.ops, "/metrics").await.unwrap();
     assert_eq!(status, 200);
     assert!(text.ends_with("# EOF\n"), "{text}");

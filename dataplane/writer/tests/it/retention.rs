@@ -291,7 +291,7 @@ async fn unavailable_store_gets_few_delete_requests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_chunk_is_reported_until_restored() {
+async fn sweep_builds_a_lost_chunk_again() {
     let (machine, mut writer) = Machine::with_stream_a(&[Shipper, Cleaner], &FLAGS).await;
     let store = &machine.store;
     ship_three_chunks(&mut writer).await;
@@ -299,12 +299,9 @@ async fn lost_chunk_is_reported_until_restored() {
         names().parse_chunk(key).is_some_and(|chunk| chunk.base_offset.get() == 1)
     };
     let found = store.objects().into_iter().find(|(key, _)| is_second(key));
-    let (key, bytes) = found.expect("the chunk is stored");
-    store.lose(&key);
-    wait_for_metric(&writer, "chunks_lost", 1.0).await;
-    assert_eq!(writer.append("a", &["more"]).await.next_offset, Some(4));
-    store.tamper(&key, bytes);
-    wait_for_metric(&writer, "chunks_lost", 0.0).await;
+    store.lose(&found.expect("the chunk is stored").0);
+    wait_for_metric(&writer, "index_repairs_total", 1.0).await;
+    assert_eq!(writer.values("a", 1).await, [(1, "y".to_owned()), (2, "z".to_owned())]);
     writer.stop().await;
 }
 

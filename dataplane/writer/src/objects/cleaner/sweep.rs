@@ -3,7 +3,9 @@
 //! An orphan is an object from a failed upload, which no log entry refers to. It is deleted after it
 //! has been unreferenced for the whole orphan age, as observed by one continuously running leader.
 //! A lost key object is restored. A lost page or chunk is [repaired](crate::objects::gaps) from
-//! other objects if that is possible, and reported otherwise.
+//! other objects or [from the log](crate::objects::rebuild) if that is possible, and otherwise
+//! recorded in State as a known loss. Readers and other tasks only name suspects: the same check
+//! decides about those, and it alone records and forgets losses.
 //!
 //! Each step covers one listing request and the pages of its objects, and steps are seconds apart.
 //! Key objects are checked likewise, with one request in each round of the cleaner.
@@ -11,11 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::pb::stored::v1::SweepAdvanced;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{LossesChecked, LostRange, SweepAdvanced};
 use pyramid_protocol::{Canary, StreamId};
 use pyramid_state::{State, Stream};
 use pyramid_storage::{ObjectKey, ObjectNames};
@@ -24,9 +25,10 @@ use tokio::time::Instant;
 
 use super::{LOGGED_FAILURES_MAX, ObjectCleaner};
 use crate::objects::error::{Error, within_timeout};
-use crate::objects::gaps::SectionChecker;
+use crate::objects::gaps::{CheckedSection, Hints, SectionChecker};
 use crate::objects::handle::ShipperHandle;
 use crate::objects::index::{self, Section, StreamObject, sections};
+use crate::objects::rebuild;
 use crate::objects::retry::LogLimiter;
 
 /// The delay before the first step. A Writer in a crash loop should not list the bucket on every
@@ -59,10 +61,8 @@ pub(super) struct Sweep {
     /// The streams at the start of this pass, in the order of their objects.
     streams: Vec<StreamId>,
     steps: u32,
-    /// The number of lost objects that this pass has found.
-    lost_count: usize,
-    /// The streams that have lost objects in the previous pass, and in this one.
-    with_losses: [BTreeSet<StreamId>; 2],
+    /// The first offsets of the lost objects that the log was searched for in vain during this pass.
+    not_in_log: BTreeSet<(StreamId, u64)>,
     /// Unreferenced objects, and when each was first seen.
     orphan_candidates: BTreeMap<ObjectKey, Instant>,
     /// When the section that ends at an offset was last checked for a reader.
@@ -83,8 +83,7 @@ impl Sweep {
             after: after.parse().ok(),
             streams: Vec::new(),
             steps: 0,
-            lost_count: 0,
-            with_losses: Default::default(),
+            not_in_log: BTreeSet::new(),
             orphan_candidates: BTreeMap::new(),
             checked_at: BTreeMap::new(),
             lost_log_limiter: LogLimiter::new(),
@@ -154,14 +153,10 @@ impl ObjectCleaner {
         let is_done = self.sweep.after.is_none();
         self.sweep.next_step_at =
             now + if is_done { interval } else { interval / STEPS_PER_INTERVAL };
-        let (gauge, lost) = (&self.deleter.metrics.chunks_lost, self.sweep.lost_count);
-        let lost = i64::try_from(lost).unwrap_or(i64::MAX);
-        gauge.set(if is_done { lost } else { lost.max(gauge.get()) });
         self.sweep.steps += 1;
         if is_done {
-            (self.sweep.steps, self.sweep.lost_count) = (0, 0);
-            let [_, current] = std::mem::take(&mut self.sweep.with_losses);
-            self.sweep.with_losses = [current, BTreeSet::new()];
+            self.sweep.steps = 0;
+            self.sweep.not_in_log.clear();
         }
         if self.sweep.steps.is_multiple_of(STEPS_PER_COMMIT) {
             let committed = self.commit_position().await;
@@ -263,84 +258,176 @@ impl ObjectCleaner {
                         > 0
                 }
             };
-            if has_loss {
-                let lost = self.repair(stream.id, section.offsets()).await?;
-                let [_, with_losses] = &mut self.sweep.with_losses;
-                with_losses.extend(lost.first().map(|_| stream.id));
-                self.sweep.lost_count += lost.iter().filter(|key| window.contains(key)).count();
+            if has_loss || stream.has_loss(&section.offsets()) {
+                self.repair(stream.id, section.offsets(), &[]).await?;
             }
         }
         Ok(())
     }
 
-    /// Repairs the losses that readers and other tasks have met.
+    /// Checks the objects that readers and other tasks could not read.
     pub(super) async fn repair_suspects(&mut self) -> Result<(), Error> {
         self.sweep.checked_at.retain(|_, at| at.elapsed() < REPAIR_INTERVAL);
-        for (id, offset) in self.deleter.chunks.pages.take_suspects() {
+        let suspects = self.deleter.chunks.pages.take_suspects();
+        for (id, offset) in suspects.clone() {
             let offsets = offset.get()..offset.get().saturating_add(1);
-            let stream = self.handle.view.read(|state, _| state.stream(id).cloned());
-            let section = stream.and_then(|stream| sections(&stream, offsets.clone()).next());
-            let Some(end) = section.map(|section| section.offsets().end) else { continue };
-            if !self.sweep.is_checked(id, end) {
-                let repaired = self.repair(id, offsets).await.map(drop);
-                if !repaired.as_ref().is_err_and(Error::affects_all) {
-                    self.sweep.checked_at.insert((id, end), Instant::now());
-                }
-                self.continue_after(Some(id), repaired)?;
+            let Some(end) = self.first_section(id, offsets.clone()).map(|it| it.end) else {
+                continue;
+            };
+            if self.sweep.is_checked(id, end) {
+                continue;
             }
+            let own: Vec<_> =
+                suspects.iter().filter(|it| it.0 == id).map(|it| it.1.get()).collect();
+            let mut repaired = self.repair(id, offsets, &own).await;
+            // Objects are rarely lost alone, and a reader should learn where the loss ends.
+            if matches!(repaired, Ok(true))
+                && let Some(next) = self.first_section(id, end..u64::MAX)
+            {
+                repaired = self.repair(id, next, &[]).await;
+            }
+            if !repaired.as_ref().is_err_and(Error::affects_all) {
+                self.sweep.checked_at.insert((id, end), Instant::now());
+            }
+            self.continue_after(Some(id), repaired.map(drop))?;
         }
         Ok(())
     }
 
-    /// Checks the current sections at these offsets, and commits what can replace their lost objects.
-    /// Logs and returns the objects that stay lost.
-    async fn repair(&mut self, id: StreamId, offsets: Range<u64>) -> Result<Vec<ObjectKey>, Error> {
+    /// Returns the offsets of the first current section at these offsets.
+    fn first_section(&self, id: StreamId, offsets: Range<u64>) -> Option<Range<u64>> {
+        let stream = self.handle.view.read(|state, _| state.stream(id).cloned())?;
+        sections(&stream, offsets).next().map(|section| section.offsets())
+    }
+
+    /// Checks the current sections at these offsets, records which records are lost, and commits what
+    /// can replace lost objects. Returns whether it has changed anything.
+    async fn repair(
+        &mut self,
+        id: StreamId,
+        offsets: Range<u64>,
+        suspects: &[u64],
+    ) -> Result<bool, Error> {
         // Do not report losses if this is simply the wrong store.
         self.deleter.check_bucket().await?;
-        let (chunks, entropy) = (&self.deleter.chunks, &*self.handle.parts.entropy);
-        let (gets, mut lost, mut from) = (Semaphore::new(GETS_MAX), Vec::new(), offsets.start);
+        let (mut from, mut has_changed) = (offsets.start, false);
         while from < offsets.end
             && let Some(stream) = self.handle.view.read(|state, _| state.stream(id).cloned())
         {
             let Some(section) = sections(&stream, from..offsets.end).next() else { break };
             from = section.offsets().end;
-            let checker = SectionChecker { chunks, stream: &stream, entropy, gets: &gets };
-            let checked = checker.check(&section, u64::MAX).await?;
-            lost.extend(checked.lost);
-            // The check may have taken minutes, in which other parts of the index have changed.
+            let checked = Box::pin(self.check_section(&stream, &section, suspects)).await?;
+            // The check may have taken minutes, in which the objects may have been replaced or
+            // trimmed, and then deleted.
             let current = self.handle.view.read(|state, _| state.stream(id).cloned());
-            let is_same = |it: &Arc<Stream>| {
-                sections(it, section.offsets()).next().as_ref() == Some(&section)
-            };
-            if let Some(stream) = current.filter(|it| !checked.repaired.is_empty() && is_same(it)) {
-                let is_page = matches!(section, Section::Page(_));
-                let intent = self.handle.view.read(|state, _| state.next_index().saturating_sub(1));
-                let command =
-                    chunks.replacement(&stream, (checked.chunks, is_page), intent, entropy);
-                self.deleter.commit(Command::ChunksReplaced(command.await?)).await?;
-                self.deleter.metrics.repairs.inc();
-                tracing::warn!(
-                    stream = %stream.name,
-                    offsets = ?section.offsets(),
-                    "repaired the loss of an index page or a chunk from other objects; check what \
-                     else deletes or modifies objects in the object store"
-                );
+            let Some(stream) = current else { break };
+            if sections(&stream, section.offsets()).next().as_ref() != Some(&section) {
+                continue;
+            }
+            let replaced = self.replace_section(&stream, &section, &checked).await;
+            has_changed |= self.record_losses(&stream, section.offsets(), &checked).await?;
+            has_changed |= replaced?;
+        }
+        Ok(has_changed)
+    }
+
+    /// Commits the replacements that a check has found. Returns whether there were any.
+    async fn replace_section(
+        &self,
+        stream: &Stream,
+        section: &Section,
+        checked: &CheckedSection,
+    ) -> Result<bool, Error> {
+        if checked.repaired.is_empty() {
+            return Ok(false);
+        }
+        let (chunks, entropy) = (&self.deleter.chunks, &*self.handle.parts.entropy);
+        let content = (checked.chunks.clone(), matches!(section, Section::Page(_)));
+        let intent = self.handle.view.read(|state, _| state.next_index().saturating_sub(1));
+        let command = chunks.replacement(stream, content, intent, entropy).await?;
+        self.deleter.commit(Command::ChunksReplaced(command)).await?;
+        self.deleter.metrics.repairs.inc();
+        tracing::warn!(
+            stream = %stream.name,
+            offsets = ?section.offsets(),
+            "repaired the loss of an index page or a chunk from other objects or the log; check what \
+             else deletes or modifies objects in the object store"
+        );
+        Ok(true)
+    }
+
+    /// Checks a section, and builds its lost chunks again if the log still has their records. A
+    /// request of the check that is refused or times out is an error, and never a loss.
+    async fn check_section(
+        &mut self,
+        stream: &Stream,
+        section: &Section,
+        suspects: &[u64],
+    ) -> Result<CheckedSection, Error> {
+        let (chunks, entropy) = (&self.deleter.chunks, &*self.handle.parts.entropy);
+        let gets = Semaphore::new(GETS_MAX);
+        let checker = SectionChecker { chunks, stream, entropy, gets: &gets };
+        let mut hints = Hints { suspects: suspects.to_vec(), commits: Vec::new() };
+        let mut checked = checker.check_with(section, u64::MAX, &hints).await?;
+        let mut lost: Vec<_> = checked.lost.iter().map(|(_, offsets)| offsets.clone()).collect();
+        lost.retain(|offsets| !self.sweep.not_in_log.contains(&(stream.id, offsets.start)));
+        match rebuild::run(&self.handle, stream, section, &lost).await {
+            Ok(commits) => hints.commits = commits,
+            // The objects are lost all the same, and the next check tries again.
+            Err(error) => {
+                self.failures.push((Some(stream.id), error));
+                return Ok(checked);
             }
         }
-        if !lost.is_empty() && self.sweep.lost_log_limiter.admit(()) {
-            for (key, offsets) in lost.iter().take(LOGGED_FAILURES_MAX) {
+        if !hints.commits.is_empty() {
+            checked = checker.check_with(section, u64::MAX, &hints).await?;
+        }
+        self.sweep.not_in_log.extend(checked.lost.iter().map(|it| (stream.id, it.1.start)));
+        Ok(checked)
+    }
+
+    /// Logs the losses that a check of `offsets` has found, and commits them if State knows others.
+    /// Returns whether it did.
+    async fn record_losses(
+        &mut self,
+        stream: &Stream,
+        offsets: Range<u64>,
+        checked: &CheckedSection,
+    ) -> Result<bool, Error> {
+        let mut lost = checked.accepted.clone();
+        lost.extend(checked.lost.iter().map(|(_, offsets)| offsets.clone()));
+        lost.sort_unstable_by_key(|it| it.start);
+        let has_changed = stream.losses_after(&offsets, &lost) != stream.losses;
+        if has_changed {
+            // The store may have been swapped during the check.
+            self.deleter.check_bucket().await?;
+            let lost = lost.into_iter().map(|it| LostRange {
+                base_offset: it.start,
+                next_offset: it.end,
+                accepted: false,
+            });
+            let command = LossesChecked {
+                stream_id: stream.id.get(),
+                base_offset: offsets.start,
+                next_offset: offsets.end,
+                lost: lost.collect(),
+            };
+            self.commit(Command::LossesChecked(command)).await?;
+        }
+        if !checked.lost.is_empty() && (self.sweep.lost_log_limiter.admit(()) || has_changed) {
+            for (key, offsets) in checked.lost.iter().take(LOGGED_FAILURES_MAX) {
                 tracing::error!(
-                    stream = self.stream_name(id),
+                    stream = %stream.name,
                     first_offset = offsets.start,
                     next_offset = offsets.end,
                     object = %key,
-                    lost_chunks = lost.len(),
+                    lost_chunks = checked.lost.len(),
                     "the object store has lost a chunk or an index page, and these records cannot \
                      be read: restore the object, and check what else deletes objects there"
                 );
             }
         }
-        Ok(lost.into_iter().map(|(key, _)| key).collect())
+        Ok(has_changed)
     }
 
     /// Finds the next orphaned key objects, and restores the lost ones among them.
@@ -394,7 +481,9 @@ impl ObjectCleaner {
         // An orphan from a failed merge may have the records of a lost chunk.
         // The canary is a deliberate bug for `make canaries`.
         let has_losses = |id| {
-            self.sweep.with_losses.iter().any(|streams| streams.contains(&id))
+            self.handle
+                .view
+                .read(|state, _| state.stream(id).is_some_and(|it| it.lost_records() > 0))
                 && !Canary::IgnoresUnreadablePage.is_planted()
         };
         old.retain(|key| names.parse_chunk(key).is_none_or(|it| !has_losses(it.stream_id)));

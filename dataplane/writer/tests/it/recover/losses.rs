@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pyramid_protocol::Offset;
 use pyramid_protocol::pb::v1::read_response::Item;
+use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{Reason, StreamSettings};
 use pyramid_storage::ObjectKey;
 use pyramid_writer::recover::{Error, Loss, Options};
@@ -93,6 +94,7 @@ async fn missing_chunk_needs_a_flag_and_can_be_restored_later() {
         let items = writer.read(read("a", at)).await;
         let [.., Item::Refused(refusal)] = &items[..] else { panic!("{items:?}") };
         assert_eq!(refusal.reason(), Reason::Damaged);
+        assert_eq!(refusal.detail, Some(Detail::NextOffset(at + 1)), "the loss is known");
         machine.store.tamper(&key, object.1);
         let drill = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
         assert_eq!(drill.report().losses, []);

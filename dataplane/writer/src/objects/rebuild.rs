@@ -1,0 +1,346 @@
+//! Builds lost chunks again from the records that the WAL or the archive still has.
+//!
+//! An entry does not show which of its appends were written, or at which offsets. So the log is
+//! replayed for the one stream, from a snapshot that precedes the records. The first replay finds the
+//! commits of the lost chunks. The second collects their batches, one chunk at a time.
+//!
+//! Each chunk is stored like a repeated upload, and nothing is committed here. The
+//! [check of its section](super::gaps) decides by the digests whether it replaces the lost object.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{ChunkCommitted, ChunkRef, SetTime};
+use pyramid_protocol::{Batch, LogId, StreamId, batch};
+use pyramid_runtime::Priority;
+use pyramid_state::entry::Entry;
+use pyramid_state::{State, StateChange, Stream};
+use pyramid_storage::archive_object;
+use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN};
+use pyramid_storage::object_names::SnapshotName;
+use pyramid_storage::object_store::{Condition, ListedObject};
+use pyramid_storage::snapshot_object::{self, SnapshotId};
+use pyramid_wal::{LogEntry, Wal};
+
+use crate::objects::archive::{self, Archive, ListedArchive};
+use crate::objects::chunk_memory::ChunkContent;
+use crate::objects::chunks::ChunkStore;
+use crate::objects::error::{Error, within_timeout};
+use crate::objects::handle::ShipperHandle;
+use crate::objects::index::Section;
+use crate::objects::retry::ListPaginator;
+
+/// The maximum bytes of entries that are read from the WAL at a time.
+const READ_BYTES_MAX: u64 = 1 << 20;
+
+/// A replay lets other tasks run after this many entries.
+const ENTRIES_PER_YIELD: u64 = 256;
+
+/// Stores new objects for those chunks with `lost` offsets whose records are in the log, and returns
+/// the commits of the original chunks. The ranges are sorted, and belong to `section`.
+pub(super) async fn run(
+    handle: &ShipperHandle,
+    stream: &Stream,
+    section: &Section,
+    lost: &[Range<u64>],
+) -> Result<Vec<ChunkCommitted>, Error> {
+    let Some((first, last)) = lost.first().zip(lost.last()) else { return Ok(Vec::new()) };
+    let chunks = &handle.parts.chunks;
+    let mut rebuilder = Rebuilder { handle, chunks, stream, archive: None };
+    // All records of a chunk or a page precede its intent.
+    let intent = match section {
+        Section::Page(page) => page.intent,
+        Section::Chunks(chunks) => chunks.iter().map(|chunk| chunk.intent).max().unwrap_or(0),
+    };
+    let listed = rebuilder.list(&chunks.names.snapshots_prefix()).await?;
+    let mut snapshots: Vec<_> = listed
+        .into_iter()
+        .filter_map(|object| Some((chunks.names.parse_snapshot(&object.key)?, object)))
+        .filter(|(name, _)| name.index < intent)
+        .collect();
+    let (mut rebuilt, mut end, mut has_older_start) = (Vec::new(), last.end, true);
+    // Each start covers the chunks that no later one does. The oldest is the start of the log.
+    while first.start < end && has_older_start {
+        let snapshot = snapshots.pop();
+        has_older_start = snapshot.is_some();
+        let start = match snapshot {
+            Some((name, object)) => rebuilder.read_snapshot(name, object).await?,
+            None => Some(State::default()),
+        };
+        let Some(start) = start else { continue };
+        let from = start.stream(stream.id).map_or(0, |it| it.next.get());
+        if from < end {
+            let commits = rebuilder.find_commits(start.clone(), from..end, lost).await?;
+            rebuilt.extend(rebuilder.store_chunks(start, commits).await?);
+            end = from;
+        }
+    }
+    Ok(rebuilt)
+}
+
+/// An entry of the WAL or the archive, with the records of each append unless they are omitted.
+type LoggedEntry = (LogId, Entry, Vec<Option<Bytes>>);
+
+/// A State with only one stream, and the entries that were read ahead.
+struct StreamReplay {
+    id: StreamId,
+    state: State,
+    entries: VecDeque<LoggedEntry>,
+}
+
+/// What one entry has added to the stream.
+#[derive(Default)]
+struct Addition {
+    /// The written batches whose records the entry has.
+    batches: Vec<Batch>,
+    commit: Option<ChunkCommitted>,
+}
+
+impl StreamReplay {
+    fn new(id: StreamId, state: State) -> Self {
+        Self { id, state, entries: VecDeque::new() }
+    }
+
+    /// Returns the shipped offset and the next offset.
+    fn ends(&self) -> (u64, u64) {
+        self.state.stream(self.id).map_or((0, 0), |it| (it.shipped.get(), it.next.get()))
+    }
+
+    /// Applies the next entry. Returns `None` if there is none that continues this log.
+    fn apply_next(&mut self) -> Option<Addition> {
+        let (at, mut entry, records) = self.entries.pop_front()?;
+        if at.index != self.state.next_index()
+            || self.state.applied().is_some_and(|last| at.term < last.term)
+        {
+            return None;
+        }
+        // Other streams would only take memory. Without them, their commands and appends are refused.
+        if let Entry::Control { command, .. } = &mut entry
+            && matches!(&*command, Command::CreateStream(it) if it.stream_id != self.id.get())
+        {
+            *command = Command::SetTime(SetTime {});
+        }
+        let (applied, mut addition) = (self.state.apply(at, &entry), Addition::default());
+        if let Entry::Batch { ops, .. } = &entry {
+            addition.batches.extend(applied.written.iter().filter_map(|written| {
+                let position = written.op as usize;
+                Some(Batch {
+                    base_offset: written.base,
+                    append_time_ms: written.time_ms,
+                    record_count: written.record_count,
+                    records_crc32c: ops.get(position)?.records_crc32c,
+                    records: records.get(position)?.clone()?,
+                })
+            }));
+        }
+        if let Entry::Control { command: Command::ChunkCommitted(commit), .. } = entry
+            && matches!(applied.change, Some(StateChange::Shipped { .. }))
+        {
+            addition.commit = Some(commit);
+        }
+        Some(addition)
+    }
+}
+
+/// Reads the log, and stores the chunks of one stream.
+struct Rebuilder<'a> {
+    handle: &'a ShipperHandle,
+    chunks: &'a ChunkStore,
+    stream: &'a Stream,
+    /// The objects of the archive, once an entry was needed that the WAL lacks.
+    archive: Option<Vec<ListedArchive>>,
+}
+
+impl Rebuilder<'_> {
+    /// Returns the commits of the chunks that start at `offsets` and have `lost` records.
+    async fn find_commits(
+        &mut self,
+        start: State,
+        offsets: Range<u64>,
+        lost: &[Range<u64>],
+    ) -> Result<Vec<ChunkCommitted>, Error> {
+        let is_wanted = |chunk: &ChunkRef| {
+            offsets.contains(&chunk.base_offset)
+                && lost.iter().any(|it| it.start < chunk.next_offset && chunk.base_offset < it.end)
+        };
+        let (mut replay, mut commits) = (StreamReplay::new(self.stream.id, start), Vec::new());
+        while replay.ends().0 < offsets.end {
+            let Some(Addition { commit, .. }) = self.advance(&mut replay).await? else { break };
+            commits.extend(commit.filter(|it| it.chunk.as_ref().is_some_and(is_wanted)));
+        }
+        Ok(commits)
+    }
+
+    /// Stores the chunks of `commits` whose records are all there, and returns their commits.
+    async fn store_chunks(
+        &mut self,
+        start: State,
+        commits: Vec<ChunkCommitted>,
+    ) -> Result<Vec<ChunkCommitted>, Error> {
+        let mut replay = StreamReplay::new(self.stream.id, start);
+        let (mut batches, mut stored) = (Vec::<Batch>::new(), Vec::new());
+        for commit in commits {
+            let Some(chunk) = commit.chunk.clone() else { continue };
+            let (base, next) = (chunk.base_offset, chunk.next_offset);
+            let batches_max = (next - base).min(chunk.plain_bytes / batch::FIXED_LEN as u64);
+            let content = ChunkContent { record_bytes: chunk.plain_bytes, batches_max };
+            let _memory = self.handle.memory.acquire(content).await;
+            batches.retain(|it| it.base_offset.get() >= base);
+            while replay.ends().1 < next {
+                let Some(addition) = self.advance(&mut replay).await? else { return Ok(stored) };
+                let added = addition.batches.into_iter().filter(|it| it.base_offset.get() >= base);
+                // A slice would keep the whole entry or archive object in memory.
+                batches.extend(added.map(|it| Batch { records: it.records.to_vec().into(), ..it }));
+            }
+            let count = batches.partition_point(|it| it.base_offset.get() < next);
+            let own: Vec<_> = batches.drain(..count).collect();
+            let records: u64 = own.iter().map(|it| u64::from(it.record_count)).sum();
+            if records == next - base {
+                self.store_chunk(&commit, chunk, own).await?;
+                stored.push(commit);
+            }
+        }
+        Ok(stored)
+    }
+
+    /// Seals `batches` as `chunk` was sealed, verifies that they lead to its digest, and stores them.
+    async fn store_chunk(
+        &self,
+        commit: &ChunkCommitted,
+        chunk: ChunkRef,
+        batches: Vec<Batch>,
+    ) -> Result<(), Error> {
+        let key = self.chunks.stream_key(self.stream).map_err(Error::Key)?;
+        let key = key.at_generation(chunk.key_generation).unwrap_or(key);
+        let [digest_before, digest_after] = [&commit.digest_before, &commit.digest_after]
+            .map(|digest| <[u8; DIGEST_LEN]>::try_from(&digest[..]).unwrap_or_default());
+        let (names, stream_id) = (self.chunks.names.clone(), self.stream.id);
+        let entropy = Arc::clone(&self.handle.parts.entropy);
+        let sealing = self.chunks.threads.spawn_background(Priority::Normal, move || {
+            let identity = ChunkIdentity {
+                names: &names,
+                epoch: chunk.epoch,
+                stream_id,
+                intent: chunk.intent,
+                generation: 0,
+                stream_key: &key,
+                digest_before,
+            };
+            let sealed = chunk::seal_with_digest(&identity, &batches, digest_after, &*entropy);
+            let sealed = sealed.map_err(Error::Seal)?;
+            drop(batches);
+            sealed.verify(&identity).map_err(Error::Damaged).map(|()| sealed)
+        });
+        let sealed = sealing.await.expect("sealing does not panic")?;
+        // The name is new, so a condition could only refuse a retry of this put.
+        let put = self.chunks.store.put(sealed.key(), sealed.bytes().clone(), Condition::None);
+        within_timeout(sealed.chunk_ref().total_len, put).await?.map(drop).map_err(Error::Store)
+    }
+
+    /// Applies the next entry, or returns `None` if neither the WAL nor the archive has it.
+    async fn advance(&mut self, replay: &mut StreamReplay) -> Result<Option<Addition>, Error> {
+        let index = replay.state.next_index();
+        if replay.entries.is_empty() {
+            replay.entries = self.read_entries(index).await?.into();
+        } else if index.is_multiple_of(ENTRIES_PER_YIELD) {
+            tokio::task::yield_now().await;
+        }
+        Ok(replay.apply_next())
+    }
+
+    /// Returns some committed entries from `index` on. The WAL comes first, because the archive omits
+    /// the records that were shipped quickly.
+    async fn read_entries(&mut self, index: u64) -> Result<Vec<LoggedEntry>, Error> {
+        let (chunks, wal) = (self.chunks, self.handle.parts.wal.clone());
+        let (epoch, end) = self.handle.view.read(|state, _| (state.epoch(), state.next_index()));
+        if index >= end {
+            return Ok(Vec::new());
+        }
+        if wal.log_state().first_index.is_some_and(|first| first <= index) {
+            let read = move || read_wal(&wal, index..end);
+            let reading = chunks.threads.spawn_background(Priority::Normal, read);
+            return reading.await.expect("reading the WAL does not panic");
+        }
+        if self.archive.is_none() {
+            let objects = self.list(&chunks.names.archive_prefix()).await?.into_iter();
+            let listed: Vec<_> = objects
+                .filter_map(|it| {
+                    Some(ListedArchive { name: chunks.names.parse_archive(&it.key)?, len: it.len })
+                })
+                .collect();
+            self.archive = Some(archive::continuing(&listed, 0..epoch.saturating_add(1), 0));
+        }
+        let mut objects = Vec::new();
+        for object in self.archive.iter().flatten() {
+            if (object.name.first..=object.name.last).contains(&index) {
+                objects.push(*object);
+            }
+        }
+        for object in objects {
+            if let Some(archive) = self.read_archive(object).await? {
+                let entries = archive.entries.into_iter().filter(|it| it.id.index >= index);
+                return Ok(entries.map(|it| (it.id, it.entry, it.records)).collect());
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns the content of an archive object, unless it is gone or cannot be opened.
+    async fn read_archive(&self, object: ListedArchive) -> Result<Option<Archive>, Error> {
+        let (name, key) = (object.name, self.chunks.names.archive(&object.name));
+        let bytes = self.chunks.get_bytes(&key, object.len).await?;
+        let (cluster_id, keks) = (self.chunks.names.cluster_id(), self.chunks.keks.loaded());
+        let opening = self.chunks.threads.spawn_background(Priority::Normal, move || {
+            let content =
+                archive_object::open(key.as_str(), &bytes, cluster_id, &name, &keks).ok()?;
+            Archive::decode(&name, content).ok()?
+        });
+        Ok(opening.await.expect("opening an archive object does not panic"))
+    }
+
+    /// Returns the State of a snapshot with only this stream, unless it is gone or cannot be opened.
+    async fn read_snapshot(
+        &self,
+        name: SnapshotName,
+        object: ListedObject,
+    ) -> Result<Option<State>, Error> {
+        let bytes = self.chunks.get_bytes(&object.key, object.len).await?;
+        let (cluster_id, keks) = (self.chunks.names.cluster_id(), self.chunks.keks.loaded());
+        let (id, wanted) =
+            (SnapshotId { index: name.index, term: name.term }, self.stream.id.get());
+        let opening = self.chunks.threads.spawn_background(Priority::Normal, move || {
+            let image = snapshot_object::open(object.key.as_str(), &bytes, cluster_id, id, &keks);
+            drop(bytes);
+            State::decode_streams(&image.ok()?, |stream_id| stream_id == wanted).ok()
+        });
+        Ok(opening.await.expect("opening a snapshot does not panic"))
+    }
+
+    async fn list(&self, prefix: &str) -> Result<Vec<ListedObject>, Error> {
+        let (mut objects, mut pages) =
+            (Vec::new(), ListPaginator::new(&*self.chunks.store, prefix));
+        while let Some(page) = within_timeout(0, pages.next()).await?.map_err(Error::Store)? {
+            objects.extend(page);
+        }
+        Ok(objects)
+    }
+}
+
+/// Reads and decodes the first entries of `range`. This call blocks.
+fn read_wal(wal: &Wal, range: Range<u64>) -> Result<Vec<LoggedEntry>, Error> {
+    let mut decoded = Vec::new();
+    for LogEntry { id, payload } in
+        wal.entries(range, Some(READ_BYTES_MAX)).map_err(Error::Entries)?
+    {
+        let entry = Entry::decode_up_to(&payload, u32::MAX).map_err(Error::Entry)?;
+        let mut records = Vec::new();
+        if let Entry::Batch { ops, data, .. } = &entry {
+            records.extend(ops.iter().map(|op| op.records(data).ok()));
+        }
+        decoded.push((id, entry, records));
+    }
+    Ok(decoded)
+}
