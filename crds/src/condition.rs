@@ -87,6 +87,8 @@ pub mod reasons {
     pub const DRAINING: &str = "Draining";
     /// `Drained`: all acknowledged appends are archived.
     pub const ARCHIVED: &str = "Archived";
+    /// `Drained`: the Writer knows of lost records. `Delivering`: the next record is one of them.
+    pub const RECORDS_LOST: &str = "RecordsLost";
     /// `Ready`: the Writer is adopting the volumes of a previous Writer with the same name.
     pub const ADOPTING_VOLUMES: &str = "AdoptingVolumes";
     /// `Ready`, `Stalled`: a majority of the Writer's replicas is lost or has been down for long.

@@ -491,6 +491,13 @@ impl Writer for LocalService {
         Err(unsupported_call())
     }
 
+    async fn accept_loss(
+        &self,
+        _request: Request<pb::AcceptLossRequest>,
+    ) -> Result<Response<pb::AcceptLossResponse>, Status> {
+        Err(unsupported_call())
+    }
+
     async fn seal(
         &self,
         _request: Request<pb::SealRequest>,

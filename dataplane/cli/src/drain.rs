@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use pyramid_protocol::pb::v1::DrainState;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -19,9 +19,10 @@ Examples:
   pyramid drain                                # Then stop the Writer, and recover it elsewhere
   pyramid drain --undo                         # Accept appends again
 
-Once this command has succeeded, `pyramid recover` restores every acknowledged record. Appends
-get a retryable refusal, and reads continue. The Writer stays drained across restarts, but the
-Writer that is recovered from it is not.")]
+Once this command has succeeded, every acknowledged record is in the archive or was shipped. It
+fails while the Writer knows of lost chunks, and `pyramid verify` looks for others. Appends get a
+retryable refusal, and reads continue. The Writer stays drained across restarts, but the Writer
+that is recovered from it is not.")]
 pub(crate) struct Args {
     #[command(flatten)]
     backend: BackendArgs,
@@ -64,10 +65,22 @@ async fn set_drained(target: &WriterTarget, drained: bool) -> anyhow::Result<()>
         match info.drain_state() {
             DrainState::Unspecified if drained => bail!("another command has undone the drain"),
             DrainState::Draining if drained => notices.print(&info.shipping_error),
-            DrainState::Unspecified | DrainState::Draining | DrainState::Drained => return Ok(()),
+            DrainState::RecordsLost if drained => return Err(loss_error(&info.drain_error)),
+            DrainState::Unspecified
+            | DrainState::Draining
+            | DrainState::Drained
+            | DrainState::RecordsLost => return Ok(()),
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the error for a drain of a Writer with a known loss, which the Writer has described.
+pub(crate) fn loss_error(description: &str) -> anyhow::Error {
+    anyhow!(
+        "the Writer cannot be moved without loss, and refuses appends until `pyramid drain --undo`: \
+         {description}"
+    )
 }
 
 /// Explains a long wait, every few seconds.

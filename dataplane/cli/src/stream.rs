@@ -3,6 +3,7 @@
 mod append;
 pub(crate) mod control;
 pub(crate) mod input;
+mod loss;
 mod permissions;
 pub(crate) mod read;
 mod scan;
@@ -55,6 +56,8 @@ enum Command {
     Seal(control::SealArgs),
     /// Discard the records before an offset.
     Trim(control::TrimArgs),
+    /// Accept that the lost records of a stream will not be restored.
+    AcceptLoss(loss::AcceptArgs),
     /// Set how long records are retained.
     SetRetention(control::SetRetentionArgs),
     /// Show the permissions on a stream.
@@ -78,6 +81,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Tail(args) => read::tail(args, backend, output).await,
         Command::Seal(args) => control::seal(args, backend, output).await,
         Command::Trim(args) => control::trim(args, backend, output).await,
+        Command::AcceptLoss(args) => loss::accept(args, backend, output).await,
         Command::SetRetention(args) => control::set_retention(args, backend, output).await,
         Command::Permissions(args) => permissions::show(args, backend, output).await,
         Command::Grant(args) => permissions::grant(args, backend, output).await,

@@ -60,6 +60,18 @@ impl Client {
         self.call(request, |mut grpc, request| async move { grpc.trim(request).await }).await
     }
 
+    /// Accepts the known losses of a stream. Requires the `manage` permission.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses the call or does not respond in time.
+    pub async fn accept_loss(
+        &self,
+        request: pb::AcceptLossRequest,
+    ) -> Result<pb::AcceptLossResponse, Error> {
+        self.call(request, |mut grpc, request| async move { grpc.accept_loss(request).await }).await
+    }
+
     /// Seals the unsealed records into a chunk immediately. Requires the `manage` permission.
     ///
     /// # Errors

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use pyramid_crds::condition::{find, types};
+use pyramid_crds::condition::{find, reasons, types};
 use pyramid_crds::writer::{DEFAULT_NAME, Member, Role, WriterStatus};
 use pyramid_crds::{Writer, annotation};
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ use super::list::WriterReport;
 use super::print_transfer;
 use crate::cluster::streams::format_condition;
 use crate::cluster::{ChartRole, Cluster, SYSTEM_NAMESPACE, explain_api_error};
-use crate::drain::DelayNotices;
+use crate::drain::{DelayNotices, loss_error};
 use crate::output::{Output, format_table};
 
 /// How long the operator gets to carry out a transfer.
@@ -117,12 +117,17 @@ impl Cluster {
         self.annotate(&writer, annotation::DRAIN, drained.then_some(annotation::TRUE)).await?;
         let (namespace, mut notices) =
             (writer.namespace().unwrap_or_default(), DelayNotices::new());
+        let started = Instant::now();
         loop {
             let status = self.read_writer(&namespace, &writer.name_any()).await?.status;
             let conditions = status.map(|status| status.conditions).unwrap_or_default();
             let found = find(&conditions, types::DRAINED);
             if found.map(|it| &*it.status) == drained.then_some("True") {
                 return Ok(());
+            }
+            if let Some(lost) = found.filter(|it| drained && it.reason == reasons::RECORDS_LOST) {
+                // The condition may be from before the loss was accepted or restored.
+                ensure!(started.elapsed() < STATUS_DELAY_MAX, loss_error(&lost.message));
             }
             notices.print(found.map_or("the operator has not reacted yet", |it| &it.message));
             sleep(POLL_INTERVAL).await;

@@ -444,7 +444,8 @@ fn to_text(info: &pb::StreamInfo) -> Vec<String> {
         ("chunk age", or_default(settings.chunk_age_ms, format!("{} ms", settings.chunk_age_ms))),
         ("retention", retention_text(&settings)),
     ];
-    rows.iter().map(|(name, value)| format!("{name:<14}{value}")).collect()
+    let lost = super::loss::describe(info).map(|text| ("lost", text));
+    rows.iter().chain(&lost).map(|(name, value)| format!("{name:<14}{value}")).collect()
 }
 
 pub(crate) fn to_json(info: &pb::StreamInfo) -> Value {
@@ -461,6 +462,7 @@ pub(crate) fn to_json(info: &pb::StreamInfo) -> Value {
         "chunk_count": info.chunk_count,
         "chunk_bytes": info.chunk_bytes,
         "live_bytes": info.live_bytes,
+        "lost_records": info.lost_records,
         "settings": {
             "chunk_bytes": settings.chunk_bytes,
             "chunk_age_ms": settings.chunk_age_ms,

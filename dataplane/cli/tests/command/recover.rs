@@ -188,3 +188,21 @@ fn missing_chunk_fails_the_drill_and_the_recovery() {
     let report = dev.run(["recover", "--allow-loss", "--output", "json"]).json().remove(0);
     assert_eq!((&report["recovered"], &report["complete"]), (&true.into(), &false.into()));
 }
+
+#[test]
+fn gap_of_a_recovery_fails_a_drain() {
+    let mut dev = DevProcess::start().with_orders(&["tea"]);
+    dev.run(["stream", "seal", "orders", "--wait"]).ok();
+    dev.run(["stream", "append", "orders", "coffee"]).ok();
+    dev.run(["stream", "seal", "orders", "--wait"]).ok();
+    assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
+    delete_log(&dev.data_dir());
+    let oldest = dev.objects("pyc").into_iter().min();
+    for path in dev.objects("pya").into_iter().chain(oldest) {
+        std::fs::remove_file(path).unwrap();
+    }
+    dev.run(["recover", "--from-chunks", "--allow-loss"]).ok();
+    dev.restart();
+    let error = dev.run(["drain"]).expect_failure(1);
+    assert!(error.contains("offsets 0 to 1 (exclusive) of orders"), "{error}");
+}

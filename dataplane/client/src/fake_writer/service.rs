@@ -214,6 +214,13 @@ impl Writer for FakeWriterService {
         Err(refusal(Reason::Unimplemented).into())
     }
 
+    async fn accept_loss(
+        &self,
+        _request: Request<pb::AcceptLossRequest>,
+    ) -> Result<Response<pb::AcceptLossResponse>, Status> {
+        Err(refusal(Reason::Unimplemented).into())
+    }
+
     async fn seal(
         &self,
         _request: Request<pb::SealRequest>,

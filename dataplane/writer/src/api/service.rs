@@ -136,6 +136,14 @@ impl Writer for WriterService {
         Ok(Response::new(streams::trim(&member, &caller, request.into_inner()).await?))
     }
 
+    async fn accept_loss(
+        &self,
+        request: Request<pb::AcceptLossRequest>,
+    ) -> Result<Response<pb::AcceptLossResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(streams::accept_loss(&member, &caller, request.into_inner()).await?))
+    }
+
     async fn seal(
         &self,
         request: Request<pb::SealRequest>,

@@ -48,6 +48,8 @@ pub(crate) fn stream_info(
         live_bytes: live.live_bytes(stream.id),
         settings: Some(stream.settings),
         recovery_point_ms: recovery_point_ms.filter(|ms| *ms <= stream.last_time_ms).unwrap_or(0),
+        lost_records: stream.lost_records(),
+        first_lost_offset: stream.unaccepted_losses().next().map_or(0, |loss| loss.start),
     }
 }
 
@@ -261,6 +263,33 @@ pub(super) async fn seal(
     let sealed = member.shipper.seal(stream.id, stream.next).await;
     let sealed = sealed.map_err(|failure| member.refusal(failure))?;
     Ok(pb::SealResponse { sealed_offset: Offset::get(sealed) })
+}
+
+pub(super) async fn accept_loss(
+    member: &Member,
+    caller: &Caller,
+    request: pb::AcceptLossRequest,
+) -> Result<pb::AcceptLossResponse, Refusal> {
+    let name = parse_name(&request.stream)?;
+    member.ensure_leader().await?;
+    let stream = resolve(member, caller, Permission::Manage, &name, request.stream_id)?;
+    let command = Command::AcceptLoss(stored::AcceptLoss {
+        stream_id: stream.id.get(),
+        lost_records: request.lost_records,
+    });
+    let outcome = member.command(command).await?;
+    let ControlOutcome::LossesRecorded { lost_records } = outcome else {
+        return Err(unexpected_outcome(&outcome));
+    };
+    if lost_records == 0 && request.lost_records > 0 {
+        tracing::warn!(
+            stream = %name,
+            records = request.lost_records,
+            identity = caller.identity(),
+            "the loss of records was accepted"
+        );
+    }
+    Ok(pb::AcceptLossResponse { lost_records })
 }
 
 pub(crate) fn unexpected_outcome(outcome: &ControlOutcome) -> Refusal {

@@ -483,6 +483,8 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
     }
     let seal = pb::SealRequest { stream: stream(), stream_id };
     all.push(("Seal".into(), unary_bytes(calls.seal(seal).await)));
+    let accept = pb::AcceptLossRequest { stream: stream(), stream_id, lost_records: 1 };
+    all.push(("AcceptLoss".into(), unary_bytes(calls.accept_loss(accept).await)));
     let plain = pb::AppendRequest { stream_id, ..append(name, &["x"]) };
     let expecting = pb::AppendRequest { expected_next_offset: Some(9), ..plain.clone() };
     let malformed = pb::AppendRequest { records: b"\x01".as_slice().into(), ..plain.clone() };

@@ -24,7 +24,7 @@ use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Compacto
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::harness::{Writer, append, read, values, wait_until};
+use crate::harness::{CLUSTER, Writer, append, read, values, wait_until};
 use crate::machine::Machine;
 use crate::ops::{scrape, wait_for_metric};
 use crate::store::{chunk_bases, names};
@@ -448,6 +448,38 @@ async fn loss_is_known_across_restarts_until_it_is_restored() {
     originals.into_iter().for_each(|(key, bytes)| machine.store.tamper(&key, bytes));
     assert_eq!(writer.values("a", 0).await, records(0..10));
     wait_for_metric(&writer, "chunks_lost", 0.0).await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_fails_a_drain_and_a_recovery_until_it_is_accepted() {
+    let mut machine = Machine::new(&[Archiver, Shipper, Cleaner]);
+    let mut writer = without_log(&mut machine, &[]).await;
+    damage(&machine.store, 3);
+    assert_eq!(writer.values("a", 0).await, records(0..3));
+    wait_for_metric(&writer, "chunks_lost", 1.0).await;
+    let info = writer.info("a").await;
+    assert_eq!((info.lost_records, info.first_lost_offset), (1, 3));
+    let request = pb::SetDrainedRequest { cluster_id: CLUSTER.to_vec().into(), drained: true };
+    writer.admin.set_drained(request).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    let info = writer.get_info().await;
+    assert_eq!(info.drain_state(), pb::DrainState::RecordsLost);
+    assert!(info.drain_error.ends_with("offsets 3 to 4 (exclusive) of a"), "{}", info.drain_error);
+    assert_eq!(open_recovery(&machine, false).await.report().losses.len(), 1);
+
+    for (lost_records, remaining) in [(2, 1), (1, 0)] {
+        let request = pb::AcceptLossRequest { stream: "a".into(), stream_id: None, lost_records };
+        let response = writer.calls.accept_loss(request).await.unwrap().into_inner();
+        assert_eq!(response.lost_records, remaining);
+    }
+    wait_for_metric(&writer, "chunks_lost", 0.0).await;
+    assert_eq!(writer.get_info().await.drain_state(), pb::DrainState::Drained);
+    writer.stop().await;
+    let mut writer = recover(&mut machine, false).await;
+    assert_eq!(loss_end(&mut writer, 0).await, Some(4));
+    sleep(Duration::from_secs(90)).await;
+    assert_eq!(writer.info("a").await.lost_records, 0, "later checks keep the acceptance");
     writer.stop().await;
 }
 

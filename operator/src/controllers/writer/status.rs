@@ -280,6 +280,10 @@ impl StatusInputs<'_> {
                 let message = "Appends are refused, and all acknowledged ones are archived";
                 Some((True, reasons::ARCHIVED, message.to_owned()))
             }
+            Some(pb::DrainState::RecordsLost) => {
+                let error = info.map_or("", |info| &info.drain_error);
+                Some((False, reasons::RECORDS_LOST, truncate_detail(error).to_owned()))
+            }
             Some(pb::DrainState::Unspecified) | None if !self.observed.wants_drain => None,
             Some(_) | None => {
                 let error = info.map_or("No replica is the leader", |info| &info.shipping_error);

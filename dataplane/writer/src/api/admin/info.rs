@@ -47,8 +47,10 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
     let data_state =
         if consensus.removal().is_some() { DataState::Removed } else { DataState::Member };
     let state = member.view.read(|state, _| state.clone());
+    let drain_error = state.drained_index().and_then(|_| describe_losses(&state));
     let drain_state = match state.drained_index() {
         None => pb::DrainState::Unspecified,
+        Some(_) if drain_error.is_some() => pb::DrainState::RecordsLost,
         Some(index) if member.shipper.is_archived(index) => pb::DrainState::Drained,
         Some(_) => pb::DrainState::Draining,
     };
@@ -87,8 +89,24 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
         shipping_error: member.shipper.last_error(),
         keks: kek_infos(member, &state),
         drain_state: drain_state.into(),
+        drain_error: drain_error.unwrap_or_default(),
         ..Default::default()
     }
+}
+
+/// Names the first known loss that is not accepted, if there is one.
+fn describe_losses(state: &State) -> Option<String> {
+    let affected = || state.streams().filter(|stream| stream.lost_records() > 0);
+    let stream = affected().min_by(|a, b| a.name.cmp(&b.name))?;
+    let offsets = stream.unaccepted_losses().next()?;
+    Some(format!(
+        "records are lost; restore their objects, or run `pyramid stream accept-loss`. Affected \
+         streams: {}. The first loss is at offsets {} to {} (exclusive) of {}",
+        affected().count(),
+        offsets.start,
+        offsets.end,
+        stream.name
+    ))
 }
 
 fn peer_info(peer: PeerStatus, own: &pb::ReplicaReport) -> pb::PeerInfo {

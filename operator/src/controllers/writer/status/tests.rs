@@ -358,6 +358,8 @@ fn drain_is_reported_until_it_is_undone() {
     assert_eq!(find(&one.status().conditions, "Drained"), None);
     one.writer.annotations_mut().insert(annotation::DRAIN.to_owned(), "true".to_owned());
     assert_eq!(state(&one.status(), "Drained"), "False/Draining");
+    one.info(0).set_drain_state(pb::DrainState::RecordsLost);
+    assert_eq!(state(&one.status(), "Drained"), "False/RecordsLost");
     one.info(0).set_drain_state(pb::DrainState::Drained);
     assert_eq!(state(&one.status(), "Drained"), "True/Archived");
 }

@@ -1,0 +1,67 @@
+//! Implements `pyramid stream accept-loss`.
+
+use anyhow::ensure;
+use pyramid_protocol::StreamName;
+use pyramid_protocol::pb::v1 as pb;
+use serde_json::json;
+
+use super::control::get_stream;
+use crate::backend::BackendArgs;
+use crate::connection::explain;
+use crate::output::{Output, confirm, pluralize};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid stream accept-loss orders --yes
+
+An accepted loss no longer raises an alert, fails a drain or stops a recovery. Nothing is deleted,
+so restoring the objects still brings the records back. Until then, reads of them fail, and each
+subscription that reaches them halts until `pyramid sub move`. A later loss is reported again.")]
+pub(super) struct AcceptArgs {
+    /// The name of the stream.
+    #[arg(value_name = "STREAM")]
+    name: StreamName,
+
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) async fn accept(
+    args: AcceptArgs,
+    backend: BackendArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let AcceptArgs { name, yes } = args;
+    let (target, name) = backend.resolve_stream(name).await?;
+    let (access, client) = (target.access(), target.client().await?);
+    let info = get_stream(&client, &name, access).await?;
+    let json = json!({ "stream": name.as_str(), "accepted_records": info.lost_records });
+    let Some(lost) = describe(&info) else {
+        return output.print(&format!("{name} has no known loss to accept"), &json);
+    };
+    if !yes {
+        confirm(&format!("Accept that {name} has lost {lost}?")).await?;
+    }
+    let request = pb::AcceptLossRequest {
+        stream: name.to_string(),
+        stream_id: Some(info.stream_id),
+        lost_records: info.lost_records,
+    };
+    let response =
+        client.accept_loss(request).await.map_err(|error| explain(&name, access, error))?;
+    ensure!(
+        response.lost_records == 0,
+        "nothing was accepted, because the number of lost records has changed to {}; run the \
+         command again",
+        response.lost_records
+    );
+    output.print(&format!("accepted that {name} has lost {lost}"), &json)
+}
+
+/// Describes the known losses of a stream that are not accepted, if it has any.
+pub(super) fn describe(info: &pb::StreamInfo) -> Option<String> {
+    let (records, first) = (pluralize(info.lost_records, "record"), info.first_lost_offset);
+    (info.lost_records > 0).then(|| format!("{records}, starting at offset {first}"))
+}
