@@ -229,8 +229,8 @@ pub mod reasons {
     /// `Delivering`: the application rejected a record.
     pub const REJECTED: &str = "Rejected";
     /// `Delivering`, `Ready`: delivery of a stream is halted until the user intervenes.
-    pub const HALTS: [&str; 5] =
-        [STREAM_REPLACED, EPOCH_CHANGED, TRIMMED, AHEAD_OF_STREAM, REJECTED];
+    pub const HALTS: [&str; 6] =
+        [STREAM_REPLACED, EPOCH_CHANGED, TRIMMED, AHEAD_OF_STREAM, RECORDS_LOST, REJECTED];
 }
 
 /// The `status` field of a condition.

@@ -60,6 +60,11 @@ fn cause(halt: &HaltReason) -> String {
         HaltReason::Trimmed { stored } => {
             format!("the application is at {stored}, but the next records were trimmed")
         }
+        HaltReason::RecordsLost { stored, end } => format!(
+            "the application is at {stored}, but the records at offsets {} to {end} (exclusive) are \
+             lost",
+            stored.offset
+        ),
         HaltReason::AheadOfStream { stored, next } => {
             format!("the application is at {stored}, but the stream ends at {next}")
         }
@@ -88,6 +93,9 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<Stre
         }
         HaltReason::EpochChanged { stored, safe } => (stored, "undo their effects", safe),
         HaltReason::Trimmed { stored } => (stored, "restore the missing data", Some(stored.offset)),
+        HaltReason::RecordsLost { stored, end } => {
+            (stored, "restore their objects, or decide to do without them", Some(end))
+        }
         HaltReason::AheadOfStream { stored, next } => (stored, "find the cause", Some(next)),
     };
     let to = match (view, offset) {
@@ -140,6 +148,7 @@ mod tests {
         for (halt, to) in [
             (HaltReason::StreamReplaced { stored, now: stream_id }, "8:2:5"),
             (HaltReason::Trimmed { stored }, "8:2:5"),
+            (HaltReason::RecordsLost { stored, end: Offset::new(7) }, "8:2:7"),
             (HaltReason::EpochChanged { stored, safe: Some(Offset::new(9)) }, "8:2:9"),
             (HaltReason::EpochChanged { stored, safe: None }, "8:2:OFFSET"),
             (HaltReason::AheadOfStream { stored, next: Offset::new(12) }, "8:2:12"),

@@ -145,6 +145,12 @@ pub(crate) enum HaltReason {
     },
     /// The next record that the application needs has been trimmed.
     Trimmed { stored: Position },
+    /// The Writer knows that the next record is lost, and has failed to read it.
+    RecordsLost {
+        stored: Position,
+        /// The offset after the lost records.
+        end: Offset,
+    },
     /// The stored offset is past the end of the stream, as confirmed by the leader.
     AheadOfStream {
         stored: Position,
@@ -169,6 +175,7 @@ impl HaltReason {
             Self::StreamReplaced { .. } => PushState::HaltedStreamReplaced,
             Self::EpochChanged { .. } => PushState::HaltedEpochChanged,
             Self::Trimmed { .. } => PushState::HaltedTrimmed,
+            Self::RecordsLost { .. } => PushState::HaltedRecordsLost,
             Self::AheadOfStream { .. } => PushState::HaltedAheadOfStream,
             Self::Rejected { .. } => PushState::HaltedRejected,
         }
@@ -322,6 +329,13 @@ pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Refu
             };
             RefusalAction::Halt(HaltReason::EpochChanged { stored, safe })
         }
+        // Without the offset, the Writer has not confirmed a loss, and may still repair it.
+        Reason::Damaged => match refusal.detail {
+            Some(Detail::NextOffset(end)) => {
+                RefusalAction::Halt(HaltReason::RecordsLost { stored, end: Offset::new(end) })
+            }
+            _ => RefusalAction::Retry,
+        },
         Reason::BeyondNext | Reason::StreamRecreated => RefusalAction::QueryLeader,
         Reason::Unspecified
         | Reason::Invalid
@@ -342,7 +356,6 @@ pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Refu
         | Reason::AlreadyExists
         | Reason::Dropped
         | Reason::Foreign
-        | Reason::Damaged
         | Reason::Internal
         | Reason::Unimplemented
         | Reason::Denied => RefusalAction::Retry,

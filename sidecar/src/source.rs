@@ -97,6 +97,28 @@ pub(crate) struct ReadContext {
     pub(crate) metrics: Metrics,
 }
 
+impl ReadContext {
+    /// Lets the Writer read the record at `position`. Returns its refusal, if it has one.
+    pub(crate) async fn probe(
+        &self,
+        stream: &StreamName,
+        position: Position,
+    ) -> Option<pb::Refusal> {
+        let options = read::Options {
+            max_records: 1,
+            budget: self.budget.clone(),
+            ..read::Options::from_position(stream.clone(), position)
+        };
+        let mut reader = Reader::new(self.client.clone(), options);
+        while let Some(item) = reader.next().await {
+            if let Err(read::Error::Refused(refusal)) = item {
+                return Some(*refusal);
+            }
+        }
+        None
+    }
+}
+
 impl StreamSource {
     /// Creates a source that starts reading at `position` when it is first polled.
     pub(crate) fn open(
@@ -247,8 +269,14 @@ impl StreamSource {
         self.buffered_bytes >= PUSH_BYTES_MAX
     }
 
+    /// Returns the error that ended the read. The records before a damaged chunk are pushed first,
+    /// because reading them again would only end at the same chunk.
     pub(crate) fn error(&self) -> Option<&read::Error> {
-        self.error.as_ref()
+        let is_damage = match &self.error {
+            Some(read::Error::Refused(refusal)) => refusal.reason() == pb::Reason::Damaged,
+            Some(read::Error::NoAnswer { .. }) | None => false,
+        };
+        self.error.as_ref().filter(|_| !is_damage || self.buffered.is_empty())
     }
 
     pub(crate) fn interruption(&self) -> Option<&str> {

@@ -16,6 +16,7 @@ pub mod service;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -144,6 +145,8 @@ pub struct FakeWriterState {
     pub sent_bytes: usize,
     /// The number of chunk locations served.
     pub locations: usize,
+    /// The start offsets of the reads that have reported a failed chunk.
+    pub failed_chunks: Vec<u64>,
     /// The number of `Append` calls.
     pub sessions: usize,
     /// The number of initial `Append` calls that do not read their requests.
@@ -169,6 +172,8 @@ pub struct FakeStream {
     pub chunks: Vec<pb::ChunkLocation>,
     /// Pairs of epoch and safe offset. Positions of older epochs are valid up to that offset.
     pub safe_offsets: Vec<(u32, u64)>,
+    /// The offsets that are known to be lost. They must start where a chunk does.
+    pub lost: Range<u64>,
     pub producers: HashMap<u64, FakeProducer>,
     digest: [u8; chunk::DIGEST_LEN],
     key: StreamKey,
@@ -308,6 +313,7 @@ impl FakeWriter {
                 batches: vec![],
                 chunks: vec![],
                 safe_offsets: vec![],
+                lost: 0..0,
                 producers: HashMap::new(),
                 digest: chunk::DIGEST_START,
                 key,

@@ -5,10 +5,13 @@ use std::sync::Arc;
 use pyramid_client::{AppendSession, append};
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_protocol::{Offset, Position, PositionToken};
+use tokio::time::timeout;
 
 use super::{PushResult, StreamWorker, WorkerContext, WorkerStopped};
 use crate::halt_message::{HaltContext, halt_message};
-use crate::negotiation::{HaltReason, StreamView, check_against_leader};
+use crate::negotiation::{
+    HaltReason, RefusalAction, StreamView, check_against_leader, classify_refused_read,
+};
 use crate::parking::{NotParked, Omission, RejectedRecord, is_permanent};
 use crate::source::PushContent;
 use crate::status::{FailedPush, WaitCause};
@@ -137,6 +140,21 @@ impl StreamWorker {
         self.set_state(halt.state(), message.clone()).then_some(message)
     }
 
+    /// Reads at the position again, because the lost objects may have been restored, or the loss may
+    /// reach further than was known. Without a response, the halt stays as it is.
+    async fn review_loss(&mut self, stored: Position) -> Result<(), WorkerStopped> {
+        let probe = self.shared.read_context.probe(&self.key.stream, stored);
+        let probe = timeout(self.shared.timing.call_timeout, probe);
+        let probed = self.stop.run_until_cancelled(probe).await.ok_or(WorkerStopped)?;
+        if let Ok(refusal) = probed {
+            self.halt = match refusal.map(|refusal| classify_refused_read(stored, &refusal)) {
+                Some(RefusalAction::Halt(halt)) => Some(halt),
+                Some(RefusalAction::QueryLeader | RefusalAction::Retry) | None => None,
+            };
+        }
+        Ok(())
+    }
+
     /// Makes the move that an administrator has recorded for this halt. Without one, it updates the
     /// suggested move, because retention keeps advancing the start of the stream.
     pub(super) async fn review_halt(&mut self, stored: Position) -> Result<(), WorkerStopped> {
@@ -145,6 +163,12 @@ impl StreamWorker {
             self.needs_review = false;
             self.report_halt(&HaltContext::default());
             return Ok(());
+        }
+        if matches!(self.halt, Some(HaltReason::RecordsLost { .. })) {
+            self.review_loss(stored).await?;
+            if self.halt.is_none() {
+                return Ok(());
+            }
         }
         let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
         self.set_stream_next(stream.next_offset);
@@ -177,8 +201,11 @@ impl StreamWorker {
 /// Appends with the pusher's identity to the subscription's Writer, and waits until the append is
 /// durable.
 async fn append(shared: &WorkerContext, request: pb::AppendRequest) -> Result<(), Refusal> {
-    let timeout = shared.timing.call_timeout;
-    let options = append::Options { timeout, in_flight_max: 1, ..append::Options::default() };
+    let options = append::Options {
+        timeout: shared.timing.call_timeout,
+        in_flight_max: 1,
+        ..append::Options::default()
+    };
     let session = AppendSession::new(shared.read_context.client.clone(), options);
     session.append(request).await.await.map(drop)
 }

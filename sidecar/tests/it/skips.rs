@@ -166,6 +166,37 @@ async fn suggested_move_ends_each_halt() {
     application.check_moves(&[(50, 40), (40, 38), (3, 36), (38, 0)]);
 }
 
+fn set_lost(writer: &FakeWriter, offsets: std::ops::Range<u64>) {
+    writer.change(|state| state.streams.get_mut("a").unwrap().lost = offsets);
+}
+
+#[tokio::test(start_paused = true)]
+async fn suggested_move_gets_past_a_known_loss() {
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    set_lost(&writer, 15..18);
+    let _pusher = TestPusher::start(&writer, &application).await;
+    wait_for_state(&writer, "a", PushState::HaltedRecordsLost).await;
+    set_lost(&writer, 15..30);
+    let is_current = |report: &pb::StreamReport| report.message.contains("--to 1:1:30 ");
+    wait_for_report(&writer, "a", "the end of the loss", is_current).await;
+    assert_eq!(follow_advice(&writer, PushState::HaltedRecordsLost).await, ["1:1:15", "1:1:30"]);
+    let values = writer.values("a");
+    application.wait_for_values("a", &[&values[..15], &values[30..]].concat()).await;
+    application.check_moves(&[(15, 30)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restoring_lost_records_ends_the_halt() {
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    set_lost(&writer, 15..30);
+    let _pusher = TestPusher::start(&writer, &application).await;
+    wait_for_state(&writer, "a", PushState::HaltedRecordsLost).await;
+    assert_halted(&writer, &application).await;
+    set_lost(&writer, 0..0);
+    application.wait_for_values("a", &writer.values("a")).await;
+    application.check();
+}
+
 #[tokio::test(start_paused = true)]
 async fn move_needs_a_halt_and_a_target_in_the_stream() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);

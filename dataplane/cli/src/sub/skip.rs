@@ -70,7 +70,8 @@ Examples:
   pyramid sub move dev-orders --stream orders --from 4711:1:20 --to 4711:1:500 --reason trimmed
 
 Delivery halts if the stream lacks the application's position, because it was trimmed, recreated or
-recovered with data loss. `pyramid sub status` then prints this command with both positions.
+recovered with data loss, or if the next records are lost. `pyramid sub status` then prints this
+command with both positions.
 
 A move accepts that the application's data no longer matches the stream. If that is not acceptable,
 rebuild the data instead. The move applies only while an application is halted at exactly --from,

@@ -435,12 +435,14 @@ impl ReadCall {
             self.cursor = Some((stream.id, cursor));
             let position =
                 pb::Position { stream_id: stream.id, epoch: stream.epoch, offset: cursor };
-            return Ok(ReadStep::Item(Item::Start(pb::ReadStart {
+            let start = pb::ReadStart {
                 position: Some(position),
                 first_offset: stream.first,
                 next_offset: stream.next(),
                 stale: false,
-            })));
+            };
+            state.failed_chunks.extend(self.request.chunk_failed.then_some(cursor));
+            return Ok(ReadStep::Item(Item::Start(start)));
         };
         if stream.id != id {
             return Err(
@@ -449,6 +451,9 @@ impl ReadCall {
         }
         if cursor < stream.first {
             return Err(refusal(Reason::Trimmed).with_detail(Detail::FirstOffset(stream.first)));
+        }
+        if stream.lost.contains(&cursor) {
+            return Err(refusal(Reason::Damaged).with_detail(Detail::NextOffset(stream.lost.end)));
         }
         if self.request.max_records > 0 && self.records >= self.request.max_records {
             return Ok(ReadStep::Ended);

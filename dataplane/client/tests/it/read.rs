@@ -148,6 +148,20 @@ async fn reader_falls_back_to_the_writer_for_chunks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn missing_chunk_is_reported_to_the_writer() {
+    let writer = writer_with_chunks(2).await;
+    let (key, bytes) = writer.store.objects().pop().unwrap();
+    writer.store.lose(&key);
+    let mut reader = reader(&writer, options(&writer));
+    for _ in 0..20 {
+        next(&mut reader).await.unwrap().unwrap();
+    }
+    assert_eq!(writer.inspect(|state| state.failed_chunks.first().copied()), Some(12));
+    writer.store.tamper(&key, bytes);
+    assert_reads_from(&mut reader, &writer, 12).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn reader_that_can_open_chunks_does_not_fall_back() {
     let writer = writer_with_chunks(3).await;
     let mut reader = reader(&writer, Options { falls_back: true, ..options(&writer) });

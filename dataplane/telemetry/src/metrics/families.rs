@@ -122,6 +122,7 @@ impl Label for PushState {
         Self::HaltedTrimmed,
         Self::HaltedAheadOfStream,
         Self::HaltedRejected,
+        Self::HaltedRecordsLost,
     ];
 
     fn text(self) -> &'static str {

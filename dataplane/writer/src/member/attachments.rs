@@ -417,6 +417,7 @@ pub(crate) fn is_failure(report: &pb::StreamReport) -> bool {
         | PushState::HaltedEpochChanged
         | PushState::HaltedTrimmed
         | PushState::HaltedAheadOfStream
+        | PushState::HaltedRecordsLost
         | PushState::HaltedRejected => true,
         PushState::Unspecified
         | PushState::Asking

@@ -244,6 +244,7 @@ fn halt_reason(state: PushState) -> Option<&'static str> {
         PushState::HaltedEpochChanged => Some(reasons::EPOCH_CHANGED),
         PushState::HaltedTrimmed => Some(reasons::TRIMMED),
         PushState::HaltedAheadOfStream => Some(reasons::AHEAD_OF_STREAM),
+        PushState::HaltedRecordsLost => Some(reasons::RECORDS_LOST),
         PushState::HaltedRejected => Some(reasons::REJECTED),
         PushState::Unspecified
         | PushState::Asking

@@ -457,7 +457,14 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 .desired
                 .swap_remove(0)
         };
-        for halt in ["StreamReplaced", "EpochChanged", "Trimmed", "AheadOfStream", "Rejected"] {
+        for halt in [
+            "StreamReplaced",
+            "EpochChanged",
+            "Trimmed",
+            "AheadOfStream",
+            "RecordsLost",
+            "Rejected",
+        ] {
             assert_eq!(ready_with(halt), DesiredCondition::new("Ready", False, halt, "halted"));
         }
         for other in ["NoConsumers", "ConsumerUnreachable", "Paused", "Pending"] {
