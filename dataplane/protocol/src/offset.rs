@@ -44,7 +44,7 @@ impl fmt::Display for Offset {
     }
 }
 
-/// Identifies one incarnation of a stream. Ids are random, from 1 to 2^53 - 1, and never reused.
+/// Identifies one incarnation of a stream. Ids are from 1 to 2^53 - 1, and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(u64);
 

@@ -2,7 +2,6 @@
 //! deterministic.
 
 use parking_lot::Mutex;
-use pyramid_protocol::limits::ID_MAX;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -44,16 +43,6 @@ pub trait Entropy: Send + Sync + 'static {
         let mut bytes = [0; 8];
         self.fill(&mut bytes);
         u64::from_le_bytes(bytes)
-    }
-
-    /// Returns an id from 1 to 2^53 - 1, a range that every language can represent exactly.
-    fn id53(&self) -> u64 {
-        loop {
-            let id = self.u64() & ID_MAX;
-            if id != 0 {
-                return id;
-            }
-        }
     }
 }
 

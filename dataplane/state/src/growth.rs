@@ -10,7 +10,8 @@ use pyramid_protocol::pb::stored::v1::{InitProducer, PutStream};
 
 use super::data::State;
 use super::size::{
-    PRODUCER_BYTES, REFERENCE_BYTES, STREAM_BYTES, permissions_bytes, subscription_bytes,
+    ID_RANGE_BYTES, PRODUCER_BYTES, REFERENCE_BYTES, STREAM_BYTES, permissions_bytes,
+    subscription_bytes,
 };
 use super::stream::Stream;
 
@@ -19,7 +20,9 @@ impl State {
     /// pages. This takes constant time.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.streams.size().memory_bytes + self.subscriptions.memory_bytes()
+        self.streams.size().memory_bytes
+            + self.streams.deleted().range_count() * ID_RANGE_BYTES
+            + self.subscriptions.memory_bytes()
     }
 
     /// Returns the estimated memory of the references to chunks and pages, in bytes.
@@ -82,10 +85,7 @@ mod tests {
     use crate::fixture::{
         ORDERS, TestLog, commit, create, delete, init_producer, key_stored, object, seal, trim,
     };
-    use crate::size::{
-        DELETED_STREAM_BYTES, GRANT_BYTES, POSITION_BYTES, SKIP_BYTES, STRING_BYTES,
-        SUBSCRIPTION_BYTES,
-    };
+    use crate::size::{GRANT_BYTES, POSITION_BYTES, SKIP_BYTES, STRING_BYTES, SUBSCRIPTION_BYTES};
 
     fn to_strings(texts: &[&str]) -> Vec<String> {
         texts.iter().map(|text| (*text).to_owned()).collect()
@@ -168,7 +168,7 @@ mod tests {
                 (STREAM_BYTES, REFERENCE_BYTES),
             ),
             (trim(ORDERS, 1), (STREAM_BYTES, 0)),
-            (delete(ORDERS), (DELETED_STREAM_BYTES, 0)),
+            (delete(ORDERS), (ID_RANGE_BYTES, 0)),
         ] {
             assert_eq!(log.state.growth_bytes(&command), 0, "{command:?}");
             log.command(command);

@@ -21,6 +21,7 @@ use super::control::{check_snapshot, check_subscription, key_generation, object}
 use super::data::{Incarnation, State};
 use super::extents::{Extents, contiguous_offsets};
 use super::fields::{field, field_header, read_field, split_field};
+use super::id_ranges::IdRanges;
 use super::losses::are_ordered;
 use super::producers::{Producer, Producers};
 use super::stream::{DIGEST_LEN, DeletingStream, Stream, StreamShards};
@@ -160,8 +161,6 @@ impl State {
     }
 
     fn fields_after_subscriptions(&self) -> stored::State {
-        let mut used_stream_ids: Vec<_> = self.streams.deleted().map(StreamId::get).collect();
-        used_stream_ids.sort_unstable();
         let mut deleting_streams: Vec<_> =
             self.streams.all_deleting().map(|(id, item)| item.to_image(id)).collect();
         deleting_streams.sort_unstable_by_key(|item| item.stream_id);
@@ -169,7 +168,7 @@ impl State {
             self.incarnation.map(Incarnation::to_bytes).unwrap_or_default();
         stored::State {
             running_ms: self.running_ms,
-            used_stream_ids,
+            deleted_stream_ids: self.streams.deleted().to_image(),
             removed_node_ids: self.removed_node_ids.iter().copied().collect(),
             deleting_streams,
             snapshot: self.snapshot.as_deref().cloned(),
@@ -224,7 +223,7 @@ impl State {
                     .ok_or(invalid("the incarnation id is malformed"))?,
             ),
         };
-        let mut streams = streams(stream_images, &image.used_stream_ids, image.epoch)?;
+        let mut streams = streams(stream_images, &image.deleted_stream_ids, image.epoch)?;
         restore_deleting_streams(&mut streams, image.deleting_streams)?;
         let mut subscriptions = Subscriptions::default();
         check(image.subscriptions.is_sorted_by(|a, b| a.name < b.name), || {
@@ -275,10 +274,11 @@ impl State {
 
 fn streams(
     images: impl Iterator<Item = Result<stored::Stream>>,
-    deleted: &[u64],
+    deleted: &[stored::IdRange],
     epoch: u32,
 ) -> Result<StreamShards> {
-    let (mut streams, mut previous) = (StreamShards::default(), None);
+    let deleted = IdRanges::from_image(deleted).ok_or(invalid("invalid deleted stream ids"))?;
+    let (mut streams, mut previous) = (StreamShards::with_deleted(deleted), None);
     for image in images {
         let image = image?;
         let id = image.id;
@@ -288,15 +288,10 @@ fn streams(
         check(streams.id(&stream.name).is_none(), || {
             format!("stream {id} has the same name as another stream")
         })?;
-        streams.insert(stream);
-    }
-    check(deleted.is_sorted_by(|a, b| a < b), || "used stream ids are not sorted".into())?;
-    for id in deleted {
-        let id = StreamId::new(*id).ok_or(invalid("a used stream id is out of range"))?;
-        check(streams.stream(id).is_none(), || {
+        check(!streams.is_deleted(stream.id), || {
             format!("stream {id} is listed as both existing and deleted")
         })?;
-        streams.insert_deleted(id);
+        streams.insert(stream);
     }
     Ok(streams)
 }

@@ -26,6 +26,7 @@ pub mod fixture;
 #[cfg(feature = "testing")]
 pub mod fuzz;
 mod growth;
+mod id_ranges;
 mod image;
 mod index;
 pub mod live_index;
@@ -63,7 +64,7 @@ pub use self::outcome::{
     ProducerSession, StateChange, StreamEndUpdate, WrittenBatch,
 };
 use self::producers::DuplicateCheck;
-pub use self::producers::{Producer, Producers, is_ended, producer_id};
+pub use self::producers::{Producer, Producers, id_in_epoch, is_ended};
 pub use self::size::REFERENCE_BYTES;
 pub use self::skips::check_skips_and_parking;
 pub use self::stream::{

@@ -326,7 +326,7 @@ pub enum ControlRefusal {
         /// The stream with this name.
         stream_id: StreamId,
     },
-    /// `CreateStream`, `InitProducer`: the random id was used before. Generate another one.
+    /// `CreateStream`, `InitProducer`: the id was used before. Generate another one.
     IdUsed,
     /// `CreateStream`: the stream key is not wrapped by the active KEK. Wrap it again.
     KekMismatch,

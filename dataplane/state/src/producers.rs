@@ -15,19 +15,19 @@ use pyramid_protocol::pb::stored::v1::ProducerBatch;
 use super::outcome::{AppendRefusal, ControlRefusal, ProducerSession};
 use crate::entry::{self, Op};
 
-/// The number of random bits in a producer id. The 12 bits above them hold the Writer's epoch.
+/// The number of random bits in a producer or stream id. The 12 bits above them hold the Writer's epoch.
 const RANDOM_ID_BITS: u32 = 41;
 
-/// Returns a producer id for the Writer's `epoch`, with the low bits of `random`.
+/// Returns a producer or stream id for the Writer's `epoch`, with the low bits of `random`.
 #[must_use]
-pub fn producer_id(epoch: u32, random: u64) -> u64 {
+pub fn id_in_epoch(epoch: u32, random: u64) -> u64 {
     ((u64::from(epoch) << RANDOM_ID_BITS) & ID_MAX) | (random % (1 << RANDOM_ID_BITS)).max(1)
 }
 
 /// Returns whether a producer id is from before the Writer's `epoch`.
 #[must_use]
 pub fn is_ended(id: u64, epoch: u32) -> bool {
-    epoch > 0 && id != producer_id(epoch, id)
+    epoch > 0 && id != id_in_epoch(epoch, id)
 }
 
 /// The producers of one stream, by id.
@@ -256,7 +256,7 @@ mod tests {
     fn only_a_recovery_lets_a_producer_change_its_trust_domain() {
         let mut producers = Producers::default();
         let mut init = |identity, writer_epoch, resumes| {
-            let new_id = producer_id(writer_epoch, 7);
+            let new_id = id_in_epoch(writer_epoch, 7);
             let request = InitProducerArgs { identity, name: "p", resumes, new_id, writer_epoch };
             producers.init(&request, 0).is_ok()
         };

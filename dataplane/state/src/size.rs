@@ -31,8 +31,8 @@ pub(super) const SKIP_BYTES: usize = 160;
 /// The memory of a string in a list, in addition to its text.
 pub(super) const STRING_BYTES: usize = 48;
 
-/// The memory of the id of a deleted stream, which is kept forever.
-pub(super) const DELETED_STREAM_BYTES: usize = 16;
+/// The memory of a range of consecutive ids of deleted streams.
+pub(super) const ID_RANGE_BYTES: usize = 32;
 
 pub(super) fn subscription_bytes(subscription: &Subscription) -> usize {
     let Subscription { streams, service_accounts, skips, retry_token, parking, .. } = subscription;

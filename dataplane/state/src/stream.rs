@@ -13,10 +13,9 @@ use pyramid_protocol::pb::v1::{StreamPermissions, StreamSettings};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 
 use super::extents::Extents;
+use super::id_ranges::IdRanges;
 use super::producers::Producers;
-use super::size::{
-    DELETED_STREAM_BYTES, LOSS_BYTES, PRODUCER_BYTES, STREAM_BYTES, permissions_bytes,
-};
+use super::size::{LOSS_BYTES, PRODUCER_BYTES, STREAM_BYTES, permissions_bytes};
 
 /// The length in bytes of a 32-byte key after AES-256 key wrap.
 pub const WRAPPED_KEY_LEN: usize = 40;
@@ -155,17 +154,18 @@ pub struct DeletingStream {
     pub had_records: bool,
 }
 
-/// All streams by id and by name, and the ids of deleted streams, in copy-on-write shards.
+/// All streams by id and by name in copy-on-write shards, and the ids of deleted streams.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct StreamShards {
     shards: Vec<Arc<StreamShard>>,
     size: StreamsSize,
+    deleted: Arc<IdRanges>,
 }
 
 /// What some streams keep in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct StreamsSize {
-    /// The estimated memory of the streams and of deleted ids, without chunks and pages.
+    /// The estimated memory of the streams, without chunks and pages.
     pub(super) memory_bytes: usize,
     /// The number of chunks that are in no page.
     pub(super) chunks: usize,
@@ -186,9 +186,7 @@ struct StreamShard {
     streams: BTreeMap<StreamId, Arc<Stream>>,
     /// The subset of `streams` with open seals.
     pending: BTreeSet<StreamId>,
-    /// The ids of deleted streams that map to this shard.
-    deleted: BTreeSet<StreamId>,
-    /// The subset of `deleted` that may still have objects.
+    /// The deleted streams that map to this shard and may still have objects.
     deleting: BTreeMap<StreamId, DeletingStream>,
     /// The names that map to this shard. Their streams may be in any shard.
     names: BTreeMap<StreamName, StreamId>,
@@ -196,14 +194,19 @@ struct StreamShard {
 
 impl Default for StreamShards {
     fn default() -> Self {
-        Self {
-            shards: (0..SHARDS).map(|_| Arc::new(StreamShard::default())).collect(),
-            size: StreamsSize::default(),
-        }
+        Self::with_deleted(IdRanges::default())
     }
 }
 
 impl StreamShards {
+    pub(super) fn with_deleted(deleted: IdRanges) -> Self {
+        Self {
+            shards: (0..SHARDS).map(|_| Arc::new(StreamShard::default())).collect(),
+            size: StreamsSize::default(),
+            deleted: Arc::new(deleted),
+        }
+    }
+
     pub(super) fn stream(&self, id: StreamId) -> Option<&Arc<Stream>> {
         self.shard(id).streams.get(&id)
     }
@@ -248,7 +251,7 @@ impl StreamShards {
     }
 
     pub(super) fn is_deleted(&self, id: StreamId) -> bool {
-        self.shard(id).deleted.contains(&id)
+        self.deleted.contains(id)
     }
 
     /// Adds a stream whose id and name are free.
@@ -273,7 +276,7 @@ impl StreamShards {
         self.size.update(stream.size(), StreamsSize::default());
         self.names_mut(&stream.name).remove(&stream.name);
         self.set_pending(id, false);
-        self.insert_deleted(id);
+        Arc::make_mut(&mut self.deleted).insert(id);
         let objects =
             stream.chunk_count() + stream.pages.len() as u64 + u64::from(stream.has_key_object());
         let deleting = DeletingStream {
@@ -305,11 +308,6 @@ impl StreamShards {
         self.shards.iter().flat_map(|shard| shard.deleting.iter().map(|(id, item)| (*id, item)))
     }
 
-    pub(super) fn insert_deleted(&mut self, id: StreamId) {
-        self.size.memory_bytes += DELETED_STREAM_BYTES;
-        self.shard_mut(id).deleted.insert(id);
-    }
-
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.shards.iter().flat_map(|shard| shard.streams.values())
     }
@@ -331,8 +329,8 @@ impl StreamShards {
         self.shards.iter().flat_map(|shard| &shard.pending).filter_map(|id| self.stream(*id))
     }
 
-    pub(super) fn deleted(&self) -> impl Iterator<Item = StreamId> {
-        self.shards.iter().flat_map(|shard| shard.deleted.iter().copied())
+    pub(super) fn deleted(&self) -> &IdRanges {
+        &self.deleted
     }
 
     pub(super) fn len(&self) -> usize {
@@ -390,7 +388,7 @@ impl StreamShards {
     }
 }
 
-/// Ids are random, so their low byte works as a hash.
+/// Ids count up, so their low byte works as a hash.
 fn id_shard(id: StreamId) -> usize {
     usize::from(id.get().to_le_bytes()[0])
 }

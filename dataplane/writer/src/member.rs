@@ -9,6 +9,7 @@ pub(crate) mod parking;
 pub mod permissions;
 pub(crate) mod refusals;
 pub(crate) mod stats;
+pub(crate) mod stream_ids;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::attachments::Attachments;
 use self::refusals::control_refusal;
+use self::stream_ids::StreamIds;
 use crate::log::admission::Admission;
 use crate::log::appender::{AppenderHandle, EntryClass};
 use crate::log::raft::Consensus;
@@ -108,6 +110,8 @@ pub struct Member {
     pub metrics: Arc<Metrics>,
     /// The source of random ids and keys.
     pub entropy: Arc<dyn Entropy>,
+    /// The source of stream ids.
+    pub(crate) stream_ids: StreamIds,
     /// The token that is cancelled on shutdown, which closes streaming calls.
     pub shutdown: CancellationToken,
 }

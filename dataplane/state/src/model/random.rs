@@ -13,7 +13,7 @@ use stored::command::Command;
 use super::{EntryResult, ModelStream, StateModel};
 use crate::entry::{Entry, Expectation, Op, Producer, Stamp};
 use crate::live_index::LiveIndex;
-use crate::{ApplyResult, Incarnation, State, producer_id};
+use crate::{ApplyResult, Incarnation, State, id_in_epoch};
 
 /// The default number of histories. `PYRAMID_HISTORIES` overrides it.
 const HISTORIES: u64 = 200;
@@ -653,7 +653,7 @@ impl EntryGenerator {
                 let resume = self.one_in(4).then(|| self.random_below(3));
                 let names = if self.is_fault_free { 1 } else { 4 };
                 let name = format!("p{}", self.random_below(names));
-                let new_id = producer_id(model.epoch, 1 + self.random_below(50));
+                let new_id = id_in_epoch(model.epoch, 1 + self.random_below(50));
                 init(stream_id, name, new_id, resume)
             }
         }

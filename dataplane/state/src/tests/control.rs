@@ -112,7 +112,8 @@ fn deletion_keeps_only_id_and_pending_objects() {
         had_records: true,
     };
     let image = log.state.to_image();
-    assert_eq!((image.streams, image.used_stream_ids), (vec![], vec![ORDERS]));
+    let ids = stored::IdRange { first: ORDERS, last: ORDERS };
+    assert_eq!((image.streams, image.deleted_stream_ids), (vec![], vec![ids]));
     assert_eq!(log.state.all_deleting().collect::<Vec<_>>(), [(id(ORDERS), &left)]);
     assert_eq!((log.live.len_bytes(), log.live.memory_bytes()), (0, 0));
 }

@@ -596,8 +596,8 @@ async fn put_stream(
         let ControlOutcome::Refused(refused) = &outcome else {
             return Err(unexpected_outcome(&outcome));
         };
-        // Retry after a race: the stream was created or deleted concurrently, the random id is in
-        // use, or the KEK has changed.
+        // Retry after a race: the stream was created or deleted concurrently, the id is in use,
+        // or the KEK has changed.
         let changed = matches!(
             refused,
             ControlRefusal::NameTaken { .. }
@@ -627,10 +627,11 @@ async fn create_stream(
         Refusal::new(Reason::Unavailable, text)
     })?;
     let key = pyramid_storage::StreamKey::random(&*member.entropy);
+    let reserved = member.view.read(|state, _| member.stream_ids.reserve(state));
     let command = Command::CreateStream(stored::CreateStream {
         object: Some(declared.clone()),
         name: name.to_string(),
-        stream_id: member.entropy.id53(),
+        stream_id: reserved.id.get(),
         settings: Some(settings),
         permissions: Some(permissions.clone()),
         wrapped_key: Some(keks.wrap(&key)),

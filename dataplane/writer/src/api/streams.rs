@@ -9,7 +9,7 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 use pyramid_state::live_index::LiveIndex;
-use pyramid_state::{ControlOutcome, State, Stream, producer_id};
+use pyramid_state::{ControlOutcome, State, Stream, id_in_epoch};
 use tokio::time::timeout;
 
 use crate::log::appender::Leadership;
@@ -211,7 +211,7 @@ pub(super) async fn init_producer(
             identity: caller.identity().to_owned(),
             name: request.name.clone(),
             resume_sequence: request.resume_sequence,
-            new_id: producer_id(member.view.read(|state, _| state.epoch()), member.entropy.u64()),
+            new_id: id_in_epoch(member.view.read(|state, _| state.epoch()), member.entropy.u64()),
         });
         match member.command(command).await {
             Ok(ControlOutcome::ProducerReady(ready)) => {

@@ -258,7 +258,6 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
             Reason::AlreadyExists,
             format!("a stream with this name already exists, with id {stream_id}"),
         ),
-        // Ids have 53 random bits, so a collision indicates a broken generator.
         ControlRefusal::IdUsed => {
             Refusal::new(Reason::Dropped, "the generated id is already in use; retry")
         }

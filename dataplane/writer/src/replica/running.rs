@@ -28,6 +28,7 @@ use crate::log::handover::LeadershipMonitor;
 use crate::log::raft::{self, Consensus, InstallRequest, RaftParts, RaftPort, RaftThread};
 use crate::member::attachments::Attachments;
 use crate::member::lag::recorder;
+use crate::member::stream_ids::StreamIds;
 use crate::member::{Member, free_bytes};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
@@ -313,6 +314,7 @@ impl RunningMember {
             attachments: Attachments::default(),
             metrics: Arc::clone(metrics),
             entropy: Arc::clone(entropy),
+            stream_ids: StreamIds::new(entropy.u64()),
             shutdown,
         });
         let mut running = Self {

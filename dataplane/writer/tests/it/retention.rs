@@ -193,7 +193,7 @@ async fn orphaned_objects_are_deleted() {
     let chunk = |stream_id, intent| {
         names().chunk(&ChunkName { stream_id, base_offset: Offset::new(1), intent, r: 9 })
     };
-    let never = StreamId::new(a.get() ^ 1).unwrap();
+    let never = StreamId::new(a.get() ^ (1 << 40)).unwrap();
     let orphans =
         [chunk(a, 1), names().key_object(a, 9), names().key_object(dead, 9), chunk(dead, 1)];
     // These must be kept: a chunk newer than every snapshot, and objects of an unknown stream.
@@ -433,6 +433,25 @@ async fn stream_without_records_is_deleted_immediately() {
     writer.append("b", &["x"]).await;
     writer.seal_only("b").await;
     assert_eq!(objects_left(&mut writer, "b", b).await, 1);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_streams_do_not_add_up_in_memory() {
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
+    let (names, mut ids): (Vec<_>, Vec<_>) = ((0..20).map(|it| format!("s{it}")).collect(), vec![]);
+    for _ in 0..3 {
+        writer.put_streams(&names).await;
+        for name in &names {
+            ids.push(writer.info(name).await.stream_id);
+            writer.delete_stream(name).await;
+        }
+        // One range of ids remains.
+        wait_for_metric(&writer, "state_memory_bytes", 32.0).await;
+    }
+    ids.sort_unstable();
+    ids.dedup();
+    assert_eq!(ids.len(), 60);
     writer.stop().await;
 }
 

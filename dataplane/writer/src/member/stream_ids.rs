@@ -1,0 +1,101 @@
+//! [`StreamIds`] chooses the ids of new streams.
+//!
+//! State refuses an id that its log has used. The epoch in the high bits keeps an id apart from
+//! those in a part of the log that a recovery has lost. The other bits count up without gaps, so that
+//! State can store the deleted ids as ranges. Each process starts them at random, because a position
+//! from another Writer, or from a copy of this one, must not match a stream.
+
+use std::collections::BTreeSet;
+
+use parking_lot::Mutex;
+use pyramid_protocol::StreamId;
+use pyramid_state::{State, id_in_epoch};
+
+/// The source of one replica's stream ids.
+#[derive(Debug)]
+pub(crate) struct StreamIds(Mutex<Counter>);
+
+#[derive(Debug)]
+struct Counter {
+    /// The first number that is not known to be used.
+    next: u64,
+    /// The ids of the creations that are in flight.
+    reserved: BTreeSet<StreamId>,
+}
+
+/// An id that no other creation gets until this value is dropped. If State has not used it by then,
+/// it is handed out again.
+pub(crate) struct ReservedId<'a> {
+    pub(crate) id: StreamId,
+    source: &'a StreamIds,
+}
+
+impl StreamIds {
+    pub(crate) fn new(random: u64) -> Self {
+        Self(Mutex::new(Counter { next: random, reserved: BTreeSet::new() }))
+    }
+
+    /// Reserves the first id that is neither used nor reserved.
+    pub(crate) fn reserve(&self, state: &State) -> ReservedId<'_> {
+        let unused = |number| {
+            StreamId::new(id_in_epoch(state.epoch(), number)).filter(|id| !state.is_id_used(*id))
+        };
+        let mut counter = self.0.lock();
+        while unused(counter.next).is_none() {
+            counter.next = counter.next.wrapping_add(1);
+        }
+        let mut number = counter.next;
+        loop {
+            if let Some(id) = unused(number)
+                && counter.reserved.insert(id)
+            {
+                return ReservedId { id, source: self };
+            }
+            number = number.wrapping_add(1);
+        }
+    }
+}
+
+impl Drop for ReservedId<'_> {
+    fn drop(&mut self) {
+        self.source.0.lock().reserved.remove(&self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_state::fixture::{TestLog, create, delete};
+
+    use super::*;
+
+    #[test]
+    fn failed_creation_leaves_no_gap() {
+        let (mut log, ids) = (TestLog::bootstrapped(), StreamIds::new(100));
+        let (failed, created) = (ids.reserve(&log.state), ids.reserve(&log.state));
+        assert_eq!([failed.id.get(), created.id.get()], [100, 101]);
+        log.command(create("a", 101));
+        log.command(delete(101));
+        drop((failed, created));
+        let next = [ids.reserve(&log.state), ids.reserve(&log.state)];
+        assert_eq!(next.each_ref().map(|it| it.id.get()), [100, 102]);
+    }
+
+    #[test]
+    fn recovery_never_repeats_an_id_of_the_lost_log() {
+        let log = TestLog::bootstrapped();
+        let recovered = log.recovered(|image| image.epoch = 1);
+        let ids = StreamIds::new(100);
+        assert_eq!(ids.reserve(&log.state).id.get(), 100);
+        assert_eq!(ids.reserve(&recovered.state).id.get(), (1 << 41) + 100);
+    }
+
+    #[test]
+    fn counter_wraps_within_its_epoch() {
+        let (mut log, ids) = (TestLog::bootstrapped(), StreamIds::new(u64::MAX));
+        for expected in [(1 << 41) - 1, 1, 2] {
+            let id = ids.reserve(&log.state).id.get();
+            assert_eq!(id, expected);
+            log.command(create(&format!("s{id}"), id));
+        }
+    }
+}
