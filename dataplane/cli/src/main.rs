@@ -130,7 +130,7 @@ enum Command {
 fn main() -> ExitCode {
     let Args { command, output } = Args::parse();
     let mut output = Output::new(output);
-    let runtime = match tokio::runtime::Runtime::new() {
+    let runtime = match pyramid_runtime::threads::runtime() {
         Ok(runtime) => runtime,
         Err(error) => return report_error(&error.into()),
     };

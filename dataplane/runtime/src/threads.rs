@@ -2,13 +2,14 @@
 //!
 //! | work | runs on |
 //! | --- | --- |
-//! | blocking I/O | tokio's blocking threads |
+//! | blocking I/O | the blocking threads of the [`runtime`] |
 //! | [`Priority::Normal`] | one thread per core |
 //! | [`Priority::Low`] | one thread per core, with `nice` 10 |
 //!
 //! Linux's class `SCHED_IDLE` is deliberately not used: on a busy machine, its threads get no time
 //! to make progress or even to exit. See `docs/decisions/0013-chunk-build-priority.md`.
 
+use std::io;
 use std::num::NonZero;
 use std::sync::LazyLock;
 use std::thread::available_parallelism;
@@ -23,6 +24,10 @@ const NICENESS: i32 = 10;
 
 /// The number of cores that a simulation assumes, so that its result is the same on every machine.
 const SIMULATED_CORES: usize = 2;
+
+/// The maximum number of threads for blocking I/O. Memory grows with their number, and no share of
+/// the memory limit covers it. Further work waits in a queue.
+const BLOCKING_THREADS_MAX: usize = 64;
 
 // A thread cannot raise its priority again after lowering it, so each priority has its own pool.
 static NORMAL_PRIORITY_POOL: LazyLock<Runtime> = LazyLock::new(|| pool("background", || {}));
@@ -92,6 +97,15 @@ impl Threads {
     }
 }
 
+/// Creates the main runtime of a process that runs a Writer.
+///
+/// # Errors
+///
+/// Fails if the operating system cannot create an I/O driver.
+pub fn runtime() -> io::Result<Runtime> {
+    Builder::new_multi_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()
+}
+
 /// Creates a pool with one thread per core. The runtime only runs blocking tasks, so it needs
 /// neither a driver thread nor a shutdown.
 fn pool(thread_name: &str, on_thread_start: fn()) -> Runtime {
@@ -115,6 +129,9 @@ fn lower_priority() {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
+    use std::sync::{Arc, Barrier};
+
     use tokio::sync::oneshot;
 
     use super::*;
@@ -125,6 +142,21 @@ mod tests {
         let there = |threads: Threads| threads.spawn_blocking(|| std::thread::current().id());
         assert_ne!(there(Threads::Dedicated).await.unwrap(), here);
         assert_eq!(there(Threads::Inline).await.unwrap(), here);
+    }
+
+    #[test]
+    fn blocking_threads_are_limited() {
+        let (runtime, barrier) = (runtime().unwrap(), Arc::new(Barrier::new(BLOCKING_THREADS_MAX)));
+        let jobs = (0..4 * BLOCKING_THREADS_MAX).map(|_| {
+            let barrier = Arc::clone(&barrier);
+            runtime.spawn_blocking(move || {
+                barrier.wait();
+                std::thread::current().id()
+            })
+        });
+        let jobs: Vec<_> = jobs.collect();
+        let ids: HashSet<_> = jobs.into_iter().map(|job| runtime.block_on(job).unwrap()).collect();
+        assert_eq!(ids.len(), BLOCKING_THREADS_MAX);
     }
 
     #[cfg(target_os = "linux")]

@@ -19,6 +19,10 @@ use crate::types::{Error, LogEntry, PurgeMark, Vote};
 /// The distance between samples, which bounds the scan for a single entry.
 const SAMPLE_BYTES: u64 = 256 << 10;
 
+/// The memory of a cached entry in addition to its payload: its place in a queue that may be half
+/// empty, the header and spare capacity of its buffer, and what the allocator adds. This is measured.
+const CACHED_ENTRY_BYTES: u64 = 350;
+
 /// The logical log. It performs no I/O.
 #[derive(Debug)]
 pub(crate) struct LogicalLog {
@@ -45,6 +49,10 @@ struct CachedEntry {
     entry: LogEntry,
     /// The request that appended the entry. The entry may be evicted once that request is flushed.
     sequence: u64,
+}
+
+fn cached_bytes(entry: &LogEntry) -> u64 {
+    entry.payload_bytes() + CACHED_ENTRY_BYTES
 }
 
 /// A block from which a scan can start.
@@ -158,7 +166,7 @@ impl LogicalLog {
             self.terms.push_back(entry.id);
         }
         self.next = Some(index + 1);
-        self.cache_bytes += entry.payload_bytes();
+        self.cache_bytes += cached_bytes(&entry);
         self.cache.push_back(CachedEntry { entry, sequence });
     }
 
@@ -174,7 +182,7 @@ impl LogicalLog {
 
     fn evict_oldest(&mut self) {
         if let Some(cached) = self.cache.pop_front() {
-            self.cache_bytes -= cached.entry.payload_bytes();
+            self.cache_bytes -= cached_bytes(&cached.entry);
         }
     }
 
@@ -211,7 +219,7 @@ impl LogicalLog {
         // sample may be in a segment that gets deleted.
         self.samples.extend(cut.map(|cut| ScanStart { index: end, ..cut }));
         while let Some(cached) = self.cache.pop_back_if(|cached| cached.entry.id.index >= end) {
-            self.cache_bytes -= cached.entry.payload_bytes();
+            self.cache_bytes -= cached_bytes(&cached.entry);
         }
     }
 
@@ -353,10 +361,10 @@ mod tests {
         LogEntry { id: LogId { term, index }, payload: Bytes::from_static(b"0123456789") }
     }
 
-    /// Returns a log with the entries `first..=last` in term 1 and a 50-byte cache. Each entry's
+    /// Returns a log with the entries `first..=last` in term 1 and a cache for five. Each entry's
     /// request sequence equals its index.
     fn log_with(first: u64, last: u64) -> LogicalLog {
-        let mut log = LogicalLog::new(50);
+        let mut log = LogicalLog::new(5 * (10 + CACHED_ENTRY_BYTES));
         for index in first..=last {
             log.push(entry(1, index), index);
         }

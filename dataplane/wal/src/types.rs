@@ -84,7 +84,7 @@ pub struct Config {
     pub entry_bytes_max: u64,
     /// The disk budget of the log, including spare segments.
     pub wal_bytes_max: u64,
-    /// The size of the entry cache. Unflushed entries stay cached even beyond this limit.
+    /// The memory of the entry cache. Unflushed entries stay cached even beyond this limit.
     pub cache_bytes_max: u64,
     /// The idle time after which a data block is followed by an idle block.
     pub idle_after: Duration,

@@ -25,7 +25,7 @@ fn main() -> ExitCode {
     if let Err(error) = logs::start(&args.logs) {
         return fail(EX_CONFIG, &error);
     }
-    let runtime = match tokio::runtime::Runtime::new() {
+    let runtime = match pyramid_runtime::threads::runtime() {
         Ok(runtime) => runtime,
         Err(error) => return fail(EX_CONFIG, &error),
     };

@@ -40,9 +40,9 @@ use super::api::{
 use crate::file_url;
 
 /// The maximum number of concurrent file system calls. A call that hangs, for example on an
-/// unreachable network mount, occupies its thread. The limit keeps most of the runtime's 512
+/// unreachable network mount, occupies its thread. The limit keeps most of the runtime's 64
 /// blocking threads available.
-const CONCURRENT_CALLS_MAX: usize = 64;
+const CONCURRENT_CALLS_MAX: usize = 16;
 
 /// The maximum number of bytes that a put writes between two syncs. In measurements, pieces of
 /// 1 MiB raised the p99 of appends on the same disk by half.
