@@ -10,6 +10,7 @@
 //! next round or sweep.
 
 mod delete;
+mod orphan_age;
 mod sweep;
 
 use std::sync::Arc;

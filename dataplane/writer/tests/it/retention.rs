@@ -210,6 +210,26 @@ async fn orphaned_objects_are_deleted() {
     writer.stop().await;
 }
 
+/// A copy of the bucket that got no deletions has any number of orphans.
+#[tokio::test(start_paused = true)]
+async fn all_orphans_are_deleted_after_one_orphan_age() {
+    const ORPHANS: u64 = 11_000;
+    let flags = ["--chunk-age-ms", "3000", "--orphan-age-seconds", "60"];
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
+    let stream_id = id(writer.info("a").await.stream_id);
+    writer.ship("a", "x").await;
+    sleep(Duration::from_secs(45)).await;
+    for r in 0..ORPHANS {
+        let orphan = ChunkName { stream_id, base_offset: Offset::new(1), intent: 1, r };
+        machine.store.tamper(&names().chunk(&orphan), Bytes::from_static(b"orphan"));
+    }
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(chunk_bases(&machine.store).len() as u64, ORPHANS + 1);
+    sleep(Duration::from_secs(55)).await;
+    assert_eq!(chunk_bases(&machine.store), [0]);
+    writer.stop().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn undeletable_object_does_not_block_others() {
     let machine = Machine::new(TASKS);

@@ -1,7 +1,7 @@
 //! The sweep compares the object store with the index of each stream, in both directions.
 //!
-//! An orphan is an object from a failed upload, which no log entry refers to. It is deleted after it
-//! has been unreferenced for the whole orphan age, as observed by one continuously running leader.
+//! An orphan is an object from a failed upload, which no log entry refers to. The step that lists it
+//! deletes it, if it has reached the [orphan age](super::orphan_age).
 //! A lost key object is restored. A lost page or chunk is [repaired](crate::objects::gaps) from
 //! other objects or [from the log](crate::objects::rebuild) if that is possible, and otherwise
 //! recorded in State as a known loss. Readers and other tasks only name suspects: the same check
@@ -23,6 +23,7 @@ use pyramid_storage::{ObjectKey, ObjectNames};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::orphan_age::OrphanAge;
 use super::{LOGGED_FAILURES_MAX, ObjectCleaner};
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::gaps::{CheckedSection, Hints, SectionChecker};
@@ -40,9 +41,6 @@ const STEPS_PER_INTERVAL: u32 = 360;
 
 /// The position is committed after this many steps.
 const STEPS_PER_COMMIT: u32 = 6;
-
-/// The maximum number of suspected orphans tracked. Others are found once these are deleted.
-const ORPHAN_CANDIDATES_MAX: usize = 10_000;
 
 /// How long a loss that readers keep meeting is not checked again.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
@@ -63,8 +61,9 @@ pub(super) struct Sweep {
     steps: u32,
     /// The first offsets of the lost objects that the log was searched for in vain during this pass.
     not_in_log: BTreeSet<(StreamId, u64)>,
-    /// Unreferenced objects, and when each was first seen.
-    orphan_candidates: BTreeMap<ObjectKey, Instant>,
+    /// The orphans that this round has listed, each with its stream, and its intent if it has one.
+    orphans: Vec<(ObjectKey, StreamId, Option<u64>)>,
+    orphan_age: OrphanAge,
     /// When the section that ends at an offset was last checked for a reader.
     checked_at: BTreeMap<(StreamId, u64), Instant>,
     lost_log_limiter: LogLimiter,
@@ -84,7 +83,8 @@ impl Sweep {
             streams: Vec::new(),
             steps: 0,
             not_in_log: BTreeSet::new(),
-            orphan_candidates: BTreeMap::new(),
+            orphans: Vec::new(),
+            orphan_age: OrphanAge::new(handle.defaults.orphan_age),
             checked_at: BTreeMap::new(),
             lost_log_limiter: LogLimiter::new(),
         }
@@ -93,12 +93,6 @@ impl Sweep {
     /// Returns whether the section that ends at an offset has just been checked for a loss.
     pub(super) fn is_checked(&self, id: StreamId, end: u64) -> bool {
         self.checked_at.contains_key(&(id, end))
-    }
-
-    fn add_orphan(&mut self, key: ObjectKey) {
-        if self.orphan_candidates.len() < ORPHAN_CANDIDATES_MAX {
-            self.orphan_candidates.entry(key).or_insert_with(Instant::now);
-        }
     }
 }
 
@@ -139,6 +133,7 @@ impl KeyWindow {
 impl ObjectCleaner {
     pub(super) async fn sweep_if_due(&mut self) -> Result<(), Error> {
         let (now, interval) = (Instant::now(), self.handle.sweep_interval());
+        self.sweep.orphans.clear();
         if now >= self.sweep.next_key_objects_at {
             let swept = self.sweep_key_objects().await;
             self.continue_after(None, swept)?;
@@ -147,7 +142,7 @@ impl ObjectCleaner {
             }
         }
         if now < self.sweep.next_step_at {
-            return Ok(());
+            return self.delete_orphans().await;
         }
         self.sweep_step().await?;
         let is_done = self.sweep.after.is_none();
@@ -179,6 +174,9 @@ impl ObjectCleaner {
         let names = self.deleter.chunks.names.clone();
         // State is read first, so the listing must have all objects that it refers to.
         let state = self.handle.view.read(|state, _| state.clone());
+        if let Some(newest) = state.snapshot() {
+            self.sweep.orphan_age.record_snapshot(newest.index);
+        }
         if self.sweep.steps == 0 {
             self.sweep.streams = state.streams().map(|stream| stream.id).collect();
             self.sweep.streams.sort_by_cached_key(|id| names.chunks_prefix(*id));
@@ -206,13 +204,13 @@ impl ObjectCleaner {
                 let is_known =
                     stream.open_seal(intent).is_some() || stream.garbage_index(offset).is_some();
                 if is_settled(intent) && !is_known {
-                    self.sweep.add_orphan(key);
+                    self.sweep.orphans.push((key, id, Some(intent)));
                 }
             }
         }
         for (key, object) in listed.into_values().flatten() {
             if is_settled(object.intent) && is_gone(&state, object.stream_id) {
-                self.sweep.add_orphan(key);
+                self.sweep.orphans.push((key, object.stream_id, Some(object.intent)));
             }
         }
         self.sweep.after = window.upto;
@@ -333,7 +331,7 @@ impl ObjectCleaner {
 
     /// Commits the replacements that a check has found. Returns whether there were any.
     async fn replace_section(
-        &self,
+        &mut self,
         stream: &Stream,
         section: &Section,
         checked: &CheckedSection,
@@ -345,6 +343,7 @@ impl ObjectCleaner {
         let content = (checked.chunks.clone(), matches!(section, Section::Page(_)));
         let intent = self.handle.view.read(|state, _| state.next_index().saturating_sub(1));
         let command = chunks.replacement(stream, content, intent, entropy).await?;
+        self.sweep.orphan_age.postpone(stream.id);
         self.deleter.commit(Command::ChunksReplaced(command)).await?;
         self.deleter.metrics.repairs.inc();
         tracing::warn!(
@@ -447,7 +446,9 @@ impl ObjectCleaner {
                 // Replaced key objects stay for the recovery window, and then go together.
                 Some(_) if state.stream(id).is_some_and(|it| it.replaced_key_r.is_some()) => {}
                 None if !is_gone(&state, id) => {}
-                Some(_) | None => self.sweep.add_orphan(key),
+                // The cleaner deletes a replaced key object when its time has come.
+                Some(_) if state.stream(id).is_some_and(|it| it.has_outdated_key_object()) => {}
+                Some(_) | None => self.sweep.orphans.push((key, id, None)),
             }
         }
         // Key objects sort by their stream, so most streams need no key to be compared.
@@ -460,20 +461,16 @@ impl ObjectCleaner {
         });
         let unlisted = unlisted.map(|stream| stream.id).collect();
         drop(state);
-        let without_key = self.ensure_key_objects(unlisted).await?;
-        // The store may lose the restored objects again, so their orphans start to age once more.
-        let is_unaffected = |key: &ObjectKey| {
-            names.parse_key_object(key).is_none_or(|id| !without_key.contains(&id))
-        };
-        self.sweep.orphan_candidates.retain(|key, _| is_unaffected(key));
+        self.ensure_key_objects(unlisted).await?;
         self.sweep.key_objects_after = window.upto;
         Ok(())
     }
 
     async fn delete_orphans(&mut self) -> Result<(), Error> {
-        let (names, age) = (self.deleter.chunks.names.clone(), self.handle.defaults.orphan_age);
-        let old = self.sweep.orphan_candidates.iter().filter(|(_, since)| since.elapsed() >= age);
-        let mut old: Vec<ObjectKey> = old.map(|(key, _)| key.clone()).collect();
+        let (names, mut old) =
+            (self.deleter.chunks.names.clone(), std::mem::take(&mut self.sweep.orphans));
+        old.retain(|(_, id, intent)| self.sweep.orphan_age.is_reached(*id, *intent));
+        let mut old: Vec<ObjectKey> = old.into_iter().map(|(key, ..)| key).collect();
         // An orphan may be the last readable key object of its stream.
         let owners = old.iter().filter_map(|key| names.parse_key_object(key)).collect();
         let without_key = self.ensure_key_objects(owners).await?;
@@ -490,16 +487,12 @@ impl ObjectCleaner {
         if old.is_empty() || self.handle.is_on_hold() {
             return Ok(());
         }
-        let deleted = self.deleter.delete_objects(old.clone(), 0).await;
+        let deleted = self.deleter.delete_objects(old, 0).await;
         if let Ok(count @ 1..) = deleted {
             tracing::info!(count, "deleted orphaned objects of failed uploads");
         }
-        self.continue_after(None, deleted.map(drop))?;
         // The next pass finds the objects that remain.
-        for key in &old {
-            self.sweep.orphan_candidates.remove(key);
-        }
-        Ok(())
+        self.continue_after(None, deleted.map(drop))
     }
 
     /// Verifies the key objects of `streams`. Returns the streams whose current key object was
@@ -516,6 +509,10 @@ impl ObjectCleaner {
                 let restored = self.deleter.ensure_key_object(&stream).await;
                 if !matches!(restored, Ok(false)) {
                     without_key.insert(stream_id);
+                }
+                // The store may lose a restored object again.
+                if matches!(restored, Ok(true)) {
+                    self.sweep.orphan_age.postpone(stream_id);
                 }
                 self.continue_after(Some(stream_id), restored.map(drop))?;
             }
