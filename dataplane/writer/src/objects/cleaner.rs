@@ -13,9 +13,12 @@ mod delete;
 mod orphan_age;
 mod sweep;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{self as stored, GarbageRange};
 use pyramid_protocol::{Canary, Offset, StreamId};
@@ -36,6 +39,9 @@ use crate::objects::retry::LogLimiter;
 /// The pause between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The number of streams that are trimmed and cleaned concurrently.
+const CONCURRENT_STREAMS: usize = 16;
+
 /// The maximum pause after a failed round.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
@@ -52,15 +58,24 @@ struct ObjectCleaner {
     handle: ShipperHandle,
     deleter: Arc<ObjectDeleter>,
     cursor: StreamCursor,
+    /// The streams that had more garbage than one listing covers. The next round visits them again.
+    unfinished: BTreeSet<StreamId>,
     sweep: Sweep,
     /// The failures of the current round, each with its stream if it has one.
     failures: Vec<(Option<StreamId>, Error)>,
 }
 
+/// The result of cleaning one stream.
+struct Visit {
+    stream_id: StreamId,
+    failures: Vec<Error>,
+    is_unfinished: bool,
+}
+
 impl ObjectCleaner {
     fn new(handle: ShipperHandle, deleter: Arc<ObjectDeleter>) -> Self {
         let (sweep, cursor) = (Sweep::new(&handle), StreamCursor::default());
-        Self { handle, deleter, cursor, sweep, failures: Vec::new() }
+        Self { handle, deleter, cursor, unfinished: BTreeSet::new(), sweep, failures: Vec::new() }
     }
 
     async fn run(mut self) {
@@ -119,28 +134,11 @@ impl ObjectCleaner {
 
     async fn run_round(&mut self, running_ms: u64) -> Result<(), Error> {
         self.repair_suspects().await?;
-        let streams = self.handle.view.read(|state, _| state.next_streams(&mut self.cursor));
+        let streams = self.next_streams();
         let (is_on_hold, barrier) =
             (self.handle.is_on_hold(), self.deleter.period.snapshots.barrier());
-        let wait = self.handle.defaults.delete_wait;
-        for stream in streams.iter().filter(|_| !is_on_hold) {
-            let trimmed = self.trim(stream, running_ms).await;
-            // The log reserves its remaining space for shipping and deleting chunks.
-            if !matches!(trimmed, Err(Error::Log(AppenderFailure::LogFull))) {
-                self.continue_after(Some(stream.id), trimmed)?;
-            }
-            for range in &stream.garbage {
-                self.deleter.period.snapshots.require(range.index);
-                // The canary is a deliberate bug for `make canaries`.
-                let is_early = !range.trimmed && Canary::DeletesSourcesEarly.is_planted();
-                if is_early
-                    || (Some(range.index) <= barrier
-                        && has_elapsed(range.marked_ms, running_ms, wait))
-                {
-                    let deleted = self.delete_garbage(stream.id, range).await;
-                    self.continue_after(Some(stream.id), deleted)?;
-                }
-            }
+        if !is_on_hold {
+            self.clean_all(&streams, running_ms, barrier).await?;
         }
         // Replacing key objects uses log space and frees none.
         if !self.handle.usage(&self.handle.parts.wal).refuses_appends() {
@@ -153,6 +151,82 @@ impl ObjectCleaner {
         }
         drop(streams);
         self.sweep_if_due().await
+    }
+
+    fn next_streams(&mut self) -> Vec<Arc<Stream>> {
+        let mut unfinished = std::mem::take(&mut self.unfinished);
+        self.handle.view.read(|state, _| {
+            let mut streams = state.next_streams(&mut self.cursor);
+            for stream in &streams {
+                unfinished.remove(&stream.id);
+            }
+            streams.extend(unfinished.into_iter().filter_map(|id| state.stream(id).cloned()));
+            streams
+        })
+    }
+
+    /// Cleans streams concurrently. After a failure that affects all of them, no further one starts.
+    async fn clean_all(
+        &mut self,
+        streams: &[Arc<Stream>],
+        running_ms: u64,
+        barrier: Option<u64>,
+    ) -> Result<(), Error> {
+        let is_stopped = AtomicBool::new(false);
+        let visits = streams.iter().map(|it| self.clean(it, running_ms, barrier, &is_stopped));
+        let visits: Vec<_> = visits.collect();
+        let visits: Vec<Visit> =
+            stream::iter(visits).buffer_unordered(CONCURRENT_STREAMS).collect().await;
+        let mut result = Ok(());
+        for Visit { stream_id, failures, is_unfinished } in visits {
+            self.unfinished.extend(is_unfinished.then_some(stream_id));
+            for error in failures {
+                result = result.and(self.continue_after(Some(stream_id), Err(error)));
+            }
+        }
+        result
+    }
+
+    /// Applies retention to a stream, and deletes the start of each garbage range that is due.
+    async fn clean(
+        &self,
+        stream: &Stream,
+        running_ms: u64,
+        barrier: Option<u64>,
+        is_stopped: &AtomicBool,
+    ) -> Visit {
+        let mut visit = Visit { stream_id: stream.id, failures: Vec::new(), is_unfinished: false };
+        if is_stopped.load(Ordering::Relaxed) {
+            return visit;
+        }
+        let trimmed = self.trim(stream, running_ms).await;
+        // The log reserves its remaining space for shipping and deleting chunks.
+        if !matches!(trimmed, Err(Error::Log(AppenderFailure::LogFull))) {
+            visit.failures.extend(trimmed.err());
+        }
+        let wait = self.handle.defaults.delete_wait;
+        for range in &stream.garbage {
+            self.deleter.period.snapshots.require(range.index);
+            // The canary is a deliberate bug for `make canaries`.
+            let is_early = !range.trimmed && Canary::DeletesSourcesEarly.is_planted();
+            if is_early
+                || (Some(range.index) <= barrier && has_elapsed(range.marked_ms, running_ms, wait))
+            {
+                let deleted = self.delete_garbage(stream.id, range).await;
+                visit.is_unfinished |= deleted.is_ok() && self.has_garbage(stream.id, range.index);
+                visit.failures.extend(deleted.err());
+            }
+        }
+        is_stopped.fetch_or(visit.failures.iter().any(Error::affects_all), Ordering::Relaxed);
+        visit
+    }
+
+    /// Returns whether a stream still has garbage from the log entry at `index`.
+    fn has_garbage(&self, stream_id: StreamId, index: u64) -> bool {
+        self.handle.view.read(|state, _| {
+            let stream = state.stream(stream_id);
+            stream.is_some_and(|stream| stream.garbage.iter().any(|range| range.index == index))
+        })
     }
 
     /// Trims the expired pages and chunks, and then the start of the first page. State decides

@@ -1,5 +1,6 @@
 //! Tests of object deletion: trimmed chunks, orphans, and the objects of deleted streams.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,7 +10,9 @@ use pyramid_protocol::{Offset, Records, StreamId};
 use pyramid_runtime::{Entropy, SeededEntropy, SystemEntropy};
 use pyramid_state::State;
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
-use pyramid_storage::object_store::{Condition, Fault, StoreOperation};
+use pyramid_storage::object_store::{
+    Condition, Error as StoreError, Fault, StoreLayer, StoreOperation, StoreRequest,
+};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper};
@@ -58,6 +61,68 @@ async fn trimmed_chunks_are_deleted_despite_store_faults() {
     store.fail_next(StoreOperation::Delete, Fault::TimeoutAfter);
     wait_for_bases(store, &[2]).await;
     assert_eq!(writer.values("a", 2).await, [(2, "z".to_owned())]);
+    writer.stop().await;
+}
+
+/// A store that takes 10 s to delete a chunk.
+#[derive(Debug)]
+struct SlowDeletes(Arc<MemoryStore>);
+
+impl StoreLayer for SlowDeletes {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.0
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, StoreError>> + Send>(
+        &self,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, StoreError> {
+        if request.operation == StoreOperation::Delete && request.key.ends_with(".pyc") {
+            sleep(Duration::from_secs(10)).await;
+        }
+        forward().await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn garbage_of_many_streams_is_deleted_concurrently() {
+    let machine = Machine::new(TASKS);
+    let slow = Arc::new(SlowDeletes(Arc::clone(&machine.store)));
+    let mut writer = machine.start_with(machine.dir.config(&FLAGS), |it| it.store = slow).await;
+    writer.bootstrap(CLUSTER).await.unwrap();
+    // One after another, these would take longer than the deadline.
+    let streams: Vec<_> = (0..32).map(|number| format!("s{number}")).collect();
+    writer.put_streams(&streams).await;
+    for stream in &streams {
+        writer.ship(stream, "x").await;
+    }
+    for stream in &streams {
+        assert_eq!(writer.trim(stream, 1).await, Ok(1));
+    }
+    wait_for_bases(&machine.store, &[]).await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_trim_does_not_wait_for_visits_to_other_streams() {
+    const CHUNKS: usize = 3_500;
+    let flags = [&FLAGS[..2], &["--chunk-age-ms", "3000"]].concat();
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
+    // A visit to all streams takes three rounds, and the garbage needs four listings.
+    for part in 0..30 {
+        writer.put_streams(&(0..100).map(|it| format!("s{part}-{it}")).collect::<Vec<_>>()).await;
+    }
+    writer.append("a", &["x"].repeat(CHUNKS)).await;
+    let stream_id = id(writer.seal("a").await.stream_id);
+    for base in 1..CHUNKS as u64 {
+        let chunk = ChunkName { stream_id, base_offset: Offset::new(base), intent: 1, r: 9 };
+        machine.store.tamper(&names().chunk(&chunk), Bytes::from_static(b"trimmed"));
+    }
+    assert_eq!(writer.trim("a", CHUNKS as u64).await, Ok(CHUNKS as u64));
+    wait_until("the first deletion", async || chunk_bases(&machine.store).len() < CHUNKS).await;
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(chunk_bases(&machine.store).len(), 0);
     writer.stop().await;
 }
 
