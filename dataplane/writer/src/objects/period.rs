@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -32,6 +33,8 @@ pub(crate) struct LeaderPeriod {
     pub(super) archive: ArchiveProgress,
     pub(super) errors: Mutex<ShipErrors>,
     pub(super) remaining: RemainingObjects,
+    /// The number of orphans of trimmed records and deleted streams in the sweep's latest pass.
+    pub(super) expired_orphans: AtomicU64,
 }
 
 impl LeaderPeriod {
@@ -42,6 +45,7 @@ impl LeaderPeriod {
             archive: ArchiveProgress::default(),
             errors: Mutex::default(),
             remaining: RemainingObjects::default(),
+            expired_orphans: AtomicU64::new(0),
         }
     }
 

@@ -14,6 +14,7 @@ use crate::log::raft::{Consensus, PeerStatus, Role};
 use crate::member::lag::LagSnapshot;
 use crate::member::{Member, MemberPhase};
 use crate::memory::MemoryShare;
+use crate::objects::overdue::OverdueDeletions;
 use crate::ops::health::HealthSampler;
 
 /// The maximum number of series per metric of streams. Beyond it, offsets are omitted and only the
@@ -96,6 +97,7 @@ impl Collector for ReplicaCollector {
         }
         write_replication(scrape, member)?;
         write_storage(scrape, member)?;
+        write_deletions(scrape, member)?;
         write_memory(scrape, member)?;
         write_subscriptions(scrape, member)?;
         let contents = member.map(|member| member.view.read(StateSample::read));
@@ -233,6 +235,25 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
         "Budget of the voter that limits the log of all replicas, by replica; absent if all voters \
          have the same",
         smallest.iter().map(|(id, bytes)| ([("replica", id.as_str())], *bytes)),
+    )
+}
+
+fn write_deletions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
+    let overdue = member.and_then(|member| OverdueDeletions::sample(&member.shipper));
+    let kinds = overdue.into_iter().flat_map(|it| {
+        [
+            ("retention", it.retention),
+            ("garbage", it.garbage),
+            ("stream", it.streams),
+            ("orphan", it.orphans),
+        ]
+    });
+    scrape.gauges(
+        "deletions_overdue",
+        None,
+        "Number of deletions that are later than promised, by kind: retention, garbage, stream or \
+         orphan; reported by the leader only",
+        kinds.map(|(kind, count)| ([("kind", kind)], count)),
     )
 }
 

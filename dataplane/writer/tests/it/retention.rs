@@ -323,8 +323,10 @@ async fn undeletable_object_does_not_block_others() {
         chunk_bases(store).len() == 3 && !has_orphan
     })
     .await;
+    wait_for_metric(&writer, r#"deletions_overdue{kind="orphan"}"#, 1.0).await;
     store.clear_faults();
     wait_for_bases(store, &[1, 1]).await;
+    wait_for_metric(&writer, r#"deletions_overdue{kind="orphan"}"#, 0.0).await;
     writer.stop().await;
 }
 

@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1::command::Command;
@@ -64,6 +65,8 @@ pub(super) struct Sweep {
     /// The orphans that this round has listed, each with its stream, and its intent if it has one.
     orphans: Vec<(ObjectKey, StreamId, Option<u64>)>,
     orphan_age: OrphanAge,
+    /// The number of orphans of trimmed records and deleted streams that this pass has found.
+    expired_count: u64,
     /// When the section that ends at an offset was last checked for a reader.
     checked_at: BTreeMap<(StreamId, u64), Instant>,
     lost_log_limiter: LogLimiter,
@@ -84,7 +87,11 @@ impl Sweep {
             steps: 0,
             not_in_log: BTreeSet::new(),
             orphans: Vec::new(),
-            orphan_age: OrphanAge::new(handle.defaults.orphan_age),
+            // A recovery within the window may need an object that a repair has replaced.
+            orphan_age: OrphanAge::new(
+                handle.defaults.orphan_age.max(handle.defaults.recovery_window),
+            ),
+            expired_count: 0,
             checked_at: BTreeMap::new(),
             lost_log_limiter: LogLimiter::new(),
         }
@@ -205,13 +212,21 @@ impl ObjectCleaner {
                     stream.open_seal(intent).is_some() || stream.garbage_index(offset).is_some();
                 if is_settled(intent) && !is_known {
                     self.sweep.orphans.push((key, id, Some(intent)));
+                    self.sweep.expired_count += u64::from(offset < stream.first);
                 }
             }
         }
         for (key, object) in listed.into_values().flatten() {
             if is_settled(object.intent) && is_gone(&state, object.stream_id) {
                 self.sweep.orphans.push((key, object.stream_id, Some(object.intent)));
+                self.sweep.expired_count += 1;
             }
+        }
+        let expired = &self.deleter.period.expired_orphans;
+        if window.upto.is_none() {
+            expired.store(std::mem::take(&mut self.sweep.expired_count), Ordering::Relaxed);
+        } else {
+            expired.fetch_max(self.sweep.expired_count, Ordering::Relaxed);
         }
         self.sweep.after = window.upto;
         Ok(())
