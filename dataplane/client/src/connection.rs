@@ -68,8 +68,8 @@ pub enum Error {
     /// The Writer refused the call. The refusal indicates whether and when to retry.
     #[error("{}", .0.message)]
     Refused(Box<Refusal>),
-    /// No replica responded in time. Retry later. The call may have taken effect.
-    #[error("no response from the Writer at {address}: {}", .last.message)]
+    /// No attempt succeeded in time. Retry later. The call may have taken effect.
+    #[error("the call to the Writer at {address} kept failing: {}", .last.message)]
     NoAnswer {
         /// The leader, or a replica that has no leader, or else the one that was tried last.
         address: String,

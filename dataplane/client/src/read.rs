@@ -91,8 +91,8 @@ pub enum Error {
     /// has changed, or permission was denied. The caller must decide how to proceed.
     #[error("{}", .0.message)]
     Refused(Box<Refusal>),
-    /// No replica was reachable within [`Options::give_up_after`]. The read can be retried.
-    #[error("no response from the Writer: {last}")]
+    /// The read made no progress within [`Options::give_up_after`]. It can be retried.
+    #[error("the read kept failing: {last}")]
     NoAnswer {
         /// The last error.
         last: String,
@@ -557,9 +557,7 @@ fn classify_chunk_error(error: &ChunkError) -> ReadCallOutcome {
     };
     if let object_store::Error::Expired { reason, .. } = store {
         return ReadCallOutcome::Moved(format!(
-            "a newly issued chunk location was refused: {reason}; check the Writer's \
-             read permission, recently rotated credentials, and the clocks of the \
-             Writer and the object store"
+            "a newly issued chunk location was refused: {reason}"
         ));
     }
     let wait = store.wait().unwrap_or_default().as_millis();

@@ -14,6 +14,7 @@ mod layer;
 #[cfg(feature = "testing")]
 mod memory;
 mod probe;
+mod response;
 mod retrying;
 #[cfg(feature = "s3")]
 mod s3;
@@ -35,6 +36,7 @@ pub use self::{
     directory::DirectoryStore,
     layer::{StoreLayer, StoreOperation, StoreRequest},
     probe::{Occasion, Probe, ProbeError, ProbedStore, Property, check_access},
+    response::ResponseCode,
     retrying::RetryingStore,
     settings::{
         BucketSettings, Endpoint, OpenError, Provider, SettingsError, StoreOptions, StoreSettings,

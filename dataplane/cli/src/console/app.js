@@ -74,7 +74,7 @@ function overview(_, signal) {
     const card = (kind, title, ...content) => h(`section.card.${kind}`, h("h2", title), content);
     const problems = [
       writer.notes?.length && card("bad", "The Writer needs attention", writer.notes.map((it) => h("p", it)), command("replica list")),
-      writer.store_error && card("bad", "The object store is failing", h("p", writer.store_error), h("p", "Appends stop when the log is full. Check the credentials and the network of the Writer.")),
+      writer.store_error && card("bad", "The object store is failing", h("p", writer.store_error), h("p", "Appends stop when the log is full.")),
       archiveSeconds > RECOVERY_POINT_SECONDS_MAX && card("warn", "The archive is behind", h("p", `A loss of all volumes would lose the last ${duration(archiveSeconds)}. Check the Writer's log.`)),
       all.filter(problem).slice(0, CARDS_MAX).map((it) =>
         card(severity(it) > 1 ? "bad" : "warn", [link(it.name, "subscriptions", { name: it.name }), ` ${problem(it)}`], advice(it))),

@@ -165,7 +165,7 @@ async fn next_event(
     reader: &mut Reader,
     stream: &StreamAccess,
 ) -> anyhow::Result<Option<ReadEvent>> {
-    let mut cause = "no response from the Writer".to_owned();
+    let mut cause = "the read timed out".to_owned();
     let event = async {
         loop {
             match reader.next().await.transpose() {

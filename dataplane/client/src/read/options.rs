@@ -45,8 +45,8 @@ pub struct Options {
     /// The memory limit, which readers may share. Batches count against it from before
     /// the Writer sends them until they are dropped. There is none by default.
     pub budget: ByteBudget,
-    /// Fails with [`Error::NoAnswer`](super::Error::NoAnswer) after this long without a
-    /// connection. `None` retries forever.
+    /// Fails with [`Error::NoAnswer`](super::Error::NoAnswer) after this long without
+    /// progress. `None` retries forever.
     pub give_up_after: Option<Duration>,
 }
 

@@ -341,9 +341,7 @@ async fn refused_new_location_is_retried_with_backoff() {
             ReadEvent::Started { .. } | ReadEvent::CaughtUp(_) => {}
         }
     }
-    let expected = "a newly issued chunk location was refused: injected expiry; check the Writer's \
-     read permission, recently rotated credentials, and the clocks of the Writer and \
-     the object store";
+    let expected = "a newly issued chunk location was refused: injected expiry";
     assert_eq!(reported, [expected]);
 }
 

@@ -24,7 +24,7 @@ use rustls::pki_types::ServerName;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    object_store::Error,
+    object_store::{Error, ResponseCode},
     transport::{ContentRange, FailureCause, TrustError, cause, client, read_ca_file},
 };
 
@@ -325,28 +325,31 @@ fn classify_head(head: &Parts, requested: &Range<u64>) -> RangeResponse {
 
 /// Converts an unusable response into an error. `body` is the start of the response body.
 fn response_error(head: &Parts, body: &[u8], name: &str, server: &str) -> Error {
-    let status = head.status;
-    let code = s3_error_code(body);
-    let suffix = code.map_or_else(String::new, |code| format!(" {code}"));
-    let reason = format!("{server} returned {}{suffix}", status.as_u16());
+    let status = head.status.as_u16();
+    let response = ResponseCode::new(status, xml_error_code(body));
+    let reason = format!("{server} returned {}", response.explain());
     let unavailable = |reason| {
         let wait =
             header_text(head, &header::RETRY_AFTER).and_then(|text| text.trim().parse().ok());
         let wait = wait.map(|seconds| Duration::from_secs(seconds).min(RETRY_AFTER_MAX));
         Error::Unavailable { action: ACTION, key: name.to_owned(), reason, wait }
     };
-    // The store no longer accepts the token or key that signed the URL.
-    let has_expired =
-        matches!(code, Some("ExpiredToken" | "InvalidToken" | "TokenRefreshRequired"));
-    let expired = |reason| Error::Expired { key: name.to_owned(), reason };
-    match status.as_u16() {
-        401 | 403 => expired(reason),
-        400 if has_expired => expired(reason),
-        404 => Error::NotFound { key: name.to_owned() },
-        408 | 425 | 429 | 500..=599 => unavailable(reason),
-        300..=399 => refused_error(name, &format!("{reason}, but readers do not follow redirects")),
-        200 | 206 => unavailable(format!("{server} returned a different range than requested")),
-        _ => refused_error(name, &reason),
+    let refused = |reason| Error::refused_with(ACTION, name, reason, response.clone());
+    match (status, response.code()) {
+        _ if response.object_advice().is_some() => refused(reason),
+        // The codes with status 400 concern the token that signed the URL.
+        (401 | 403, _) | (400, Some("ExpiredToken" | "InvalidToken" | "TokenRefreshRequired")) => {
+            Error::Expired { key: name.to_owned(), reason }
+        }
+        (404, None | Some("NoSuchKey" | "BlobNotFound")) => {
+            Error::NotFound { key: name.to_owned() }
+        }
+        (408 | 425 | 429 | 500..=599, _) => unavailable(reason),
+        (300..=399, _) => refused(format!("{reason}, but readers do not follow redirects")),
+        (200 | 206, _) => {
+            unavailable(format!("{server} returned a different range than requested"))
+        }
+        _ => refused(reason),
     }
 }
 
@@ -354,15 +357,11 @@ fn header_text<'a>(head: &'a Parts, name: &HeaderName) -> Option<&'a str> {
     head.headers.get(name)?.to_str().ok()
 }
 
-/// Extracts the S3 error code, such as `AccessDenied`. The rest of the body is never reported,
+/// Extracts the error code, such as `AccessDenied`. The rest of the body is never reported,
 /// because stores echo signatures in it.
-fn s3_error_code(body: &[u8]) -> Option<&str> {
-    let body = std::str::from_utf8(body).ok()?;
-    let (_, remainder) = body.split_once("<Code>")?;
-    let (code, _) = remainder.split_once("</Code>")?;
-    let is_word =
-        (1..=64).contains(&code.len()) && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    is_word.then_some(code)
+fn xml_error_code(body: &[u8]) -> Option<&str> {
+    let (_, remainder) = std::str::from_utf8(body).ok()?.split_once("<Code>")?;
+    remainder.split_once("</Code>").map(|(code, _)| code)
 }
 
 /// Fuzzes response handling. The input is a status line, header lines, an empty line and the body.

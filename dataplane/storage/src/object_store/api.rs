@@ -5,6 +5,8 @@ use std::{fmt, ops::Range, str::FromStr, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use super::response::ResponseCode;
+
 /// The maximum number of keys that [`ObjectStore::list`] returns per page.
 pub const LISTING_LEN_MAX: usize = 1000;
 
@@ -100,16 +102,23 @@ pub enum Error {
     /// The store's volume is full. Retry after space has been freed.
     #[error("{action} {key}: no space left on the object store's volume; will retry")]
     StorageFull { action: &'static str, key: String },
-    /// The URL has expired. Request a new one from the Writer.
-    #[error("the URL for {key} is no longer valid ({reason}); request a new one from the Writer")]
+    /// The store does not accept the URL, which may have expired. Request a new one from the Writer.
+    #[error("the URL for {key} was refused: {reason}")]
     Expired {
         /// The URL without its query.
         key: String,
         reason: String,
     },
-    /// Retries will keep failing until credentials, permissions or settings are changed.
+    /// Retries will keep failing until a setting, the credentials or the bucket is changed.
     #[error("{action} {key} was refused: {reason}")]
-    Refused { action: &'static str, key: String, reason: String },
+    Refused {
+        action: &'static str,
+        key: String,
+        /// The cause, which may name the bucket and the source of the credentials.
+        reason: String,
+        /// The store's response, if it sent one.
+        response: Option<Box<ResponseCode>>,
+    },
 }
 
 impl Error {
@@ -118,9 +127,19 @@ impl Error {
         Self::Unavailable { action, key: key.to_owned(), reason: reason.to_string(), wait: None }
     }
 
-    /// Creates a permanent error.
+    /// Creates a permanent error without a response from the store.
     pub(crate) fn refused(action: &'static str, key: &str, reason: impl fmt::Display) -> Self {
-        Self::Refused { action, key: key.to_owned(), reason: reason.to_string() }
+        Self::Refused { action, key: key.to_owned(), reason: reason.to_string(), response: None }
+    }
+
+    /// Creates a permanent error from the store's response.
+    pub(crate) fn refused_with(
+        action: &'static str,
+        key: &str,
+        reason: String,
+        response: ResponseCode,
+    ) -> Self {
+        Self::Refused { action, key: key.to_owned(), reason, response: Some(Box::new(response)) }
     }
 
     /// Returns the retry delay that the store requested, if any.

@@ -345,6 +345,7 @@ impl RootDir {
                  restart to create a new store",
                 self.path.display()
             ),
+            response: None,
         })
     }
 
@@ -380,7 +381,7 @@ fn io_error(action: &'static str, key: &str, source: &io::Error) -> Error {
             | ErrorKind::InvalidFilename
     );
     if is_permanent {
-        Error::Refused { action, key, reason }
+        Error::Refused { action, key, reason, response: None }
     } else {
         Error::Unavailable { action, key, reason, wait: None }
     }

@@ -316,10 +316,6 @@ impl ProbeRun<'_> {
         match result {
             Ok(bytes) if bytes == b"345" => Ok(()),
             Ok(_) => Err(Property::SignedUrls.missing("a range returned other bytes")),
-            Err(Error::Expired { reason, .. }) => {
-                let advice = "check the permissions, --store-endpoint and the local clock";
-                Err(Property::SignedUrls.missing(format!("{reason}; {advice}")))
-            }
             Err(error @ Error::Unavailable { .. }) => Err(error.into()),
             Err(error) => Err(Property::SignedUrls.missing(error)),
         }

@@ -426,14 +426,15 @@ fn access_refusal(node_id: u64, error: &chunks::Error) -> Refusal {
 }
 
 /// Even a refused request is retried, because credentials are reloaded and another replica may take
-/// over. The store's own message is only logged, because it can name buckets and access keys.
+/// over. Clients get only the store's code, because the whole error can name buckets and access keys.
 fn store_refusal(error: &object_store::Error) -> Refusal {
-    let message = if matches!(error, object_store::Error::Refused { .. }) {
-        "the object store refuses the Writer's requests; see the Writer's log, and correct its \
-         credentials or permissions"
+    let code = if let object_store::Error::Refused { response: Some(response), .. } = error {
+        format!(" ({})", response.explain())
     } else {
-        "the object store is unavailable; retry"
+        String::new()
     };
+    let message =
+        format!("the Writer cannot read from the object store{code}; its log has the details");
     Refusal::new(Reason::Unavailable, message)
 }
 
@@ -974,6 +975,26 @@ mod tests {
                 (refusal.reason(), refusal.retry, refusal.message),
                 (Reason::Damaged, false, message)
             );
+        }
+    }
+
+    #[test]
+    fn store_refusal_shows_only_the_code_and_known_advice() {
+        let archived = " (403 InvalidObjectState: the object is archived; restore it, and exclude \
+                        the prefix from the lifecycle rule)";
+        for (code, shown) in
+            [(Some("InvalidObjectState"), archived), (Some("Other"), " (403 Other)"), (None, "")]
+        {
+            let refusal = store_refusal(&object_store::Error::Refused {
+                action: "get",
+                key: "a".to_owned(),
+                reason: "text with the name of the bucket".to_owned(),
+                response: code.map(|_| Box::new(object_store::ResponseCode::new(403, code))),
+            });
+            let message = format!(
+                "the Writer cannot read from the object store{shown}; its log has the details"
+            );
+            assert_eq!((refusal.retry, refusal.message), (true, message));
         }
     }
 }

@@ -172,6 +172,8 @@ async fn error_responses_are_classified() {
         (CannedResponse::s3_error(400, "ExpiredToken", ""), expired),
         (CannedResponse::s3_error(400, "InvalidRequest", SECRET), refused),
         (CannedResponse::s3_error(404, "NoSuchKey", ""), not_found),
+        (CannedResponse::s3_error(404, "BlobNotFound", ""), not_found),
+        (CannedResponse::s3_error(404, "NoSuchBucket", ""), refused),
         (CannedResponse::s3_error(500, "InternalError", SECRET), unavailable),
         (CannedResponse::s3_error(503, "SlowDown", ""), unavailable),
         (CannedResponse::s3_error(503, "SlowDown", "").with_header("retry-after", "7"), waiting),
@@ -191,6 +193,17 @@ async fn error_responses_are_classified() {
         // The fetcher never retries.
         let received = server.single_request();
         assert_eq!((received.method, received.body), (Method::GET, Bytes::new()));
+    }
+}
+
+#[tokio::test]
+async fn archived_object_is_not_taken_for_an_expired_url() {
+    for (status, code) in [(403, "InvalidObjectState"), (409, "BlobArchived")] {
+        let server = TestServer::start(move |_| CannedResponse::s3_error(status, code, "")).await;
+        let error = read(&plain_http_fetcher(), &url(&server), 0..10).await.unwrap_err();
+        assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
+        let expected = format!("returned {status} {code}: the object is archived; restore it");
+        assert!(error_reason(&error).contains(&expected), "{error}");
     }
 }
 

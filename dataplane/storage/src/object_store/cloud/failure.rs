@@ -1,12 +1,15 @@
-//! Converts failures of Google Cloud Storage and Azure Blob Storage into errors that explain how to
-//! fix the problem.
+//! Converts failures of Google Cloud Storage and Azure Blob Storage into object store errors. An
+//! error shows the server's status and code, and gives advice only if they identify the cause.
 
 use std::{path::Path, time::Duration};
 
 use http::{header, response::Parts};
 
 use crate::{
-    object_store::api::Error,
+    object_store::{
+        api::Error,
+        response::{ResponseCode, is_error_code},
+    },
     transport::{FailureCause, sanitize, sources},
 };
 
@@ -15,9 +18,6 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
 /// The metadata services of both providers, which are asked if no credentials are configured.
 const METADATA_HOSTS: [&str; 2] = ["169.254.169.254", "metadata.google.internal"];
-
-/// The maximum length of an error code in bytes.
-const CODE_LEN_MAX: usize = 64;
 
 /// The reason why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -77,8 +77,7 @@ impl ErrorResponse {
             .or_else(|| Some(text.split_once("<Code>")?.1.split_once("</Code>")?.0))
             .or_else(|| json.pointer("/error/errors/0/reason")?.as_str())
             .or_else(|| json.get("error")?.as_str())
-            .filter(|code| (1..=CODE_LEN_MAX).contains(&code.len()))
-            .filter(|code| code.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'))
+            .filter(|code| is_error_code(code))
             .filter(|code| *code != head.status.as_str())
             // Google's JSON API uses this reason for buckets and objects alike.
             .filter(|code| *code != "notFound");
@@ -96,9 +95,12 @@ impl ErrorResponse {
         matches!(self.status, 408 | 409 | 425 | 429 | 500 | 502..=599)
     }
 
+    fn response_code(&self) -> ResponseCode {
+        ResponseCode::new(self.status, self.code.as_deref())
+    }
+
     fn summary(&self, server: &str) -> String {
-        let code = self.code.as_ref().map_or_else(String::new, |code| format!(" {code}"));
-        format!("{server} returned {}{code}", self.status)
+        format!("{server} returned {}", self.response_code().explain())
     }
 }
 
@@ -200,18 +202,13 @@ fn classify_response(response: &ErrorResponse, context: &FailureContext<'_>) -> 
         // The object has changed between two requests.
         (416, _) => return transient(summary),
         _ if response.is_corrupted => {
-            return transient(format!("data sent to {server} was corrupted"));
+            return transient(format!("{summary}: data sent to {server} was corrupted"));
         }
-        (_, Some("BlobImmutableDueToPolicy" | "BlobImmutableDueToLegalHold"))
-        | (_, Some("RetentionPolicyNotMet" | "retentionPolicyNotMet" | "LeaseIdMissing")) => {
-            format!("{summary}; remove the retention policy, hold or lease from {bucket}")
-        }
-        (409, Some("BlobArchived")) => {
-            format!("{summary}; rehydrate the blob, and keep {bucket} out of the archive tier")
-        }
+        _ if response.response_code().object_advice().is_some() => summary,
         _ if response.is_transient() => return transient(summary),
-        (404, _) => format!(
-            "the {} {bucket} does not exist at {server}; create it or change --object-store",
+        (404, None | Some("NoSuchBucket" | "ContainerNotFound")) => format!(
+            "{summary}: the {} {bucket} does not exist at {server}; create it or change \
+             --object-store",
             advice.bucket
         ),
         (401, _) | (403, Some("AuthenticationFailed" | "SignatureDoesNotMatch")) => {
@@ -228,12 +225,12 @@ fn classify_response(response: &ErrorResponse, context: &FailureContext<'_>) -> 
             "{summary}: the OAuth scope of {credentials} is too narrow; {}",
             advice.identity
         ),
-        (403, _) => format!(
+        (403, Some("AccessDenied" | "forbidden" | "AuthorizationPermissionMismatch")) => format!(
             "{summary}: {credentials} are not allowed to {action} in {bucket}; grant {}",
             advice.roles
         ),
         (407, _) => format!("{summary}; put the proxy's user and password into HTTP_PROXY"),
-        _ => format!("{summary}; check --object-store and --store-endpoint"),
+        _ => summary,
     };
-    Error::refused(action, key, reason)
+    Error::refused_with(action, key, reason, response.response_code())
 }

@@ -82,7 +82,9 @@ async fn errors_name_their_cause_and_are_not_retried() {
         (AZURE, 403, "AuthenticationFailed", false, "check them and the local clock"),
         (AZURE, 403, "AuthorizationFailure", false, "firewall"),
         (AZURE, 403, "AuthorizationPermissionMismatch", false, "grant Storage Blob Data"),
-        (AZURE, 409, "BlobArchived", false, "rehydrate the blob"),
+        (AZURE, 409, "BlobArchived", false, "409 BlobArchived: the object is archived; restore"),
+        (AZURE, 409, "BlobImmutableDueToPolicy", false, "a retention policy or hold forbids"),
+        (GCS, 403, "retentionPolicyNotMet", false, "a retention policy or hold forbids"),
         (AZURE, 503, "ServerBusy", true, "returned 503 ServerBusy"),
     ] {
         let response = CannedResponse::s3_error(status, code, "<Signature>secret</Signature>")
@@ -94,6 +96,21 @@ async fn errors_name_their_cause_and_are_not_retried() {
         assert!(text.contains(expected) && !text.contains("secret"), "{code}: {text}");
         assert_eq!(error.wait(), is_transient.then_some(Duration::from_secs(7)), "{code}");
         server.single_request();
+    }
+}
+
+#[tokio::test]
+async fn unknown_codes_are_shown_without_advice() {
+    for (url, status, code) in
+        [(GCS, 403, "UserProjectAccountProblem"), (AZURE, 400, "InvalidUri"), (AZURE, 404, "Other")]
+    {
+        let server = TestServer::start(move |_| CannedResponse::s3_error(status, code, "")).await;
+        let error = open(url, &server).await.0.get(&key("a"), 0..1).await.map(drop).unwrap_err();
+        let Error::Refused { reason, response: Some(response), .. } = error else {
+            panic!("{error:?}")
+        };
+        assert_eq!(response.explain(), format!("{status} {code}"));
+        assert!(reason.ends_with(&format!(" returned {status} {code}")), "{reason}");
     }
 }
 

@@ -1,4 +1,5 @@
-//! Converts S3 failures into object store errors that explain how to fix the problem.
+//! Converts S3 failures into object store errors. An error shows the server's status and code, and
+//! gives advice only if they identify the cause.
 
 use std::{error::Error as StdError, iter::successors, time::Duration};
 
@@ -12,7 +13,7 @@ use aws_sdk_s3::{
 
 use super::credentials::{CredentialSource, FileError};
 use crate::{
-    object_store::api::Error,
+    object_store::{api::Error, response::ResponseCode},
     transport::{FailureCause, cause, sanitize},
 };
 
@@ -63,6 +64,12 @@ pub(super) struct ErrorResponse {
     pub(super) server_ms: Option<u64>,
     /// The retry delay that the server requested.
     pub(super) retry_after: Option<Duration>,
+}
+
+impl ErrorResponse {
+    fn response_code(&self) -> ResponseCode {
+        ResponseCode::new(self.status, self.code.as_deref())
+    }
 }
 
 /// The call that failed, and the configuration that its error message refers to.
@@ -124,22 +131,19 @@ fn classify_status(response: &ErrorResponse, context: &FailureContext<'_>) -> Er
             return retryable_error(context, response, summary);
         }
         412 => return Error::ConditionFailed { key: context.key.to_owned() },
-        301 | 302 | 307 | 308 => wrong_region(response, context),
-        // S3 servers include an error code. A TLS port that receives plain HTTP does not.
-        400 if mentions_https(response)
-            || (response.code.is_none() && server.starts_with("http://")) =>
-        {
-            FailureCause::NotHttp.text(server, CA_SETTING)
-        }
-        401 | 403 => format!("{summary}; check {}", credentials(context)),
+        301 | 302 | 307 | 308 => match other_region(response, context) {
+            Some(advice) => format!("{summary}: {advice}"),
+            None => summary,
+        },
+        400 if mentions_https(response) => FailureCause::NotHttp.text(server, CA_SETTING),
         // A bare 404 does not mean `NotFound`, because any web server could have sent it.
-        404 => format!(
-            "{summary} without a known S3 error code; check that the endpoint is an S3 server"
-        ),
+        404 if response.code.is_none() => {
+            format!("{summary} without an S3 error code; check that the endpoint is an S3 server")
+        }
         501 => format!("{summary}: a required operation is not supported; use another server"),
         _ => summary,
     };
-    Error::refused(context.action, context.key, reason)
+    Error::refused_with(context.action, context.key, reason, response.response_code())
 }
 
 /// Classifies the error codes that S3 servers agree on. The status is ignored because it varies
@@ -147,7 +151,9 @@ fn classify_status(response: &ErrorResponse, context: &FailureContext<'_>) -> Er
 fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Option<Error> {
     let FailureContext { action, key, bucket, server, .. } = *context;
     let credentials = credentials(context);
-    let transient = |reason| Some(retryable_error(context, response, reason));
+    let code = response.response_code();
+    let transient =
+        |why: String| Some(retryable_error(context, response, format!("{code}: {why}")));
     let reason = match response.code.as_deref()? {
         "NoSuchKey" => return Some(Error::NotFound { key: key.to_owned() }),
         "PreconditionFailed" => return Some(Error::ConditionFailed { key: key.to_owned() }),
@@ -166,9 +172,7 @@ fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Opti
         | "Throttling"
         | "ThrottlingException"
         | "RequestLimitExceeded"
-        | "TooManyRequests"
-        | "ServiceUnavailable"
-        | "XMinioServerNotInitialized" => return transient(format!("{server} is throttling")),
+        | "TooManyRequests" => return transient(format!("{server} is throttling")),
         "QuotaExceeded" | "XMinioStorageFull" | "InsufficientStorage" | "ServiceQuotaExceeded" => {
             return transient(format!("{server} is full; free up space or raise the quota"));
         }
@@ -181,8 +185,9 @@ fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Opti
         "EntityTooLarge" => {
             format!("the object is too large for {server}; reduce the chunk size")
         }
-        "AccessDenied" | "AccountProblem" | "AllAccessDisabled" => format!(
-            "{credentials} are not allowed to {action} in bucket {bucket}; grant {}",
+        "AccessDenied" => format!(
+            "{credentials} are not allowed to {action} in bucket {bucket}; grant {}, or remove the \
+             policy that denies it",
             required_permissions(action)
         ),
         "InvalidAccessKeyId" => {
@@ -202,33 +207,35 @@ fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Opti
             describe_clock_skew(response, context).unwrap_or_else(unknown)
                 + "; correct the local clock"
         }
-        "PermanentRedirect"
-        | "TemporaryRedirect"
-        | "Redirect"
-        | "AuthorizationHeaderMalformed"
-        | "IllegalLocationConstraintException"
-        | "InvalidRegion" => wrong_region(response, context),
-        _ => return None,
+        "PermanentRedirect" | "IllegalLocationConstraintException" | "InvalidRegion" => {
+            other_region(response, context).unwrap_or_else(|| unknown_region(context))
+        }
+        // This code has other causes too.
+        "AuthorizationHeaderMalformed" => other_region(response, context)?,
+        _ => code.object_advice()?.to_owned(),
     };
-    Some(Error::refused(action, key, reason))
+    Some(Error::refused_with(action, key, format!("{code}: {reason}"), code))
 }
 
-fn wrong_region(response: &ErrorResponse, context: &FailureContext<'_>) -> String {
-    let FailureContext { bucket, server, has_endpoint, .. } = context;
+/// Names the bucket's region, if the server reported it.
+fn other_region(response: &ErrorResponse, context: &FailureContext<'_>) -> Option<String> {
     let reported =
         response.region.as_deref().or_else(|| expected_region(response.message.as_deref()?));
-    let reported = reported.filter(|region| {
+    let region = reported.filter(|region| {
         region.len() <= 64
             && region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-    });
-    match reported {
-        Some(region) => {
-            format!("the bucket {bucket} is in region {region}; set --s3-region {region}")
-        }
-        None if *has_endpoint => format!(
+    })?;
+    Some(format!("the bucket {} is in region {region}; set --s3-region {region}", context.bucket))
+}
+
+fn unknown_region(context: &FailureContext<'_>) -> String {
+    let FailureContext { bucket, server, has_endpoint, .. } = *context;
+    if has_endpoint {
+        format!(
             "the bucket {bucket} is not served at {server}; check --store-endpoint and --s3-region"
-        ),
-        None => format!("the bucket {bucket} is not in this region; change --s3-region"),
+        )
+    } else {
+        format!("the bucket {bucket} is not in this region; change --s3-region")
     }
 }
 
@@ -285,13 +292,7 @@ fn mentions_https(response: &ErrorResponse) -> bool {
 /// Formats the status, code and message of a response. The message is omitted if it could quote a
 /// key or signature.
 fn describe(response: &ErrorResponse) -> String {
-    let mut text = format!("{}", response.status);
-    if let Some(code) = response.code.as_deref()
-        && code.len() <= 64
-        && code.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
-    {
-        text = format!("{text} {code}");
-    }
+    let mut text = response.response_code().to_string();
     let quotes_secrets = |text: &str| {
         let text = text.to_ascii_lowercase();
         ["signature", "credential", "token", "secret", "x-amz-"]
@@ -473,43 +474,39 @@ mod tests {
         reason
     }
 
-    fn refused_put(reason: &str) -> Error {
-        Error::refused("put", "dev/a", reason)
-    }
-
     fn unavailable_put(reason: &str) -> Error {
         Error::unavailable("put", "dev/a", reason)
     }
 
-    /// Asserts that each response, written as a status and an optional code, maps to `expected`.
-    #[track_caller]
-    fn assert_responses(responses: &str, expected: &Error) {
-        for text in responses.split(", ") {
+    /// Classifies each response, which is written as a status and an optional code.
+    fn classify_each(responses: &str) -> impl Iterator<Item = (&str, Error)> {
+        responses.split(", ").map(|text| {
             let (status, code) = text.split_once(' ').unwrap_or((text, ""));
-            assert_eq!(&classify_put(&response(status.parse().unwrap(), code)), expected, "{text}");
-        }
+            (text, classify_put(&response(status.parse().unwrap(), code)))
+        })
     }
 
     #[test]
     fn missing_key_and_failed_condition_have_their_own_errors() {
         let key = || "dev/a".to_owned();
-        assert_responses("404 NoSuchKey", &Error::NotFound { key: key() });
-        assert_responses("412 PreconditionFailed, 412", &Error::ConditionFailed { key: key() });
+        assert_eq!(classify_put(&response(404, "NoSuchKey")), Error::NotFound { key: key() });
+        for (text, error) in classify_each("412 PreconditionFailed, 412") {
+            assert_eq!(error, Error::ConditionFailed { key: key() }, "{text}");
+        }
     }
 
     #[test]
-    fn permanent_error_responses_include_advice() {
-        for (responses, reason) in [
+    fn known_codes_are_shown_with_advice() {
+        for (responses, advice) in [
             ("400 InvalidBucketName", "https://s3 rejects the name chunks; change --object-store"),
             (
-                "404",
-                "https://s3 returned 404 without a known S3 error code; check that the endpoint is \
-                 an S3 server",
+                "403 AccessDenied",
+                "the credentials in /keys are not allowed to put in bucket chunks; grant \
+                 s3:PutObject, or remove the policy that denies it",
             ),
             (
-                "403 AccessDenied, 403 AllAccessDisabled, 403 AccountProblem",
-                "the credentials in /keys are not allowed to put in bucket chunks; grant \
-                 s3:PutObject",
+                "403 InvalidObjectState",
+                "the object is archived; restore it, and exclude the prefix from the lifecycle rule",
             ),
             (
                 "403 InvalidAccessKeyId",
@@ -529,26 +526,44 @@ mod tests {
                  403 InvalidClientTokenId",
                 "the session token is no longer valid; renew the credentials in /keys",
             ),
-            ("403", "https://s3 returned 403; check the credentials in /keys"),
-            ("401 Denied", "https://s3 returned 401 Denied; check the credentials in /keys"),
             (
-                "301 PermanentRedirect, 307 TemporaryRedirect, 307 Redirect, 301, 302, 307, 308, \
-                 400 AuthorizationHeaderMalformed, 400 IllegalLocationConstraintException, \
-                 400 InvalidRegion",
+                "301 PermanentRedirect, 400 IllegalLocationConstraintException, 400 InvalidRegion",
                 "the bucket chunks is not served at https://s3; check --store-endpoint and \
                  --s3-region",
             ),
             ("400 EntityTooLarge", "the object is too large for https://s3; reduce the chunk size"),
-            (
-                "501 NotImplemented",
-                "https://s3 returned 501 NotImplemented: a required operation is not supported; \
-                 use another server",
-            ),
         ] {
-            assert_responses(responses, &refused_put(reason));
+            for (text, error) in classify_each(responses) {
+                assert_eq!(reason(error), format!("{text}: {advice}"));
+            }
         }
-        for text in ["400 InvalidRequest", "400", "405 MethodNotAllowed", "600"] {
-            assert_responses(text, &refused_put(&format!("{SERVER} returned {text}")));
+        assert_eq!(
+            reason(classify_put(&response(404, ""))),
+            "https://s3 returned 404 without an S3 error code; check that the endpoint is an S3 \
+             server"
+        );
+        assert_eq!(
+            reason(classify_put(&response(501, "NotImplemented"))),
+            "https://s3 returned 501 NotImplemented: a required operation is not supported; use \
+             another server"
+        );
+    }
+
+    #[test]
+    fn unknown_codes_are_shown_without_advice() {
+        let responses = "302, 307 Redirect, 400, 400 InvalidRequest, \
+                         400 AuthorizationHeaderMalformed, 401 Denied, 403, 403 AccountProblem, \
+                         403 AllAccessDisabled, 404 NoSuchThing, 405 MethodNotAllowed, 600";
+        for (text, error) in classify_each(responses) {
+            assert_eq!(reason(error), format!("{SERVER} returned {text}"));
+        }
+    }
+
+    #[test]
+    fn refusal_keeps_the_code_for_clients() {
+        for (text, error) in classify_each("403 AccessDenied, 403 Unknown, 403") {
+            let Error::Refused { response: Some(response), .. } = error else { panic!("{text}") };
+            assert_eq!(response.explain(), text);
         }
     }
 
@@ -566,8 +581,8 @@ mod tests {
             ),
             ("400 RequestTimeout", "the upload to https://s3 was too slow"),
             (
-                "429 TooManyRequests, 503 SlowDown, 503 ServiceUnavailable, 503 Throttling, \
-                 400 ThrottlingException, 503 RequestLimitExceeded, 503 XMinioServerNotInitialized",
+                "429 TooManyRequests, 503 SlowDown, 503 Throttling, 400 ThrottlingException, \
+                 503 RequestLimitExceeded",
                 "https://s3 is throttling",
             ),
             (
@@ -576,10 +591,14 @@ mod tests {
                 "https://s3 is full; free up space or raise the quota",
             ),
         ] {
-            assert_responses(responses, &unavailable_put(reason));
+            for (text, error) in classify_each(responses) {
+                assert_eq!(error, unavailable_put(&format!("{text}: {reason}")));
+            }
         }
-        for text in ["408", "409", "425", "429", "500", "500 InternalError", "502", "504", "599"] {
-            assert_responses(text, &unavailable_put(&format!("{SERVER} returned {text}")));
+        let responses = "408, 409, 425, 429, 500, 500 InternalError, 502, 503 ServiceUnavailable, \
+                         503 XMinioServerNotInitialized, 504, 599";
+        for (text, error) in classify_each(responses) {
+            assert_eq!(error, unavailable_put(&format!("{SERVER} returned {text}")));
         }
     }
 
@@ -643,8 +662,8 @@ mod tests {
                 &context(action, &CredentialSource::Ambient),
             );
             let expected = format!(
-                "{action} dev/a was refused: the bucket chunks does not exist at {SERVER}; \
-                 create it or change --object-store"
+                "{action} dev/a was refused: 404 NoSuchBucket: the bucket chunks does not exist at \
+                 {SERVER}; create it or change --object-store"
             );
             assert_eq!(error.to_string(), expected);
         }
@@ -663,8 +682,9 @@ mod tests {
                 &context(action, &CredentialSource::Ambient),
             );
             let expected = format!(
-                "{action} dev/a was refused: the credentials from the environment are not \
-                 allowed to {action} in bucket chunks; grant {permission}"
+                "{action} dev/a was refused: 403 AccessDenied: the credentials from the \
+                 environment are not allowed to {action} in bucket chunks; grant {permission}, or \
+                 remove the policy that denies it"
             );
             assert_eq!(error.to_string(), expected);
         }
@@ -675,7 +695,7 @@ mod tests {
         let reported = |region: Option<&str>, message: Option<&str>, has_endpoint| {
             let failure = S3Failure::Response(ErrorResponse {
                 status: 400,
-                code: Some("AuthorizationHeaderMalformed".to_owned()),
+                code: Some("InvalidRegion".to_owned()),
                 region: region.map(str::to_owned),
                 message: message.map(str::to_owned),
                 ..ErrorResponse::default()
@@ -683,11 +703,12 @@ mod tests {
             let source = CredentialSource::Ambient;
             reason(classify(&failure, &FailureContext { has_endpoint, ..context("get", &source) }))
         };
-        let expected_text = "the bucket chunks is in region eu-west-1; set --s3-region eu-west-1";
+        let expected_text = "400 InvalidRegion: the bucket chunks is in region eu-west-1; set --s3-region eu-west-1";
         assert_eq!(reported(Some("eu-west-1"), None, false), expected_text);
         let message = "the region 'us-east-1' is wrong; expecting 'eu-west-1'";
         assert_eq!(reported(None, Some(message), false), expected_text);
-        let unknown = "the bucket chunks is not in this region; change --s3-region";
+        let unknown =
+            "400 InvalidRegion: the bucket chunks is not in this region; change --s3-region";
         assert_eq!(reported(None, Some("the region is wrong"), false), unknown);
         assert_eq!(reported(Some("eu west; rm -r"), None, false), unknown);
         assert_eq!(reported(None, None, false), unknown);
@@ -719,11 +740,13 @@ mod tests {
             assert_eq!(
                 minutes(difference, "RequestTimeTooSkewed"),
                 format!(
-                    "the local clock is {expected} the clock of {SERVER}; correct the local clock"
+                    "403 RequestTimeTooSkewed: the local clock is {expected} the clock of \
+                     {SERVER}; correct the local clock"
                 )
             );
         }
-        let key = "the secret key does not match the access key; check the credentials in /keys";
+        let key = "403 SignatureDoesNotMatch: the secret key does not match the access key; check \
+                   the credentials in /keys";
         assert_eq!(minutes(0, "SignatureDoesNotMatch"), key);
         assert_eq!(
             minutes(24 * 60, "SignatureDoesNotMatch"),
@@ -786,16 +809,16 @@ mod tests {
     fn plain_http_to_tls_port_is_diagnosed() {
         let failure = |message: &str| {
             let message = Some(message.to_owned());
-            classify_put(&S3Failure::Response(ErrorResponse {
+            reason(classify_put(&S3Failure::Response(ErrorResponse {
                 status: 400,
                 message,
                 ..ErrorResponse::default()
-            }))
+            })))
         };
         assert_eq!(
             failure("Client sent an HTTP request to an HTTPS server."),
-            refused_put("https://s3 does not speak plain HTTP; use https:// if the server has TLS")
+            "https://s3 does not speak plain HTTP; use https:// if the server has TLS"
         );
-        assert_eq!(failure("bad request"), refused_put("https://s3 returned 400 (bad request)"));
+        assert_eq!(failure("bad request"), "https://s3 returned 400 (bad request)");
     }
 }
