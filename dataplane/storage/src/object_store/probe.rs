@@ -3,6 +3,9 @@
 //! Some servers accept a conditional write and ignore its condition. Everything then seems to work,
 //! until two Writers overwrite each other's claim in `cluster.json`. A probe finds such a server
 //! with about twenty small requests, on objects below `PREFIX/probe-RANDOM/` that it deletes again.
+//!
+//! Each probe has its own directory, because the probes of several processes can overlap. Its runs
+//! share that directory, so retries on a bucket that refuses deletions leave at most three objects.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -34,6 +37,9 @@ const TRIES_MAX: u32 = 5;
 
 /// The number of conditional writes that are sent at once.
 const RACERS: usize = 4;
+
+/// No object of a probe is longer than this, in bytes.
+const CONTENT_LEN_MAX: u64 = 64;
 
 const URL_LIFETIME: Duration = Duration::from_secs(300);
 
@@ -141,19 +147,23 @@ pub enum Occasion {
     Write,
 }
 
-/// A test of one store, which can be run any number of times.
+/// A test of one store, which can be run any number of times. Runs of a probe and of its clones
+/// use the same objects, so they must not overlap.
 #[derive(Clone, Debug)]
 pub struct Probe {
     store: Arc<dyn ObjectStore>,
     fetcher: Fetcher,
     prefix: String,
+    /// The name of the probe's directory below the prefix.
+    name: String,
 }
 
 impl Probe {
     /// Prepares a test below `prefix`. `fetcher` must be able to read the store's URLs.
     #[must_use]
     pub fn new(store: Arc<dyn ObjectStore>, fetcher: Fetcher, prefix: &str) -> Self {
-        Self { store, fetcher, prefix: prefix.to_owned() }
+        let name = format!("{DIRECTORY_PREFIX}{:016x}", SystemEntropy.u64());
+        Self { store, fetcher, prefix: prefix.to_owned(), name }
     }
 
     /// Tests every [`Property`].
@@ -167,9 +177,7 @@ impl Probe {
     pub async fn run(&self, occasion: Occasion) -> Result<(), ProbeError> {
         let store = Arc::new(RetryingStore::new(Arc::clone(&self.store), TRIES_MAX));
         let is_unused = check_access(&*store, &self.prefix).await?;
-        let mut random = [0; 8];
-        SystemEntropy.fill(&mut random);
-        let own = key(&self.prefix, &format!("{DIRECTORY_PREFIX}{}", hex::encode(random)))?;
+        let own = key(&self.prefix, &self.name)?;
         let [first, second, third] = NAMES.map(|name| key(own.as_str(), name));
         let keys = [first?, second?, third?];
         let run = ProbeRun { store, fetcher: &self.fetcher, directory: format!("{own}/"), keys };
@@ -188,7 +196,7 @@ impl Probe {
     }
 }
 
-/// One run of a probe, on objects of its own.
+/// One run of a probe. An earlier run may have left any of its objects.
 struct ProbeRun<'a> {
     store: Arc<RetryingStore>,
     fetcher: &'a Fetcher,
@@ -203,7 +211,7 @@ impl ProbeRun<'_> {
         // Replacing an object needs its own permission, and a retention policy forbids it.
         self.write(signed, "replaced", Condition::None).await?;
         self.write(signed, "0123456789", Condition::None).await?;
-        let first = self.write(replaced, "first", Condition::Absent).await?;
+        let first = self.write(replaced, "first", self.true_condition(replaced).await?).await?;
         self.refuse(replaced, Condition::Absent, "an object was created twice").await?;
         self.write(replaced, "second", Condition::Unchanged(first.clone())).await?;
         self.refuse(replaced, Condition::Unchanged(first), "an outdated version was accepted")
@@ -214,6 +222,15 @@ impl ProbeRun<'_> {
         }
         self.list(None, &self.keys).await?;
         self.list(Some(replaced), &self.keys[1..]).await
+    }
+
+    /// Returns a condition that holds for `key` now.
+    async fn true_condition(&self, key: &ObjectKey) -> Result<Condition, Error> {
+        match self.store.get(key, 0..CONTENT_LEN_MAX).await {
+            Ok(left) => Ok(left.version.map_or(Condition::Absent, Condition::Unchanged)),
+            Err(Error::NotFound { .. }) => Ok(Condition::Absent),
+            Err(error) => Err(error),
+        }
     }
 
     /// Makes a write whose condition holds, reads it back, and returns its version.
@@ -260,11 +277,12 @@ impl ProbeRun<'_> {
 
     /// Finds servers that check the condition and write in two separate steps, though not always.
     async fn race(&self, key: &ObjectKey) -> Result<(), ProbeError> {
-        let mut racers = JoinSet::new();
-        for number in 0..RACERS {
-            let (store, key) = (Arc::clone(&self.store), key.clone());
-            let content = Bytes::from(number.to_string());
-            racers.spawn(async move { store.put(&key, content, Condition::Absent).await });
+        let (condition, mut racers) = (self.true_condition(key).await?, JoinSet::new());
+        for _ in 0..RACERS {
+            let (store, key, condition) = (Arc::clone(&self.store), key.clone(), condition.clone());
+            // The content of an earlier run might not change the version.
+            let content = Bytes::from(SystemEntropy.u64().to_string());
+            racers.spawn(async move { store.put(&key, content, condition).await });
         }
         let mut winners = 0;
         for result in racers.join_all().await {
@@ -275,7 +293,7 @@ impl ProbeRun<'_> {
             }
         }
         if winners > 1 {
-            let detail = format!("{winners} concurrent writes created the same object");
+            let detail = format!("{winners} concurrent writes with the same condition succeeded");
             return Err(Property::ConditionalWrites.missing(detail));
         }
         Ok(())
@@ -460,10 +478,10 @@ mod tests {
                     self.0.put(key, bytes, on).await?;
                     return Err(Error::unavailable("put", key.as_str(), "timeout"));
                 }
-                (Defect::ChecksBeforeWriting, Condition::Absent) => {
-                    let is_absent = self.0.get(key, 0..1).await.is_err();
+                (Defect::ChecksBeforeWriting, _) => {
+                    let version = self.0.get(key, 0..64).await.ok().and_then(|it| it.version);
                     sleep(Duration::from_millis(1)).await;
-                    is_absent
+                    on == version.map_or(Condition::Absent, Condition::Unchanged)
                 }
                 _ => false,
             };
@@ -560,6 +578,29 @@ mod tests {
     async fn retention_policy_is_not_blamed_on_conditions() {
         let result = probe(Defect::ForbidsReplacing).0.run(Occasion::FirstStart).await;
         assert!(matches!(result, Err(ProbeError::Store(Error::Refused { .. }))), "{result:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retries_without_deletion_reuse_their_objects() {
+        for (defect, passes, objects) in [
+            (Defect::None, true, 3),
+            (Defect::ForbidsReplacing, false, 1),
+            (Defect::IgnoresAbsent, false, 2),
+            (Defect::IgnoresVersion, false, 2),
+            (Defect::ChecksBeforeWriting, false, 3),
+            (Defect::ListsLate, false, 3),
+        ] {
+            let (probe, memory) = probe(defect);
+            let mut results = Vec::new();
+            for _ in 0..3 {
+                // A run stops deleting at the first refusal.
+                memory.fail_next(StoreOperation::Delete, Fault::Refuse);
+                results.push(probe.run(Occasion::Write).await);
+            }
+            assert!(results.iter().all(|result| *result == results[0]), "{defect:?}: {results:?}");
+            let left = list_all(&*memory, "").await.len();
+            assert_eq!((results[0].is_ok(), left), (passes, objects), "{defect:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
