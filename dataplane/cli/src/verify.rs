@@ -91,7 +91,7 @@ pub(crate) struct StoreUnavailableError;
 
 /// The object store can be read, but refuses a write.
 #[derive(Debug, thiserror::Error)]
-#[error("a recovery must write to the object store; grant that, or recover from a writable copy")]
+#[error("a recovery must write to the object store, but a write failed")]
 pub(crate) struct StoreUnwritableError;
 
 /// Returns the exit code for a failed command.
