@@ -126,7 +126,7 @@ def measure_large(tools, _):
                 seconds = writer.restart(lambda state: [add_pages(it, chunks // streams) for it in state.streams])
                 writer.stream("create", "probe")
                 peak = peak_with_snapshot(writer)
-                writer.stream("trim", "idle-00000000", chunks // streams * CHUNK_RECORDS // 2)
+                writer.stream("trim", "idle-00000000", chunks // streams * CHUNK_RECORDS // 2, "--yes")
                 writer.stream("rm", "idle-00000000", "--yes")
                 print_line([f"{chunks:,}", f"{streams:,}", f"{seconds:.2f} s", f"{peak} MiB",
                             f"{peak_with_snapshot(writer)} MiB"])
@@ -167,7 +167,7 @@ def measure_trim(tools, arguments):
         request = messages.ReadRequest(stream="large", offset=count // 2, want_locations=True, max_records=1)
         assert any(item.HasField("chunk") for item in writer.calls().Read(request))
         requests, usual = count_gets() - before, median_ms()
-        writer.stream("trim", "large", count)
+        writer.stream("trim", "large", count, "--yes")
         trimming = median_ms()
         wait_until(lambda: writer.control()["objects"][".pyc"] < count - 1_000)
         left = writer.control()["objects"][".pyc"]

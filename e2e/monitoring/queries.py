@@ -248,7 +248,7 @@ def scale_from_zero(run, programs, dev, prometheus):
     pyramid("stream", "append", stream, "coffee")
     expect(1, alerts)
     pyramid("stream", "seal", stream, "--wait")
-    pyramid("stream", "trim", stream, "2")
+    pyramid("stream", "trim", stream, "2", "--yes")
     expect(1, alerts | {"PyramidUnreadRecordsExpiring"})
 
 

@@ -18,7 +18,7 @@ use crate::backend::{Backend, BackendArgs};
 use crate::cluster;
 use crate::connection::{AccessMethod, explain, explain_missing};
 use crate::output::{
-    Output, format_bytes, format_table, format_time, ignore_closed, pluralize,
+    Output, confirm, format_bytes, format_table, format_time, ignore_closed, pluralize,
     truncate_with_ellipsis,
 };
 
@@ -253,7 +253,7 @@ pub(crate) async fn seal_stream(
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream trim orders 1000              # Discard records 0 to 999
+  pyramid stream trim orders 1000 --yes        # Discard records 0 to 999
 
 Trimming cannot be undone. The records leave the object store after four to eight times the
 longest chunk age of any stream, which is four to eight hours by default. A partly trimmed chunk
@@ -266,6 +266,10 @@ pub(super) struct TrimArgs {
     /// Offset of the oldest record to keep.
     #[arg(value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
     first_offset: u64,
+
+    /// Trim without asking for confirmation.
+    #[arg(long)]
+    yes: bool,
 }
 
 pub(super) async fn trim(
@@ -273,10 +277,14 @@ pub(super) async fn trim(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let TrimArgs { name, first_offset } = args;
+    let TrimArgs { name, first_offset, yes } = args;
     let (target, name) = backend.resolve_stream(name).await?;
     let (access, client) = (target.access(), target.client().await?);
-    let stream_id = get_stream(&client, &name, access).await?.stream_id;
+    let info = get_stream(&client, &name, access).await?;
+    if !yes {
+        confirm(&trim_question(&info, first_offset)).await?;
+    }
+    let stream_id = info.stream_id;
     let request =
         pb::TrimRequest { stream: name.to_string(), stream_id: Some(stream_id), first_offset };
     let trimmed = client.trim(request).await.map_err(|error| explain(&name, access, error))?;
@@ -288,6 +296,12 @@ pub(super) async fn trim(
         ),
         &json!({ "stream": name.as_str(), "first_offset": first_offset }),
     )
+}
+
+fn trim_question(info: &pb::StreamInfo, first_offset: u64) -> String {
+    let before = |offset: u64| offset.min(info.next_offset).saturating_sub(info.first_offset);
+    let (discarded, all) = (before(first_offset), pluralize(before(info.next_offset), "record"));
+    format!("Trim {} to offset {first_offset}, which discards {discarded} of {all}?", info.name)
 }
 
 #[derive(Debug, clap::Args)]
@@ -605,6 +619,18 @@ mod tests {
         assert_eq!(parse_size("3MiB"), Ok(3 << 20));
         for bad in ["", "7", "d", "0d", "0MB", "-1d", "1.5h", "7days", "99999999999999999999d"] {
             assert!(parse_age(bad).is_err() && parse_size(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn trim_question_counts_only_retained_records() {
+        let name = "orders".to_owned();
+        let info = pb::StreamInfo { name, first_offset: 10, next_offset: 15, ..Default::default() };
+        for (offset, count) in [(9, 0), (10, 0), (11, 1), (15, 5), (16, 5)] {
+            assert_eq!(
+                trim_question(&info, offset),
+                format!("Trim orders to offset {offset}, which discards {count} of 5 records?")
+            );
         }
     }
 

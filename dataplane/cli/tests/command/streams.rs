@@ -147,7 +147,7 @@ fn headers_are_filtered_before_records_are_counted() {
     assert_prints("tail orders --header shop --last 0", "");
     assert_prints("tail orders --header other", "");
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
-    dev.run(["stream", "trim", "orders", "1"]).ok();
+    dev.run(["stream", "trim", "orders", "1", "--yes"]).ok();
     assert_prints("tail orders --header shop", "b c d e f");
     assert_prints("tail orders --header shop --to-offset 0", "");
 }
@@ -353,7 +353,10 @@ fn retention_is_set_and_cleared() {
 #[test]
 fn stream_is_trimmed_and_removed() {
     let dev = DevProcess::start().with_orders(&["a", "b", "c"]);
-    let trimmed = dev.run(["stream", "trim", "orders", "2"]).ok();
+    let error = dev.run(["stream", "trim", "orders", "2"]).expect_failure(1);
+    assert!(error.contains("nothing was changed; pass --yes to confirm"), "{error}");
+    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "a\nb\nc\n");
+    let trimmed = dev.run(["stream", "trim", "orders", "2", "--yes"]).ok();
     assert!(trimmed.starts_with("trimmed orders to offset 2; older "), "{trimmed}");
     assert!(trimmed.ends_with("only older records will be deleted\n"), "{trimmed}");
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "c\n");

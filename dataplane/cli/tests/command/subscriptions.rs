@@ -208,7 +208,7 @@ fn pause_survives_a_restart_and_a_trim_needs_a_move() {
     let dev = restart(dev, &[&application.flag]);
     dev.run(["stream", "append", "orders", "lost", "lost"]).ok();
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
-    dev.run(["stream", "trim", "orders", "3"]).ok();
+    dev.run(["stream", "trim", "orders", "3", "--yes"]).ok();
     dev.run(["stream", "append", "orders", "milk"]).ok();
     assert_eq!(status(&dev)["state"], "PAUSED");
     let printed = sub(&dev, "retry dev-orders").ok();
