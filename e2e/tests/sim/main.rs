@@ -303,13 +303,14 @@ fn object_store_has_exactly_the_referenced_objects() {
 }
 
 #[test]
-fn idle_writer_only_appends_the_time() {
+fn idle_writer_only_archives_heartbeats() {
     for seed in long_run_seeds() {
         let calls = idle_hour(seed).unwrap();
         // The Writer scans for orphans, lost snapshots and lost archive objects hourly, and reads
         // cluster.json every 5 s.
         // Each sweep also reads the index pages, of which each stream has at most one here.
-        let most = 2 * (6 + 2) + 12 * 73;
+        // A heartbeat is uploaded and read back, and then cluster.json is read.
+        let most = 2 * (6 + 2) + 12 * 73 + 3 * 18;
         assert!(calls <= most, "seed {seed}: {calls} calls of the object store");
     }
 }

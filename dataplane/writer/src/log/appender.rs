@@ -33,23 +33,19 @@ use pyramid_state::view::View;
 use pyramid_state::{AppendOutcome, ApplyResult};
 use pyramid_wal::{self as wal, WalUsage};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::backlog::Backlog;
 use crate::log::admission::Permit;
-use crate::log::log_time::{LogTime, RESYNC_INTERVAL};
+use crate::log::log_time::LogTime;
 use crate::log::raft::{Consensus, Proposal, ProposeError, RaftStatus};
 
 /// The number of commands that may be queued. The callers of further ones wait.
 const QUEUED_COMMANDS_MAX: usize = 16_384;
 
-/// An idle leader writes a time-only entry when the newest entry reaches this age, because the next
-/// leader resumes running time from the newest entry.
-const SAVE_TIME_AFTER: Duration = Duration::from_secs(3_600);
-
-/// The age of the newest entry at which a graceful shutdown writes a time-only entry. See
-/// [`SAVE_TIME_AFTER`].
+/// The age of the newest entry at which a graceful shutdown writes a time-only entry, because the
+/// next leader resumes running time from the newest entry.
 const SAVE_TIME_AT_STOP_AFTER: Duration = Duration::from_secs(60);
 
 /// The delay before a command is retried while the log is full.
@@ -440,8 +436,6 @@ impl Appender {
     pub async fn run(mut self, usage: impl Fn() -> WalUsage + Sync, shutdown: CancellationToken) {
         self.follow_leadership();
         let mut fences = self.consensus.watch_fences();
-        let mut tick = interval(RESYNC_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.propose_queued(&usage).await;
             let accepts = self.accepts_work();
@@ -477,12 +471,9 @@ impl Appender {
                     None => break,
                 },
                 () = sleep_until_some(throttled_until) => {}
-                _ = tick.tick() => {
-                    self.save_time(SAVE_TIME_AFTER);
-                }
             }
         }
-        if self.save_time(SAVE_TIME_AT_STOP_AFTER) {
+        if self.save_time() {
             self.propose_queued(&usage).await;
         }
         self.time.send_replace(None);
@@ -693,12 +684,12 @@ impl Appender {
         Some(time)
     }
 
-    /// Schedules a time-only entry ahead of queued work if the newest entry is older than `age` and
+    /// Schedules a time-only entry ahead of queued work if the newest entry is old and
     /// the log has space for appends. Returns whether it was scheduled.
-    fn save_time(&mut self, age: Duration) -> bool {
+    fn save_time(&mut self) -> bool {
         let (Some(term), Some(time)) = (self.term, *self.time.borrow()) else { return false };
         let unsaved_ms = time.running_ms(Instant::now()).saturating_sub(term.saved_ms);
-        let is_due = Duration::from_millis(unsaved_ms) >= age
+        let is_due = Duration::from_millis(unsaved_ms) >= SAVE_TIME_AT_STOP_AFTER
             && self.carried_over.is_none()
             && self.gate.fits_append(0) == CapacityCheck::Fits;
         if is_due {

@@ -13,8 +13,8 @@ use std::time::Duration;
 use pyramid_runtime::millis;
 use tokio::time::Instant;
 
-/// How often log time is compared with the wall clock.
-pub const RESYNC_INTERVAL: Duration = Duration::from_secs(600);
+/// The minimum time between two comparisons of log time with the wall clock.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Differences between log time and the wall clock are logged above this threshold.
 const SKEW_LOG_THRESHOLD: Duration = Duration::from_secs(60);

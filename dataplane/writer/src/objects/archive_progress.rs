@@ -20,7 +20,7 @@ pub(super) struct Positions {
     pub(super) next: Option<u64>,
     /// The log time of the first change that is not archived, once it has been read.
     since_ms: Option<u64>,
-    /// The newest entry that a snapshot waits for.
+    /// The newest entry that a snapshot or a heartbeat needs.
     pub(super) required: Option<u64>,
     /// The newest entry that should not wait for the interval.
     pub(super) urgent: Option<u64>,
@@ -63,6 +63,11 @@ impl ArchiveProgress {
             }
             advanced.await;
         }
+    }
+
+    /// Waits until another object is archived.
+    pub(super) async fn wait_for_next_object(&self) {
+        self.advanced.notified().await;
     }
 
     /// Asks for the entries up to `index`, even if none of them is a change.

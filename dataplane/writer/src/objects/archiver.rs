@@ -7,6 +7,8 @@
 //! lacks. That entry is still in the log, because nothing after a snapshot is purged, and a snapshot
 //! waits for the archive.
 //!
+//! An idle leader archives a heartbeat, so that a stale copy of the bucket differs from a quiet one.
+//!
 //! `cluster.json` is read after each upload. A Writer that a recovery has fenced therefore leaves at
 //! most one late object, which a later recovery can tell from a second history.
 
@@ -14,7 +16,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::pb::stored::v1::ArchiveIndex;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{ArchiveIndex, SetTime};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Entropy, millis};
 use pyramid_state::view::{ChunkCommit, View};
@@ -39,6 +42,9 @@ use crate::objects::window;
 
 /// How often the archiver checks for work.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The time without an archive object after which the leader logs a heartbeat.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(240);
 
 /// The backoff between failed rounds.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
@@ -95,6 +101,27 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metric
             }
         }
         sleep(retry_delay(&mut backoff, &*handle.parts.entropy, error.retry_after())).await;
+    }
+}
+
+/// Logs the time and has it archived whenever the archive has not grown for a while, during one
+/// term. The entry also saves the running time for the next leader. Never returns.
+///
+/// This is a task of its own, because a stalled log must not hold up the archiver.
+pub(super) async fn send_heartbeats(handle: ShipperHandle, period: Arc<LeaderPeriod>) {
+    let progress = &period.archive;
+    loop {
+        let has_grown = timeout(HEARTBEAT_INTERVAL, progress.wait_for_next_object()).await.is_ok();
+        // The reserve of a full log is for the commands that free space.
+        if has_grown || handle.local_usage().refuses_appends() {
+            continue;
+        }
+        let heartbeat = handle.parts.appender.command_within_term(Command::SetTime(SetTime {}));
+        if let Ok((at, _)) = heartbeat.await {
+            // Changes wait for the archive interval, even if that is longer.
+            let is_idle = progress.recovery_point_ms(&handle.view).is_none();
+            progress.require(at.index, is_idle);
+        }
     }
 }
 

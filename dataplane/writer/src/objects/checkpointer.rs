@@ -17,7 +17,8 @@
 //! When a replica fails to install the newest snapshot, the leader reads that object itself, and
 //! replaces it if it is missing or damaged. The word of the replica alone forces no snapshot.
 //!
-//! An idle Writer does none of this: its periodic `SetTime` entries do not trigger a checkpoint.
+//! An idle Writer publishes a snapshot only every few hours, so that its heartbeats do not pile up in
+//! the log and the archive.
 
 mod install;
 
@@ -72,6 +73,11 @@ const FORCE_SEAL_DIVISOR: u64 = 4;
 /// A candidate stops waiting for the archive interval when the log has grown by its budget divided
 /// by this.
 const ARCHIVE_WAIT_DIVISOR: u64 = 16;
+
+/// This many entries after the newest snapshot need another one, even if none of them is a change.
+/// A log under pressure may not have space for as many.
+const UNPUBLISHED_ENTRIES_MAX: u64 = 64;
+const UNPUBLISHED_ENTRIES_UNDER_PRESSURE_MAX: u64 = 8;
 
 /// How long a checkpoint waits for the local log, which may be stalled while others commit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -241,7 +247,10 @@ impl Checkpointer {
         let published = view.snapshot().map(|snapshot| snapshot.index);
         // Only a leader takes a candidate, and only one at a time.
         let idle = self.publisher.as_ref().filter(|_| self.candidate().is_none());
-        let is_unpublished = changed > published && idle.is_some();
+        let entries = view.read(|state, _| state.next_index());
+        let entries = entries.saturating_sub(published.map_or(0, |index| index + 1));
+        let is_long = entries >= self.parts.unpublished_entries_max();
+        let is_unpublished = (changed > published || is_long) && idle.is_some();
         let wants_snapshot = idle.is_some_and(|publisher| publisher.needs_snapshot(&self.parts));
         let wants_purge =
             shipper.local_usage().is_under_pressure() || self.parts.overflowed_at().is_some();
@@ -364,6 +373,14 @@ impl CheckpointerParts {
     /// throttled log grows slowly, and a full one not at all.
     fn needs_space(&self) -> bool {
         self.shipper.usage(&self.wal).is_under_pressure()
+    }
+
+    fn unpublished_entries_max(&self) -> u64 {
+        if self.needs_space() {
+            UNPUBLISHED_ENTRIES_UNDER_PRESSURE_MAX
+        } else {
+            UNPUBLISHED_ENTRIES_MAX
+        }
     }
 
     /// Returns the last index of the most advanced voter whose log has overflowed. It continues once

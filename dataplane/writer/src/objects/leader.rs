@@ -4,7 +4,7 @@
 //! | task | work |
 //! | --- | --- |
 //! | [`store_monitor`] | checks that the object store works, and that this Writer owns its objects |
-//! | [`archiver`] | uploads the log every few seconds |
+//! | [`archiver`] | uploads the log every few seconds, or a heartbeat every few minutes |
 //! | [`shipper`] | seals streams into chunks, and uploads them |
 //! | [`compactor`] | merges small chunks, and stores index pages |
 //! | [`rotation`] | gives the streams new keys after a KEK was added |
@@ -70,7 +70,10 @@ fn spawn(
             Task::StoreMonitor => {
                 running.spawn(store_monitor::run(handle.parts.consensus.clone(), period))
             }
-            Task::Archiver => running.spawn(archiver::run(handle, period, Arc::clone(metrics))),
+            Task::Archiver => {
+                running.spawn(archiver::send_heartbeats(handle.clone(), Arc::clone(&period)));
+                running.spawn(archiver::run(handle, period, Arc::clone(metrics)))
+            }
             Task::Shipper => running.spawn(shipper::run(uploader, deleter)),
             Task::Compactor => running.spawn(compactor::run(uploader)),
             Task::KeyRotation => running.spawn(rotation::run(handle)),

@@ -346,9 +346,15 @@ async fn locked_chunk_does_not_keep_others_marked() {
     assert_eq!(writer.trim("a", 2).await, Ok(2));
     wait_for_bases(store, &[0, 2]).await;
     sleep(Duration::from_secs(60)).await;
-    let changes = store.changes();
+    // The archive grows by its heartbeats.
+    let other_changes = || {
+        let objects = store.objects().into_iter();
+        let archived = objects.filter(|(key, _)| names().parse_archive(key).is_some()).count();
+        store.changes() - archived as u64
+    };
+    let changes = other_changes();
     sleep(Duration::from_secs(180)).await;
-    assert_eq!(store.changes(), changes, "deleted chunks must not be deleted again");
+    assert_eq!(other_changes(), changes, "deleted chunks must not be deleted again");
     writer.stop().await;
 }
 

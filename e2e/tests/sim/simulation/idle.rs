@@ -1,6 +1,7 @@
 //! Checks the background work of a healthy Writer. It must do almost none when it is idle, and must
 //! publish timely snapshots even if a cold stream keeps a record in the WAL.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,9 +26,11 @@ use super::pusher::SimPusher;
 /// The time after the last append within which chunks, checkpoints and snapshots are complete.
 const SETTLE_TIME: Duration = Duration::from_secs(600);
 
-/// How long an idle Writer is observed. It appends a time entry an hour after the last entry, and
-/// checks for that every ten minutes.
+/// How long an idle Writer is observed.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(72 * 60);
+
+/// The number of heartbeats in that time. They are slightly more than four minutes apart.
+const HEARTBEATS: RangeInclusive<u64> = 17..=18;
 
 /// The age at which the chunk of a cold stream is sealed.
 const CHUNK_AGE: Duration = Duration::from_secs(600);
@@ -38,7 +41,8 @@ const RECORDS_PER_APPEND: u64 = 16;
 /// Observes a Writer that receives no calls and returns its number of object store requests.
 ///
 /// # Errors
-/// Fails unless it appends exactly one entry, writes at most one checkpoint and changes no object.
+/// Fails unless each heartbeat causes one entry, one upload and at most one checkpoint, and nothing
+/// else is written.
 pub(super) async fn observe_idle_writer(machine: &mut SimMachine) -> anyhow::Result<u64> {
     let (operations, store) = (machine.disk.operations(), Arc::clone(&machine.store));
     let (changes, calls, last) = (store.changes(), store.calls(), last_entry(machine)?);
@@ -47,14 +51,18 @@ pub(super) async fn observe_idle_writer(machine: &mut SimMachine) -> anyhow::Res
         () = sleep(OBSERVATION_PERIOD) => {}
     }
     let entries = last_entry(machine)? - last;
-    ensure!(entries == 1, "an idle Writer appended {entries} entries");
+    ensure!(HEARTBEATS.contains(&entries), "an idle Writer appended {entries} entries");
     // The log is so short that a single entry can trigger a checkpoint.
     let written = machine.disk.trace().into_iter().skip(operations);
     let checkpoints = written
         .filter(|one| one.kind == OperationKind::Rename && one.path.ends_with(".ckpt"))
         .count();
-    ensure!(checkpoints <= 1, "an idle Writer wrote {checkpoints} checkpoints");
-    ensure!(store.changes() == changes, "an idle Writer changed objects");
+    ensure!(
+        checkpoints as u64 <= *HEARTBEATS.end(),
+        "an idle Writer wrote {checkpoints} checkpoints"
+    );
+    let changes = store.changes() - changes;
+    ensure!(HEARTBEATS.contains(&changes), "an idle Writer changed {changes} objects");
     Ok(store.calls() - calls)
 }
 

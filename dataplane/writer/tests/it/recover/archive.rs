@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
+use pyramid_protocol::pb::stored::v1::SetTime;
+use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{self as pb, DrainState, Reason};
 use pyramid_runtime::{Entropy as _, SystemEntropy};
 use pyramid_storage::{Keks, MemoryStore, archive_object};
+use pyramid_writer::member::MemberPhase;
 use pyramid_writer::task::Task::{self, Archiver, Shipper};
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{
@@ -50,7 +54,58 @@ async fn requests_depend_on_time_and_not_on_streams() {
     let (uploads, intervals) = (machine.store.changes() - before, started.elapsed().as_secs() / 2);
     assert!((intervals - 1..=intervals + 1).contains(&uploads), "{uploads} in {intervals}");
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(machine.store.changes() - before, uploads, "an idle Writer uploads nothing");
+    assert_eq!(machine.store.changes() - before, uploads, "no heartbeat is due yet");
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_writer_archives_a_heartbeat_every_four_minutes() {
+    for flags in [&[][..], &LONG_INTERVAL] {
+        let (machine, writer) = Machine::with_stream_a(&[Archiver], flags).await;
+        // A stop archives the stream whatever the interval, and a start archives its claim.
+        writer.stop().await;
+        let mut writer = machine.start(flags).await;
+        set_drained(&mut writer, true).await;
+        archived(&writer, &machine.store).await;
+        let before = archive(&machine.store).len();
+        for (seconds, heartbeats) in [(235, 0), (10, 1), (230, 1), (10, 2)] {
+            sleep(Duration::from_secs(seconds)).await;
+            assert_eq!(archive(&machine.store).len() - before, heartbeats, "{flags:?}");
+            assert_eq!(writer.get_info().await.drain_state(), DrainState::Drained);
+        }
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeat_does_not_shorten_the_archive_interval() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Archiver], &LONG_INTERVAL).await;
+    sleep(Duration::from_secs(10)).await;
+    writer.append("a", &["waits for the interval"]).await;
+    sleep(Duration::from_secs(300)).await;
+    assert!(!is_in_archive(&machine, "waits for the interval"));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeats_alone_lead_to_a_snapshot() {
+    let (machine, writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+    writer.stop().await;
+    let (phase, phases) = watch::channel(MemberPhase::default());
+    let config = machine.dir.config(&FLAGS);
+    let writer = machine.start_with(config, |environment| environment.phase = phase).await;
+    sleep(Duration::from_secs(60)).await;
+    let MemberPhase::Serving(member) = phases.borrow().clone() else { panic!("not serving") };
+    let published = || member.view.snapshot().unwrap().index;
+    let before = published();
+    for (entries, expected) in [(63, before), (64, before + 64)] {
+        while writer.get_info().await.applied_index < before + entries {
+            member.appender.command(Command::SetTime(SetTime {})).await.unwrap();
+        }
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(published(), expected, "after {entries} entries");
+    }
+    drop((member, phases));
     writer.stop().await;
 }
 
