@@ -39,14 +39,14 @@ Examples:
   pyramid recover --object-store s3://records --s3-region eu-central-1 --kek-file kek \\
     --data-dir recovered
 
-Restores the Writer as it was at the end of its archive, usually seconds before it was lost, with
+Restores the Writer as it was at its newest complete point, usually seconds before it was lost, with
 all records, trims, deletions, permissions, subscriptions and producers. If an application has
 already consumed later records, its stream halts and reports the last safe offset. After the
 recovery, start `pyramid dev` with the same data directory. The recovered Writer has one replica,
 even if the lost Writer had several.
 
 A recovery writes to the object store and takes it over. To try a backup, use --dry-run, or recover
-from a copy of it. If objects are missing or intact records would be left out, it changes nothing
+from a copy of it. If it would leave a gap, or leave out more than about a minute, it changes nothing
 and fails. It waits up to 20 seconds for the old Writer to respond, and is safe to interrupt and
 rerun at any time.
 
@@ -99,6 +99,12 @@ pub(crate) struct Args {
     #[arg(long)]
     from_chunks: bool,
 
+    /// End at or before this time within the recovery window: RFC 3339, or an age such as 15m. All
+    /// streams go back, and later changes are given up.
+    #[arg(long, value_name = "TIME", value_parser = output::parse_time,
+        conflicts_with = "from_chunks")]
+    until: Option<u64>,
+
     /// Show what would be recovered without making changes. Safe to use while the Writer is
     /// running.
     #[arg(long)]
@@ -127,6 +133,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
         take_over: args.take_over,
         allow_loss: args.allow_loss,
         from_chunks: args.from_chunks,
+        until_ms: args.until,
         ..Options::default()
     };
     let job = RecoveryJob { names, keks, options };
@@ -374,8 +381,60 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
     let mut lines = format_table(2, &["STREAM", "NEWEST RECORD", "FIRST", "NEXT"], &rows);
     lines.push(String::new());
     lines.extend(report.losses.iter().map(ToString::to_string));
+    lines.extend(note_lines(report));
+    let streams = pluralize(u64::try_from(report.streams.len()).unwrap_or(u64::MAX), "stream");
+    let cluster_id = names.cluster_id();
+    lines.push(match next {
+        Some(_) => {
+            format!("recovered {streams} of cluster {cluster_id}, epoch {}", report.epoch)
+        }
+        None => format!("would recover {streams} of cluster {cluster_id}"),
+    });
+    lines.push(match report.index {
+        Some(_) => end_line(report),
+        None => "Only chunks were used, so streams have no permissions, producers or retention \
+                 limits, and there are no subscriptions."
+            .to_owned(),
+    });
+    if report.unchecked_chunks > 0 {
+        let count = pluralize(report.unchecked_chunks, "chunk");
+        lines.push(format!(
+            "Older history was not checked: {count}. `pyramid verify --all` reads it."
+        ));
+    }
+    lines.push("A recovered Writer has one replica, even if the lost one had several.".to_owned());
+    if let Some(next) = next {
+        lines.extend([
+            "Retention and the deletion of old objects stay off for the orphan age, a day by default."
+                .to_owned(),
+            "Start `pyramid-writer` on this data directory, with the same object store and keys."
+                .to_owned(),
+            format!("Or start a local Writer: {next}"),
+        ]);
+    }
+    lines
+}
+
+/// Describes where the recovery ends, and how much of the bucket is newer.
+fn end_line(report: &RecoveryReport) -> String {
+    let (time, index) = (format_time(report.time_ms), report.index.unwrap_or(0));
+    let later = match report.newest_ms.saturating_sub(report.time_ms).div_ceil(1_000) {
+        0 => String::new(),
+        seconds => format!(" The store shows {seconds} s of them."),
+    };
+    format!(
+        "The recovery ends at {time}, with log entry {index}. Later changes are left out.{later}"
+    )
+}
+
+/// Describes what is worth knowing, but needs no decision.
+fn note_lines(report: &RecoveryReport) -> Vec<String> {
+    let mut lines: Vec<String> = report.tail.iter().map(ToString::to_string).collect();
     for stream in &report.streams {
         lines.extend(stream.notes().map(|note| format!("{}: {note}", stream.name)));
+    }
+    for key in &report.rebuilt_objects {
+        lines.push(format!("{key} is missing or damaged, and is rebuilt from other objects"));
     }
     for SkippedObject { key, reason } in &report.ignored_objects {
         lines.push(format!("ignored {key}: {reason}"));
@@ -388,33 +447,7 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         let count = pluralize(count as u64, kind);
         lines.push(format!("not used, and kept for at least the orphan age: {count} {origin}"));
     }
-    let streams = pluralize(u64::try_from(report.streams.len()).unwrap_or(u64::MAX), "stream");
-    let cluster_id = names.cluster_id();
-    lines.push(match next {
-        Some(_) => {
-            format!("recovered {streams} of cluster {cluster_id}, epoch {}", report.epoch)
-        }
-        None => format!("would recover {streams} of cluster {cluster_id}"),
-    });
-    lines.push(match report.index {
-        Some(index) => format!(
-            "The archive ends at {}, with log entry {index}. Later changes are not recovered.",
-            format_time(report.time_ms)
-        ),
-        None => "Only chunks were used, so streams have no permissions, producers or retention \
-                 limits, and there are no subscriptions."
-            .to_owned(),
-    });
-    lines.push("A recovered Writer has one replica, even if the lost one had several.".to_owned());
-    if let Some(next) = next {
-        lines.extend([
-            "Retention and the deletion of old objects stay off for the orphan age, a day by default."
-                .to_owned(),
-            "Start `pyramid-writer` on this data directory, with the same object store and keys."
-                .to_owned(),
-            format!("Or start a local Writer: {next}"),
-        ]);
-    }
+    lines.extend(report.warnings.iter().map(|warning| format!("warning: {warning}")));
     lines
 }
 
@@ -448,6 +481,11 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         "log_index": report.index,
         "log_time_ms": report.time_ms,
         "losses": losses.collect::<Vec<_>>(),
+        "newest_time_ms": report.newest_ms,
+        "left_out": report.tail.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "warnings": report.warnings,
+        "rebuilt_objects": report.rebuilt_objects.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "unchecked_chunks": report.unchecked_chunks,
         "ignored_objects": ignored.collect::<Vec<_>>(),
         "later_chunks": report.later_chunks,
         "late_objects": report.late_objects,

@@ -5,8 +5,9 @@
 //! State that the lost Writer had at one log index. As a last resort, it builds the streams from
 //! their chunks alone (`rebuild`).
 //!
-//! [`Recovery::open`] does that in memory, and compares the result with the chunks (`audit`). It
-//! changes nothing, so it is also the restore drill. [`Recovery::run`] refuses to continue after a
+//! [`Recovery::open`] does that in memory, compares the result with the chunks (`audit`), and goes
+//! back to the newest complete point or to a requested time (`end`). It changes nothing, and lists only
+//! the newest objects (`listing`). [`Recovery::run`] refuses to continue after a
 //! [`Loss`] unless the administrator has accepted it. It fences the previous Writer, and checks
 //! everything again. It then ships the records that only the archive holds (`ship`), starts a new
 //! epoch (`epoch`), and stores the State as a snapshot and as the checkpoint of an empty log. The
@@ -17,11 +18,14 @@
 //! A replica that has survived the loss of its majority continues with its own log, and so can a
 //! single replica that was refused; see `survivor`.
 
+mod archived;
 mod audit;
 mod chain;
+mod end;
 mod epoch;
 mod fence;
 mod fork;
+mod listing;
 mod rebuild;
 mod replay;
 mod report;
@@ -30,6 +34,7 @@ mod ship;
 pub(crate) mod survivor;
 mod types;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,11 +52,13 @@ use pyramid_wal::{self as wal, WalIdentity};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use self::archived::ChunkId;
 use self::epoch::NewEpoch;
 use self::fence::Fencer;
+use self::listing::BucketListing;
 use self::replay::{Repair, Replay};
 pub use self::report::{Loss, RecoveredStream, RecoveryReport, SkippedObject};
-use self::scan::{BucketListing, BucketScanner, GETS_MAX};
+use self::scan::{BucketScanner, GETS_MAX};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
 use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::objects::checkpoint::{Checkpoint, ImageReader};
@@ -126,7 +133,7 @@ impl Recovery {
         &self.survey.report
     }
 
-    /// Returns the State of the lost Writer at the end of its archive.
+    /// Returns the State of the lost Writer at the end of the recovery.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.survey.replay.state
@@ -197,7 +204,10 @@ impl Recovery {
         let (place, epoch_max) = (self.fencer.generate(), self.report().epoch - 1);
         let fence = self.fencer.fence(place, epoch_max, self.options.take_over).await?;
         let (scanner, fencer, options) = (&self.scanner, &self.fencer, self.options);
-        let earlier = Some(self.survey.replay).filter(|_| self.survey.report.is_complete());
+        let report = &self.survey.report;
+        let is_newest =
+            report.is_complete() && report.tail.is_empty() && options.until_ms.is_none();
+        let earlier = Some(self.survey.replay).filter(|_| is_newest);
         self.survey = survey(scanner, fencer, options, self.file.as_ref(), earlier).await?;
         // The objects of a later recovery would contradict this epoch, so report the takeover first.
         fencer.check(&fence).await?;
@@ -206,13 +216,13 @@ impl Recovery {
         let Survey { listing, mut replay, report } = self.survey;
         let (chunks, entropy) = (&scanner.chunks, &fencer.entropy);
         let epoch = NewEpoch::new(&replay.state, &listing, fence, chunks, &**entropy);
-        repair(chunks, &mut replay, epoch.at, &**entropy).await?;
+        let shipped = ship::run(scanner, entropy, &replay, &epoch, self.buffer_bytes).await?;
+        repair(chunks, &mut replay, shipped.rebuilt, epoch.at, &**entropy).await?;
         report.streams.iter().for_each(|it| replay.state.add_losses(it.stream_id, &it.missing));
         if options.from_chunks && replay.state.unpaged_chunk_count() > PAGE_CHUNKS_MAX {
             store_pages(scanner, &mut replay.state, epoch.at, &**entropy).await?;
         }
-        let shipped = ship::run(scanner, entropy, &replay, &epoch, self.buffer_bytes).await?;
-        let state = epoch.start(&replay.state, shipped, chunks, options.release_streams)?;
+        let state = epoch.start(&replay.state, shipped.streams, chunks, options.release_streams)?;
         scanner.start(RecoveryPhase::Writing, 0);
         fencer.check(&fence).await?;
         let (identity, checkpoint) = (epoch.identity, store(chunks, entropy, state).await?);
@@ -236,13 +246,15 @@ async fn survey(
 ) -> Result<Survey, Error> {
     let mut attempts = 1;
     loop {
-        let listing = scanner.list(options.from_chunks).await?;
+        scanner.start(RecoveryPhase::Listing, 0);
+        let (mut listing, entropy) = (BucketListing::new(&scanner.chunks).await?, &*fencer.entropy);
         let found = if options.from_chunks {
-            rebuild::run(scanner, &listing, &*fencer.entropy).await
+            rebuild::run(scanner, &mut listing, entropy).await
         } else {
-            match replay::run(scanner, &listing, file, earlier.take()).await {
-                Ok((replay, report)) => {
-                    audit::run(scanner, &listing, replay, report, &*fencer.entropy).await
+            match Box::pin(replay::run(scanner, &mut listing, file, earlier.take())).await {
+                Ok(newest) => {
+                    Box::pin(end::choose(scanner, &mut listing, newest, options.until_ms, entropy))
+                        .await
                 }
                 Err(error) => Err(error),
             }
@@ -261,15 +273,21 @@ async fn survey(
     }
 }
 
-/// Applies the repairs to the State, as if they were the entry `at`.
+/// Applies the repairs with the `rebuilt` chunks to the State, as if they were the entry `at`.
 async fn repair(
     store: &ChunkStore,
     replay: &mut Replay,
+    mut rebuilt: BTreeMap<ChunkId, Vec<ChunkRef>>,
     at: LogId,
     entropy: &dyn Entropy,
 ) -> Result<(), Error> {
-    for Repair { stream_id, chunks, is_page } in std::mem::take(&mut replay.repairs) {
+    for Repair { stream_id, chunks: found, is_page, .. } in std::mem::take(&mut replay.repairs) {
         let Some(stream) = replay.state.stream(stream_id) else { continue };
+        let mut chunks = Vec::new();
+        for chunk in found {
+            let id = (stream_id, chunk.base_offset);
+            chunks.extend(rebuilt.remove(&id).unwrap_or_else(|| vec![chunk]));
+        }
         let command =
             retry(|| store.replacement(stream, (chunks.clone(), is_page), at.index, entropy))
                 .await?;

@@ -173,15 +173,39 @@ fn drained_writer_is_moved_without_loss() {
 }
 
 #[test]
-fn missing_chunk_fails_the_drill_and_the_recovery() {
-    let dev = stopped_dev();
+fn missing_chunk_leaves_no_hole() {
+    // No archive object is uploaded between the append and the commit of its chunk.
+    let mut dev = DevProcess::start_with(&["--archive-interval-ms", "600000"]).with_orders(&[]);
+    dev.run(["drain"]).ok();
+    dev.run(["drain", "--undo"]).ok();
+    dev.run(["stream", "append", "orders", "tea"]).ok();
+    dev.run(["stream", "seal", "orders", "--wait"]).ok();
+    assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     delete_log(&dev.data_dir());
     std::fs::remove_file(dev.objects("pyc").remove(0)).unwrap();
+    let output = dev.run(["recover"]).ok();
+    for expected in [
+        ".pyc is missing or damaged, so the recovery ends before it\n",
+        "\norders: offsets 0 to 1 (exclusive) are after the end of the recovery",
+        "\nThe recovery ends at ",
+    ] {
+        assert!(output.contains(expected), "{output}");
+    }
+}
+
+#[test]
+fn damaged_archive_fails_the_dry_run_and_the_recovery() {
+    let dev = stopped_dev();
+    delete_log(&dev.data_dir());
+    let name = dev.objects("pya").pop().unwrap();
+    let directory = name.parent().unwrap();
+    let later = format!("{:010}-{:020}-{:020}-{:020}-{:016x}.pya", 0, 900, 900, 1, 1);
+    std::fs::write(directory.join(later), "damaged").unwrap();
     let owner = || std::fs::read(dev.objects("json").remove(0)).unwrap();
     let before = owner();
     for outcome in [dev.run(["recover", "--dry-run"]), dev.run(["recover"])] {
         assert_eq!(outcome.code, Some(1), "{outcome:?}");
-        assert!(outcome.stdout.contains("orders: offsets 0 to 1 (exclusive) are missing"));
+        assert!(outcome.stdout.contains("may hold later records, but cannot be used"));
         assert!(outcome.stderr.contains("--allow-loss"), "{outcome:?}");
     }
     assert_eq!(owner(), before);

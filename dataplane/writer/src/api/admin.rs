@@ -173,6 +173,7 @@ impl Admin for AdminService {
             from_chunks,
             release_streams,
             expected_epoch,
+            until_ms: None,
         };
         self.request_bootstrap(&cluster_id, BootstrapKind::Recover(options)).await?;
         Ok(Response::new(pb::RecoverResponse {}))

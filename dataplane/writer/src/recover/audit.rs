@@ -1,11 +1,13 @@
 //! Compares the replayed State with the chunks in the bucket, in both directions.
 //!
-//! Every committed chunk must exist, which is checked page by page. The heads of those that are
-//! newer than the snapshot are read, and the lengths of the others are taken from a listing.
-//! Chunks that the State does not know are
-//! normal just after the end of the archive, because both are uploaded independently.
+//! The recent chunks must exist, which is checked section by section. The heads of those that are
+//! newer than the snapshot are read, and the lengths of the others are taken from a listing. Older
+//! history is left to the sweep and to `verify`, so that a recovery does not take longer as it grows.
+//!
+//! Chunks that the State does not know are normal just after the end of the archive, because both are
+//! uploaded independently.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -15,17 +17,111 @@ use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
 use pyramid_state::{State, Stream};
 use pyramid_storage::object_names::ChunkName;
+use pyramid_storage::{ObjectKey, ObjectNames, chunk};
 
+use super::archived::ChunkId;
+use super::listing::BucketListing;
 use super::replay::{Repair, Replay};
-use super::report::{Loss, RecoveryReport, SkippedObject};
-use super::scan::{BucketListing, BucketScanner, GETS_MAX, StreamObjects};
+use super::report::{LEFT_OUT_MS_MAX, Loss, RecoveryReport, SkippedObject};
+use super::scan::{BucketScanner, GETS_MAX};
 use super::types::{Error, RecoveryPhase};
 use crate::objects::gaps::SectionChecker;
-use crate::objects::index::{Section, sections};
+use crate::objects::index::{Section, chunk_at, sections};
+use crate::objects::retry::ListPaginator;
 
-/// How much longer than the archive interval the chunks may continue after the archive, in
-/// milliseconds. It covers the upload of an archive object, with some retries.
-const ARCHIVE_DELAY_MS_MAX: u64 = 30_000;
+/// The default recovery window, in milliseconds of running time. At least this much is checked.
+pub(super) const CHECKED_MS_MIN: u64 = 3_600_000;
+
+/// The maximum number of streams whose ends are listed concurrently.
+const LISTINGS_MAX: usize = 256;
+
+/// The number of pages of key objects that are searched for streams that the log does not know. Such
+/// a stream only shows that the archive ends early, for which a sample is enough.
+const KEY_OBJECT_PAGES_MAX: usize = 20;
+
+/// The recent part of a history: all that is newer than the oldest snapshot, and the last hour.
+#[derive(Clone, Copy)]
+pub(super) struct Window {
+    index: u64,
+    running_ms: u64,
+}
+
+impl Window {
+    pub(super) fn new(listing: &BucketListing, state: &State) -> Self {
+        Self {
+            index: listing.snapshots.first().map_or(0, |(oldest, _)| oldest.index),
+            running_ms: state.running_ms().saturating_sub(CHECKED_MS_MIN),
+        }
+    }
+
+    pub(super) fn has_chunk(self, chunk: &ChunkRef) -> bool {
+        chunk.intent > self.index || chunk.sealed_running_ms >= self.running_ms
+    }
+
+    pub(super) fn has_part_of(self, section: &Section) -> bool {
+        match section {
+            Section::Page(it) => it.intent > self.index || it.sealed_running_ms >= self.running_ms,
+            Section::Chunks(chunks) => chunks.iter().any(|chunk| self.has_chunk(chunk)),
+        }
+    }
+}
+
+pub(super) fn chunk_count(section: &Section) -> u64 {
+    match section {
+        Section::Page(page) => page.chunk_count.into(),
+        Section::Chunks(chunks) => chunks.len() as u64,
+    }
+}
+
+/// What the store has of the chunks in the window.
+#[derive(Default)]
+pub(super) struct CheckedChunks {
+    /// The sections that have lost objects.
+    pub(super) repairs: Vec<Repair>,
+    /// The lost objects that other chunks replace.
+    pub(super) repaired: Vec<ObjectKey>,
+    /// The other lost objects, in offset order within each stream.
+    pub(super) lost: Vec<LostObject>,
+    /// The number of chunks before the window.
+    pub(super) unchecked_count: u64,
+}
+
+/// A chunk or a page that is missing or damaged.
+pub(super) struct LostObject {
+    pub(super) stream_id: StreamId,
+    pub(super) key: ObjectKey,
+    /// The offsets that cannot be read.
+    pub(super) offsets: Range<u64>,
+    /// The reference to the object, if it is a chunk.
+    pub(super) chunk: Option<ChunkRef>,
+    /// The object's intent and the running time of its newest seal, or `None` for a placeholder.
+    pub(super) origin: Option<(u64, u64)>,
+}
+
+impl LostObject {
+    /// `repair` has the chunks of `section` as they were checked.
+    fn new(
+        names: &ObjectNames,
+        (section, repair): (&Section, &Repair),
+        (key, offsets): (ObjectKey, Range<u64>),
+    ) -> Self {
+        let stream_id = repair.stream_id;
+        let found = chunk_at(&repair.chunks, Offset::new(offsets.start));
+        let found = found.filter(|it| !chunk::is_placeholder(it)).cloned();
+        let origin = if let Section::Page(page) = section
+            && names.page_of(stream_id, page) == key
+        {
+            Some((page.intent, page.sealed_running_ms))
+        } else {
+            found.as_ref().map(|it| (it.intent, it.sealed_running_ms))
+        };
+        Self { stream_id, key, offsets, chunk: found, origin }
+    }
+
+    pub(super) fn chunk_id(&self) -> Option<ChunkId> {
+        self.chunk.as_ref().map(|chunk| (self.stream_id, chunk.base_offset))
+    }
+}
 
 /// What the objects of one stream show.
 #[derive(Default)]
@@ -36,64 +132,74 @@ struct StreamAudit {
     name: Option<String>,
     ignored: Vec<SkippedObject>,
     late_objects: usize,
+    /// The highest log index in the name of a chunk.
+    intent_max: u64,
 }
 
-/// Completes the report of a replay. Streams whose key is lost are removed from its State.
-pub(super) async fn run(
+/// Reports the chunks after the end of a replay. Returns the offset at which they end in each stream.
+pub(super) async fn look_beyond(
     scanner: &BucketScanner,
-    listing: &BucketListing,
-    mut replay: Replay,
-    mut report: RecoveryReport,
-    entropy: &dyn Entropy,
-) -> Result<(Replay, RecoveryReport), Error> {
-    remove_undecryptable(scanner, &mut replay, &mut report)?;
-    let mut missing = check_committed(scanner, &mut replay, &mut report, entropy).await?;
+    listing: &mut BucketListing,
+    replay: &Replay,
+    report: &mut RecoveryReport,
+) -> Result<BTreeMap<StreamId, Offset>, Error> {
     let state = &replay.state;
-    let ids = listing.streams.keys().copied();
-    let ids: Vec<StreamId> =
-        ids.filter(|id| state.stream(*id).is_some() || !state.is_id_used(*id)).collect();
-    let audits = ids.into_iter().map(|id| audit_stream(scanner, state, id, listing));
+    let mut ids = unknown_streams(scanner, state).await?;
+    ids.extend(state.streams().map(|stream| stream.id));
+    scanner.start(RecoveryPhase::Listing, ids.len());
+    let audits = ids.into_iter().map(|id| audit_stream(scanner, state, id));
     let audits: BTreeMap<StreamId, StreamAudit> =
-        stream::iter(audits).buffer_unordered(GETS_MAX).try_collect().await?;
+        stream::iter(audits).buffer_unordered(LISTINGS_MAX).try_collect().await?;
 
-    let ends_early = ends_early(&replay, listing, audits.values().flat_map(|it| &it.later));
-    for stream in &mut report.streams {
-        let ranges = missing.remove(&stream.stream_id).unwrap_or_default();
-        ranges.into_iter().for_each(|range| stream.add_missing(range));
-        let later = audits.get(&stream.stream_id).into_iter().flat_map(|audit| &audit.later);
-        let known = later.map(|chunk| Offset::new(chunk.next_offset));
-        stream.known_offset = known.fold(stream.next_offset, Offset::max);
-        report.losses.extend(stream.losses());
-    }
+    let seems_early = ends_early(replay, listing, audits.values().flat_map(|it| &it.later));
+    // A running Writer may have shipped these chunks since its archive was listed.
+    let ends_early = seems_early && !listing.has_archive_grown(&scanner.chunks).await?;
     report.losses.extend(ends_early.then_some(Loss::ArchiveEndsEarly));
+    let mut ends = BTreeMap::new();
     for (id, audit) in audits {
         if ends_early && !audit.later.is_empty() {
-            let known = replay.state.stream(id).map(|it| (it.name.to_string(), it.next));
+            let known = state.stream(id).map(|it| (it.name.to_string(), it.next));
             let (stream, from) = known.unwrap_or((audit.name.unwrap_or_default(), Offset::START));
-            let loss = Loss::LeftOut { stream, from };
-            if !report.losses.contains(&loss) {
-                report.losses.push(loss);
-            }
+            report.losses.push(Loss::LeftOut { stream, from });
         }
+        ends.extend(audit.later.iter().map(|it| (id, Offset::new(it.next_offset))).max());
+        let times = audit.later.iter().map(|chunk| chunk.last_time_ms);
+        report.newest_ms = times.fold(report.newest_ms, u64::max);
         report.later_chunks += audit.later.len();
         report.late_objects += audit.late_objects;
         report.ignored_objects.extend(audit.ignored);
+        listing.intent_max = listing.intent_max.max(audit.intent_max);
     }
-    Ok((replay, report))
+    Ok(ends)
+}
+
+/// Returns streams that have a key object, although `state` has never had them.
+async fn unknown_streams(
+    scanner: &BucketScanner,
+    state: &State,
+) -> Result<BTreeSet<StreamId>, Error> {
+    let (names, mut ids) = (&scanner.chunks.names, BTreeSet::new());
+    let prefix = names.all_key_objects_prefix();
+    let mut pages = ListPaginator::new(&*scanner.chunks.store, &prefix);
+    for _ in 0..KEY_OBJECT_PAGES_MAX {
+        let Some(page) = pages.next().await.map_err(Error::Store)? else { break };
+        let listed = page.iter().filter_map(|it| names.parse_key_object(&it.key));
+        ids.extend(listed.filter(|id| !state.is_id_used(*id)));
+    }
+    Ok(ids)
 }
 
 /// A Writer does not start with a stream key that it cannot unwrap.
-fn remove_undecryptable(
+pub(super) fn remove_undecryptable(
     scanner: &BucketScanner,
     replay: &mut Replay,
     report: &mut RecoveryReport,
 ) -> Result<(), Error> {
-    let has_key = |id| replay.state.stream(id).map(|it| scanner.chunks.stream_key(it).map(drop));
     let mut lost = Vec::new();
-    for stream in &report.streams {
-        if let Some(Err(error)) = has_key(stream.stream_id) {
-            lost.push(stream.stream_id.get());
-            let (stream, reason) = (stream.name.clone(), error.to_string());
+    for stream in replay.state.streams_by_name("", None) {
+        if let Err(error) = scanner.chunks.stream_key(stream) {
+            lost.push(stream.id.get());
+            let (stream, reason) = (stream.name.to_string(), error.to_string());
             report.losses.push(Loss::LostStream { stream, reason });
         }
     }
@@ -102,7 +208,6 @@ fn remove_undecryptable(
         let mut image = replay.state.to_image();
         image.streams.retain(|stream| lost.binary_search(&stream.id).is_err());
         replay.state = State::from_image(image).map_err(Error::Image)?;
-        report.describe(&replay.state);
     }
     Ok(())
 }
@@ -115,62 +220,75 @@ fn ends_early<'a>(
 ) -> bool {
     let state = &replay.state;
     let Some(first_ms) = later.clone().map(|chunk| chunk.first_time_ms).min() else { return false };
-    // A snapshot is published after the archive has reached it, unless it starts an epoch.
+    // The archive of an epoch is never empty, except right after a recovery.
     let next = state.next_index();
     let has_archive = state.epoch_starts().last().is_some_and(|start| start.index == next)
-        || listing.archive.iter().any(|it| it.name.last + 1 == next);
+        || listing.archive.iter().any(|it| it.name.epoch == state.epoch());
     // The Writer may have been idle between the end of the archive and the first later record.
-    let end_ms =
-        first_ms.max(state.time_ms()).saturating_add(replay.interval_ms + ARCHIVE_DELAY_MS_MAX);
+    let end_ms = first_ms.max(state.time_ms()).saturating_add(replay.interval_ms + LEFT_OUT_MS_MAX);
     !has_archive || later.into_iter().any(|it| it.last_time_ms > end_ms || it.epoch > state.epoch())
 }
 
-/// Checks all sections of all indexes. Records the repairs in `replay`, and returns the offsets that
-/// stay missing.
-async fn check_committed(
+/// Checks the sections that reach into the window, and those with a gap.
+pub(super) async fn check_chunks(
     scanner: &BucketScanner,
-    replay: &mut Replay,
-    report: &mut RecoveryReport,
+    listing: &BucketListing,
+    replay: &Replay,
     entropy: &dyn Entropy,
-) -> Result<BTreeMap<StreamId, Vec<Range<u64>>>, Error> {
+) -> Result<CheckedChunks, Error> {
     let (BucketScanner { chunks, gets, .. }, first_index) = (scanner, replay.first_index);
-    let mut all = Vec::new();
-    for stream in replay.state.streams() {
-        all.extend(sections(stream, 0..u64::MAX).map(|section| (Arc::clone(stream), section)));
+    let (window, mut result) = (Window::new(listing, &replay.state), CheckedChunks::default());
+    let mut recent = Vec::new();
+    for stream in replay.state.streams().filter(|it| chunks.stream_key(it).is_ok()) {
+        for section in sections(stream, 0..u64::MAX) {
+            let has_gap =
+                matches!(&section, Section::Chunks(it) if it.iter().any(chunk::is_placeholder));
+            if has_gap || window.has_part_of(&section) {
+                recent.push((Arc::clone(stream), section));
+            } else {
+                result.unchecked_count += chunk_count(&section);
+            }
+        }
     }
-    scanner.start(RecoveryPhase::Checking, all.len());
-    let checks = stream::iter(all).map(|(stream, section)| async move {
+    scanner.start(RecoveryPhase::Checking, recent.len());
+    let checks = stream::iter(recent).map(|(stream, section)| async move {
         let checker = SectionChecker { chunks, stream: &stream, entropy, gets };
         let checked = checker.check(&section, first_index).await?;
         scanner.count_step();
-        Ok::<_, Error>((stream.id, matches!(section, Section::Page(_)), checked))
+        Ok::<_, Error>((stream.id, section, checked))
     });
-    let (mut checks, mut missing) = (checks.buffered(GETS_MAX), BTreeMap::<_, Vec<_>>::new());
-    replay.repairs.clear();
-    while let Some((stream_id, is_page, checked)) = checks.try_next().await? {
-        missing.entry(stream_id).or_default().extend(checked.lost.into_iter().map(|it| it.1));
-        if !checked.repaired.is_empty() {
-            let reason = "it is missing or damaged, and is rebuilt from intact chunks";
-            let repaired = checked.repaired.into_iter();
-            report
-                .ignored_objects
-                .extend(repaired.map(|key| SkippedObject { key, reason: reason.to_owned() }));
-            replay.repairs.push(Repair { stream_id, chunks: checked.chunks, is_page });
+    let mut checks = checks.buffered(GETS_MAX);
+    while let Some((stream_id, section, checked)) = checks.try_next().await? {
+        let (is_page, has_replacements) =
+            (matches!(section, Section::Page(_)), !checked.repaired.is_empty());
+        if has_replacements || !checked.lost.is_empty() {
+            let repair = Repair { stream_id, chunks: checked.chunks, is_page, has_replacements };
+            for lost in checked.lost {
+                result.lost.push(LostObject::new(&chunks.names, (&section, &repair), lost));
+            }
+            result.repaired.extend(checked.repaired);
+            result.repairs.push(repair);
         }
     }
-    Ok(missing)
+    Ok(result)
 }
 
+/// Lists one page of a stream's chunks, starting with the last one that `state` has.
 async fn audit_stream(
     scanner: &BucketScanner,
     state: &State,
     id: StreamId,
-    listing: &BucketListing,
 ) -> Result<(StreamId, StreamAudit), Error> {
-    let mut audit = StreamAudit::default();
-    if let Some(objects) = listing.streams.get(&id) {
-        audit.check_unknown(scanner, state, id, objects).await?;
-    }
+    let (names, mut audit) = (&scanner.chunks.names, StreamAudit::default());
+    let from = state.stream(id).map_or(Offset::START, |stream| {
+        stream.chunks.last().map_or(stream.shipped, |last| Offset::new(last.base_offset))
+    });
+    let (prefix, after) = (names.chunks_prefix(id), names.before_offset(id, from));
+    let page = scanner.chunks.store.list(&prefix, Some(&after)).await.map_err(Error::Store)?;
+    let listed: Vec<_> = page.objects.iter().filter_map(|it| names.parse_chunk(&it.key)).collect();
+    audit.intent_max = listed.iter().map(|name| name.intent).max().unwrap_or(0);
+    audit.check_unknown(scanner, state, id, &listed).await?;
+    scanner.count_step();
     Ok((id, audit))
 }
 
@@ -189,11 +307,11 @@ impl StreamAudit {
         scanner: &BucketScanner,
         state: &State,
         id: StreamId,
-        objects: &StreamObjects,
+        listed: &[ChunkName],
     ) -> Result<(), Error> {
         let (stream, start) = (state.stream(id), state.epoch_starts().last());
         let mut unknown = Vec::new();
-        for name @ ChunkName { base_offset, intent, .. } in &objects.chunks {
+        for name @ ChunkName { base_offset, intent, .. } in listed {
             if stream.is_some_and(|stream| may_refer_to(stream, name)) {
                 continue;
             }
@@ -211,7 +329,14 @@ impl StreamAudit {
         }
         // A key object has the generations that were added after the end of the archive.
         let own = stream.and_then(|stream| scanner.chunks.stream_key(stream).ok());
-        let found = scanner.stream_key(id, objects).await?.ok();
+        let (names, prefix) = (&scanner.chunks.names, scanner.chunks.names.key_objects_prefix(id));
+        let page = scanner.chunks.store.list(&prefix, None).await.map_err(Error::Store)?;
+        let key_objects: Vec<u64> = page
+            .objects
+            .iter()
+            .filter_map(|it| Some(names.parse_key_object_name(&it.key)?.1))
+            .collect();
+        let found = scanner.stream_key(id, &key_objects).await?.ok();
         let found = found.filter(|it| !state.is_kek_retired(&it.kek_id)).map(|it| it.object);
         self.name = found.as_ref().map(|object| object.name.clone());
         let newer =

@@ -15,12 +15,12 @@ use pyramid_wal::WalIdentity;
 use stored::{ChunkRef, GarbageRange, SafeOffset};
 
 use super::fence::RecoveryFence;
-use super::scan::BucketListing;
+use super::listing::BucketListing;
 use super::types::Error;
 use crate::objects::chunks::ChunkStore;
 
 /// How far the new log starts after the highest index in the bucket. The old log had more entries.
-const INDEX_GAP: u64 = 1 << 32;
+pub(super) const INDEX_GAP: u64 = 1 << 32;
 
 /// The objects that a recovery has added to a stream.
 pub(super) struct ShippedStream {

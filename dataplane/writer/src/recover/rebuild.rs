@@ -18,9 +18,10 @@ use pyramid_storage::chunk;
 use pyramid_storage::key_object::OpenError;
 
 use super::chain::{self, ChainEnd, ChainLink};
+use super::listing::BucketListing;
 use super::replay::{self, Replay};
 use super::report::{Loss, RecoveryReport, SkippedObject};
-use super::scan::{BucketListing, BucketScanner, FoundKey, GETS_MAX, StreamObjects};
+use super::scan::{BucketScanner, FoundKey, GETS_MAX, StreamObjects};
 use super::types::{Error, RecoveryPhase};
 
 /// The uid of a stream whose Kubernetes object is unknown. It may be from a deleted namespace, so the
@@ -41,15 +42,17 @@ struct FoundStream {
 
 pub(super) async fn run(
     scanner: &BucketScanner,
-    listing: &BucketListing,
+    listing: &mut BucketListing,
     entropy: &dyn Entropy,
 ) -> Result<(Replay, RecoveryReport), Error> {
-    scanner.start(RecoveryPhase::Checking, listing.streams.len());
-    let ids: Vec<StreamId> = listing.streams.keys().copied().collect();
-    let reads = ids.into_iter().map(|id| read_stream(scanner, id, listing, entropy));
+    let (streams, intent_max) = scanner.list_streams().await?;
+    listing.intent_max = intent_max;
+    scanner.start(RecoveryPhase::Checking, streams.len());
+    let ids: Vec<StreamId> = streams.keys().copied().collect();
+    let reads = ids.into_iter().map(|id| read_stream(scanner, id, &streams, entropy));
     let read: Vec<_> = stream::iter(reads).buffered(GETS_MAX).try_collect().await?;
     let (mut report, mut found, mut key_error) = (RecoveryReport::default(), Vec::new(), None);
-    for (id, read) in listing.streams.keys().zip(read) {
+    for (id, read) in streams.keys().zip(read) {
         match read {
             Ok(stream) => found.push(stream),
             Err(error) => {
@@ -103,12 +106,12 @@ pub(super) async fn run(
 async fn read_stream(
     scanner: &BucketScanner,
     id: StreamId,
-    listing: &BucketListing,
+    streams: &BTreeMap<StreamId, StreamObjects>,
     entropy: &dyn Entropy,
 ) -> Result<Result<FoundStream, Option<OpenError>>, Error> {
     let empty = StreamObjects::default();
-    let objects = listing.streams.get(&id).unwrap_or(&empty);
-    let key = match scanner.stream_key(id, objects).await? {
+    let objects = streams.get(&id).unwrap_or(&empty);
+    let key = match scanner.stream_key(id, &objects.key_objects).await? {
         Ok(key) => key,
         Err(error) => return Ok(Err(error)),
     };

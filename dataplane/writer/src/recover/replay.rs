@@ -1,13 +1,15 @@
 //! Loads a snapshot and applies the archive with [`State::apply`].
 //!
 //! Whole objects are applied, so the result is a complete prefix of the lost log. Every object that
-//! reaches beyond that prefix, or contradicts it, is reported as a loss. The exception is a late
-//! upload of a fenced Writer.
+//! reaches beyond that prefix, or contradicts it, is reported. The exception is a late upload of a
+//! fenced Writer. A [`Limit`] ends the replay earlier.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 
-use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{ChunkRef, EpochStart};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_state::State;
 use pyramid_state::entry::{self, Entry, is_known_feature_level};
@@ -16,13 +18,55 @@ use pyramid_storage::ObjectKey;
 use pyramid_storage::cluster_file::ClusterFile;
 use pyramid_storage::key_object::OpenError;
 
+use super::archived::{ArchivedChunk, ChunkId};
+use super::epoch::INDEX_GAP;
+use super::listing::{self, BucketListing};
 use super::report::{Loss, RecoveryReport, SkippedObject};
-use super::scan::{ArchiveReader, BucketListing, BucketScanner, ReadArchive};
+use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
 use super::types::{Error, RecoveryPhase};
 use crate::objects::archive::{self, Archive, EntryDigest, ListedArchive, ReplayEntry};
 
 /// The number of unused archive objects that are read to name the streams in them.
 const INSPECTED_OBJECTS_MAX: usize = 32;
+
+/// The number of the oldest snapshots of an epoch, and of the newest, that are read to find another
+/// history. Both histories start at about the same index, and the longer one ends the listing.
+const COMPARED_SNAPSHOTS: usize = 2;
+
+/// The part of the log that a replay may apply.
+pub(super) struct Limit {
+    /// The index of the first entry that is not applied.
+    pub(super) next_index: u64,
+    /// The log time of the last entry that may be applied.
+    time_ms: u64,
+    /// The recoveries so far. What one of them has left out is never applied.
+    recoveries: Vec<EpochStart>,
+}
+
+impl Limit {
+    pub(super) const NONE: Self =
+        Self { next_index: u64::MAX, time_ms: u64::MAX, recoveries: Vec::new() };
+
+    /// Returns the limit for a time in the history of `newest`.
+    pub(super) fn until(time_ms: u64, newest: &State) -> Self {
+        // A survivor continues its log without a gap, and leaves nothing of it out.
+        let starts = newest.epoch_starts().iter();
+        let recoveries = starts.filter(|it| it.index.saturating_sub(it.previous_index) > INDEX_GAP);
+        Self { next_index: u64::MAX, time_ms, recoveries: recoveries.copied().collect() }
+    }
+
+    fn allows(&self, (epoch, index): (u32, u64), time_ms: u64, running_ms: u64) -> bool {
+        let recovery = self.recoveries.iter().find(|start| start.epoch > epoch);
+        index < self.next_index
+            && time_ms <= self.time_ms
+            && recovery.is_none_or(|start| running_ms <= start.running_ms)
+    }
+
+    fn allows_state(&self, state: &State) -> bool {
+        let position = (state.epoch(), state.next_index().saturating_sub(1));
+        self.allows(position, state.time_ms(), state.running_ms())
+    }
+}
 
 /// The lost log, as far as it has been applied.
 #[derive(Default)]
@@ -39,6 +83,14 @@ pub(super) struct Replay {
     pub(super) interval_ms: u64,
     /// The sections of `state` that have lost objects, which others can replace.
     pub(super) repairs: Vec<Repair>,
+    /// The lost chunks in those sections whose records the archive has.
+    pub(super) rebuilt: BTreeMap<ChunkId, Arc<ArchivedChunk>>,
+    /// The objects of `state` that are lost, and that no other chunk replaces.
+    pub(super) absent: BTreeSet<ObjectKey>,
+    /// The log times in the object before which a limit has ended the replay.
+    pub(super) next_object_ms: Option<RangeInclusive<u64>>,
+    /// The newest log time that a replay from a newer snapshot has reached.
+    newest_ms: u64,
     /// The newer snapshots that cannot be opened.
     unreadable: Vec<((u32, u64), SkippedObject)>,
     /// The digests of the applied entries at which a listed object ends, or after which one starts.
@@ -50,6 +102,8 @@ pub(super) struct Repair {
     pub(super) stream_id: StreamId,
     pub(super) chunks: Vec<ChunkRef>,
     pub(super) is_page: bool,
+    /// Whether `chunks` differs from the section already, without the rebuilt chunks.
+    pub(super) has_replacements: bool,
 }
 
 /// What one pass over the archive could not apply.
@@ -69,22 +123,28 @@ struct Rest {
 /// state.
 pub(super) async fn run(
     scanner: &BucketScanner,
-    listing: &BucketListing,
+    listing: &mut BucketListing,
     file: Option<&ClusterFile>,
     earlier: Option<Replay>,
 ) -> Result<(Replay, RecoveryReport), Error> {
-    let (replay, rest) = match earlier {
-        Some(mut replay) => {
-            let rest = replay.extend(scanner, &listing.archive).await?;
-            (replay, rest)
-        }
-        None => start(scanner, listing).await?,
+    let (mut continued, limit) = (None, Limit::NONE);
+    if let Some(mut replay) = earlier {
+        let rest = replay.extend(scanner, listing, &limit).await?;
+        let next = (replay.state.epoch(), replay.state.next_index());
+        let is_newest = listing.snapshots.last().is_none_or(|(it, _)| (it.epoch, it.index) < next);
+        continued = is_newest.then_some((replay, rest));
+    }
+    let (replay, rest) = match continued {
+        Some(continued) => continued,
+        None => start(scanner, listing, &limit).await?,
     };
-    let mut report = RecoveryReport { snapshot: replay.snapshot.clone(), ..Default::default() };
-    report.describe(&replay.state);
+    let mut report = RecoveryReport {
+        newest_ms: replay.newest_ms.max(replay.state.time_ms()),
+        ..RecoveryReport::default()
+    };
     replay.report_rest(scanner, listing, rest, &mut report).await?;
     replay.report_twin(scanner, listing, &mut report).await?;
-    replay.report_earlier_epochs(scanner, listing, file, &mut report).await?;
+    replay.report_earlier_epochs(scanner, file, &mut report).await?;
     // Only a Writer records its term. A recovery that was interrupted has used no epoch.
     let used = file.filter(|file| file.holder.term.is_some()).map(|file| file.epoch);
     let missing = used.filter(|epoch| *epoch > replay.state.epoch());
@@ -92,13 +152,26 @@ pub(super) async fn run(
     Ok((replay, report))
 }
 
+/// Returns the newest complete state within `limit`, if the bucket still has one.
+pub(super) async fn up_to(
+    scanner: &BucketScanner,
+    listing: &mut BucketListing,
+    limit: &Limit,
+) -> Result<Option<Replay>, Error> {
+    match start(scanner, listing, limit).await {
+        Ok((replay, _)) => Ok(Some(replay)),
+        Err(Error::NoLog { .. } | Error::Key(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// Returns where the archive has records beyond a State that was `rebuilt` from chunks.
 pub(super) async fn beyond(
     scanner: &BucketScanner,
-    listing: &BucketListing,
+    listing: &mut BucketListing,
     rebuilt: &State,
 ) -> Result<Vec<Loss>, Error> {
-    let archived = match start(scanner, listing).await {
+    let archived = match start(scanner, listing, &Limit::NONE).await {
         Ok((replay, _)) => replay.state,
         Err(error) if error.is_store_failure() => return Err(error),
         Err(_) => return Ok(Vec::new()),
@@ -110,14 +183,57 @@ pub(super) async fn beyond(
     Ok(left_out.collect())
 }
 
-async fn start(scanner: &BucketScanner, listing: &BucketListing) -> Result<(Replay, Rest), Error> {
-    let (mut unreadable, mut has_opened) = (Vec::new(), false);
+/// Returns how many of the listed snapshots remain without the newest ones that exceed `limit`. Only
+/// its content shows the time of a snapshot, which rises within each epoch.
+async fn count_within(
+    scanner: &BucketScanner,
+    listing: &BucketListing,
+    limit: &Limit,
+) -> Result<usize, Error> {
+    let (snapshots, mut end) = (&listing.snapshots, listing.snapshots.len());
+    while let Some((last, _)) = end.checked_sub(1).and_then(|at| snapshots.get(at)) {
+        let first = snapshots.partition_point(|(it, _)| it.epoch < last.epoch);
+        let (mut low, mut high) = (first, end);
+        while low < high
+            && let Some((name, len)) = snapshots.get(low.midpoint(high))
+        {
+            let mut is_within = name.index < limit.next_index;
+            if is_within && limit.time_ms < u64::MAX {
+                let opened = scanner.snapshot(name, *len).await?.ok();
+                is_within = opened.is_none_or(|state| limit.allows_state(&state));
+            }
+            let middle = low.midpoint(high);
+            (low, high) = if is_within { (middle + 1, high) } else { (low, middle) };
+        }
+        if low > first {
+            return Ok(low);
+        }
+        end = first;
+    }
+    Ok(0)
+}
+
+async fn start(
+    scanner: &BucketScanner,
+    listing: &mut BucketListing,
+    limit: &Limit,
+) -> Result<(Replay, Rest), Error> {
+    let mut count = count_within(scanner, listing, limit).await?;
+    while count == 0 && !listing.has_all_snapshots() {
+        listing.add_older_snapshots(&scanner.chunks).await?;
+        count = count_within(scanner, listing, limit).await?;
+    }
+    let mut starts: Vec<_> =
+        listing.snapshots.iter().take(count).rev().copied().map(Some).collect();
     // Before the first snapshot, the archive starts with the first entry.
-    for snapshot in listing.snapshots.iter().rev().map(Some).chain([None]) {
-        let mut replay = Replay::default();
+    starts.extend(listing.has_all_snapshots().then_some(None));
+    let (mut unreadable, mut has_opened, mut newest_ms) = (Vec::new(), false, 0);
+    for snapshot in starts {
+        let mut replay = Replay { newest_ms, ..Replay::default() };
         if let Some((name, len)) = snapshot {
-            let key = scanner.snapshot_key(name);
-            match scanner.snapshot(name, *len).await? {
+            let key = scanner.snapshot_key(&name);
+            match scanner.snapshot(&name, len).await? {
+                Ok(state) if !limit.allows_state(&state) => continue,
                 Ok(state) => {
                     (replay.first_index, replay.snapshot) = (state.next_index(), Some(key));
                     replay.state = state;
@@ -128,11 +244,12 @@ async fn start(scanner: &BucketScanner, listing: &BucketListing) -> Result<(Repl
                 }
             }
         }
-        let rest = replay.extend(scanner, &listing.archive).await?;
+        let rest = replay.extend(scanner, listing, limit).await?;
         if replay.is_complete() {
             replay.unreadable = unreadable.into_iter().map(skip).collect();
             return Ok((replay, rest));
         }
+        newest_ms = replay.state.time_ms().max(newest_ms);
         has_opened |= replay.state.applied().is_some();
         unreadable.extend(rest.unreadable.into_iter().filter(|_| snapshot.is_none()));
     }
@@ -159,6 +276,12 @@ impl Replay {
         Self { state, ..Self::default() }
     }
 
+    /// Returns the applied objects that may hold live batches.
+    pub(super) fn live_objects(&self) -> Vec<ListedArchive> {
+        let oldest = self.live.oldest_index().unwrap_or(u64::MAX);
+        self.applied.iter().filter(|it| it.name.last >= oldest).copied().collect()
+    }
+
     /// Returns whether every record is in a committed chunk or in an applied object. A snapshot by
     /// itself may lack records that later entries commit.
     fn is_complete(&self) -> bool {
@@ -168,14 +291,16 @@ impl Replay {
             })
     }
 
-    /// Applies the listed objects that continue the log.
+    /// Applies the objects that continue the log within `limit`.
     async fn extend(
         &mut self,
         scanner: &BucketScanner,
-        listed: &[ListedArchive],
+        listing: &mut BucketListing,
+        limit: &Limit,
     ) -> Result<Rest, Error> {
-        let epochs = self.state.epoch()..u32::MAX;
-        let objects = archive::continuing(listed, epochs, self.state.next_index());
+        let (epoch, next) = (self.state.epoch(), self.state.next_index());
+        listing.add_archive_from(&scanner.chunks, (epoch, next)).await?;
+        let objects = archive::continuing(&listing.archive, epoch..u32::MAX, next);
         let ends = objects.iter().flat_map(|it| [it.name.first.saturating_sub(1), it.name.last]);
         let (ends, mut rest): (BTreeSet<u64>, _) = (ends.collect(), Rest::default());
         scanner.start(RecoveryPhase::Replaying, objects.len());
@@ -193,6 +318,10 @@ impl Replay {
                 }
                 Ok((archive, _)) if !self.agrees_with(&archive) => rest.conflicting.push(listed),
                 Ok((archive, _)) if is_new => {
+                    if let Some(times) = self.times_beyond(limit, listed, &archive) {
+                        self.next_object_ms = Some(times);
+                        break;
+                    }
                     self.apply(&archive, &ends);
                     self.applied.push(listed);
                     let level = self.state.feature_level();
@@ -207,6 +336,22 @@ impl Replay {
         let next = self.state.next_index();
         rest.unreached.extend(objects.into_iter().filter(|it| it.name.first > next));
         Ok(rest)
+    }
+
+    /// Returns the log times of the first and the last entry of an object, if it exceeds `limit`.
+    fn times_beyond(
+        &self,
+        limit: &Limit,
+        ListedArchive { name, .. }: ListedArchive,
+        archive: &Archive,
+    ) -> Option<RangeInclusive<u64>> {
+        let stamps = || archive.entries.iter().filter_map(|it| entry::stamp_of(&it.head));
+        let now = (self.state.time_ms(), self.state.running_ms());
+        let (last_ms, running_ms) =
+            stamps().next_back().map_or(now, |it| (it.time_ms, it.running_ms));
+        let first_ms = stamps().next().map_or(last_ms, |it| it.time_ms);
+        let is_allowed = limit.allows((name.epoch, name.last), last_ms, running_ms);
+        (!is_allowed).then_some(first_ms..=last_ms)
     }
 
     /// Returns whether an object and the applied entries are from one history where they meet.
@@ -263,14 +408,18 @@ impl Replay {
         let reason = "a rotation had already retired its key, so it is forged";
         let forged = forged.into_iter().map(|key| SkippedObject { key, reason: reason.to_owned() });
         report.ignored_objects.extend(forged);
-        let after = unreached.first().map(|it| (it.name.first, names.archive(&it.name))).or(newest);
-        report
-            .losses
-            .extend(after.map(|(end, key)| Loss::ArchiveGap { entries: next..end, next: key }));
         let other = conflicting.first().map(|it| names.archive(&it.name));
         report.losses.extend(other.map(|key| Loss::OtherHistory { key, epoch }));
-        let (streams, _) = inspect(scanner, &unreached).await?;
-        report.losses.extend(self.left_out(&streams, epoch));
+        let after = unreached.first().map(|it| (it.name.first, names.archive(&it.name))).or(newest);
+        let Some((end, key)) = after else { return Ok(()) };
+        let Inspected { streams, newest_ms, unreadable } = inspect(scanner, &unreached).await?;
+        report.newest_ms = report.newest_ms.max(newest_ms);
+        // Nothing shows how far such an object reaches, and it may need a newer key file.
+        report.losses.extend(unreadable.map(Loss::Unusable));
+        // A newer epoch has readers and producers that this history does not know, however short it is.
+        let list = if listing.epoch_max() > epoch { &mut report.losses } else { &mut report.tail };
+        list.push(Loss::ArchiveGap { entries: next..end, next: key });
+        list.extend(self.left_out(&streams, epoch));
         Ok(())
     }
 
@@ -283,11 +432,16 @@ impl Replay {
         report: &mut RecoveryReport,
     ) -> Result<(), Error> {
         let (epoch, own) = (self.state.epoch(), self.state.epoch_starts().last());
-        for (name, len) in listing.snapshots.iter().filter(|(it, _)| epoch > 0 && it.epoch == epoch)
-        {
-            let key = scanner.snapshot_key(name);
-            if self.snapshot.as_ref() != Some(&key)
-                && let Ok(other) = scanner.snapshot(name, *len).await?
+        let mut others = listing.snapshots.clone();
+        others.retain(|(it, _)| {
+            epoch > 0 && it.epoch == epoch && self.snapshot != Some(scanner.snapshot_key(it))
+        });
+        if others.len() > 2 * COMPARED_SNAPSHOTS {
+            others.drain(COMPARED_SNAPSHOTS..others.len() - COMPARED_SNAPSHOTS);
+        }
+        for (name, len) in others {
+            let key = scanner.snapshot_key(&name);
+            if let Ok(other) = scanner.snapshot(&name, len).await?
                 && other.epoch_starts().last() != own
             {
                 report.losses.push(Loss::OtherHistory { key, epoch });
@@ -305,21 +459,22 @@ impl Replay {
     async fn report_earlier_epochs(
         &self,
         scanner: &BucketScanner,
-        listing: &BucketListing,
         file: Option<&ClusterFile>,
         report: &mut RecoveryReport,
     ) -> Result<(), Error> {
-        let is_late = |it: &&ListedArchive| {
-            let start = self.state.epoch_starts().iter().find(|start| start.epoch > it.name.epoch);
-            start.is_some_and(|start| it.name.last > start.previous_index)
-        };
-        let late: Vec<ListedArchive> = listing.archive.iter().filter(is_late).copied().collect();
+        let (mut late, mut previous_epoch) = (Vec::new(), 0);
+        for start in self.state.epoch_starts() {
+            let range = (previous_epoch, start.previous_index.saturating_add(1))..(start.epoch, 0);
+            let listed = listing::archive_in(&scanner.chunks, range).await?;
+            late.extend(listed.into_iter().filter(|it| it.name.last > start.previous_index));
+            previous_epoch = start.epoch;
+        }
         for late in late.chunk_by(|a, b| a.name.epoch == b.name.epoch) {
             let Some((first, last)) = late.first().zip(late.last()) else { continue };
             let has_cluster_file = file.is_some_and(|file| file.epoch == last.name.epoch);
             let has_continued = has_cluster_file || last.name.first > first.name.last;
             let inspected = if has_continued { late } else { &[] };
-            let (streams, newest_ms) = inspect(scanner, inspected).await?;
+            let Inspected { streams, newest_ms, .. } = inspect(scanner, inspected).await?;
             if has_cluster_file || newest_ms > self.state.time_ms() {
                 let (key, epoch) = (scanner.chunks.names.archive(&last.name), self.state.epoch());
                 report.losses.push(Loss::OtherHistory { key, epoch });
@@ -344,16 +499,25 @@ impl Replay {
     }
 }
 
-/// Returns the streams with appends in the last of these objects, each with its name or else its id,
-/// and the newest log time in them.
-async fn inspect(
-    scanner: &BucketScanner,
-    objects: &[ListedArchive],
-) -> Result<(BTreeMap<StreamId, String>, u64), Error> {
+/// What the last of some unused archive objects hold.
+struct Inspected {
+    /// The streams with appends, each with its name or else its id.
+    streams: BTreeMap<StreamId, String>,
+    /// The newest log time.
+    newest_ms: u64,
+    /// The newest object that cannot be opened.
+    unreadable: Option<SkippedObject>,
+}
+
+async fn inspect(scanner: &BucketScanner, objects: &[ListedArchive]) -> Result<Inspected, Error> {
     let last = objects.iter().skip(objects.len().saturating_sub(INSPECTED_OBJECTS_MAX));
     let mut reader = ArchiveReader::new(scanner, last.copied().collect());
     let (mut names, mut ids, mut newest_ms) = (BTreeMap::new(), BTreeSet::new(), 0);
+    let mut unreadable = None;
     while let Some(read) = reader.next().await? {
+        if let Err(error) = &read.opened {
+            unreadable = Some(SkippedObject { key: read.key.clone(), reason: error.to_string() });
+        }
         for ReplayEntry { head, entry, .. } in read.opened.into_iter().flat_map(|it| it.0.entries) {
             newest_ms = entry::stamp_of(&head).map_or(0, |stamp| stamp.time_ms).max(newest_ms);
             if let Entry::Batch { ops, .. } = entry {
@@ -365,5 +529,5 @@ async fn inspect(
     }
     let name =
         |id: StreamId| (id, names.remove(&id.get()).unwrap_or_else(|| format!("stream {id}")));
-    Ok((ids.into_iter().map(name).collect(), newest_ms))
+    Ok(Inspected { streams: ids.into_iter().map(name).collect(), newest_ms, unreadable })
 }

@@ -9,6 +9,10 @@ use pyramid_storage::ObjectKey;
 /// The number of losses that the text of an error names.
 const SUMMARY_LOSSES_MAX: usize = 3;
 
+/// How much more than one archive interval a recovery may leave out without a [`Loss`], in
+/// milliseconds of log time. It covers retried uploads and the normal lag of a replicated bucket.
+pub(super) const LEFT_OUT_MS_MAX: u64 = 60_000;
+
 /// The result of a recovery. Entries after the end of the archive are lost with the volumes, and the
 /// bucket does not show how many there were.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,10 +25,21 @@ pub struct RecoveryReport {
     pub index: Option<u64>,
     /// The log time of that entry, in milliseconds since the Unix epoch.
     pub time_ms: u64,
+    /// The log time of the newest change that the bucket shows, which may be left out.
+    pub newest_ms: u64,
     /// The recovered streams, sorted by name.
     pub streams: Vec<RecoveredStream>,
     /// What the recovery gives up. Each of these needs [`super::Options::allow_loss`].
     pub losses: Vec<Loss>,
+    /// Why the recovery ends before the newest objects, and what it leaves out. If that spans too much,
+    /// `losses` has [`Loss::EndsEarly`].
+    pub tail: Vec<Loss>,
+    /// The rotations and revocations that the earlier end undoes.
+    pub warnings: Vec<String>,
+    /// The missing or damaged objects that are rebuilt from the archive or from other chunks.
+    pub rebuilt_objects: Vec<ObjectKey>,
+    /// The number of chunks before the recovery window, which are not checked.
+    pub unchecked_chunks: u64,
     /// The objects that failed a check, and that the recovery can do without.
     pub ignored_objects: Vec<SkippedObject>,
     /// The number of chunks that were uploaded after the end of the archive.
@@ -42,8 +57,9 @@ impl RecoveryReport {
 
     /// Describes the first few losses in one line.
     pub(super) fn summary(&self) -> String {
-        let first = self.losses.iter().take(SUMMARY_LOSSES_MAX).map(Loss::to_string);
-        let rest = self.losses.len().saturating_sub(SUMMARY_LOSSES_MAX);
+        let all = self.losses.iter().chain(&self.tail);
+        let first = all.take(SUMMARY_LOSSES_MAX).map(Loss::to_string);
+        let rest = (self.losses.len() + self.tail.len()).saturating_sub(SUMMARY_LOSSES_MAX);
         first.chain((rest > 0).then(|| format!("{rest} more"))).collect::<Vec<_>>().join("; ")
     }
 
@@ -79,6 +95,16 @@ pub enum Loss {
         entries.end
     )]
     ArchiveGap { entries: Range<u64>, next: ObjectKey },
+    /// A chunk or a page of the newest minutes is missing, and cannot be rebuilt.
+    #[error("{key} is missing or damaged, so the recovery ends before it")]
+    MissingObject { key: ObjectKey },
+    /// The newest complete point is well before the newest object, or before the requested time.
+    #[error(
+        "the recovery would end {} s early, because objects are missing: wait until the copy of \
+         the bucket is complete, or restore them",
+        span_ms / 1_000
+    )]
+    EndsEarly { span_ms: u64 },
     /// The chunks go on for much longer than the archive.
     #[error(
         "the chunks continue well after the end of the archive, so archive objects are missing or \
@@ -111,6 +137,8 @@ impl Loss {
             | Self::LeftOut { stream, .. }
             | Self::LostStream { stream, .. } => Some(stream),
             Self::ArchiveGap { .. }
+            | Self::MissingObject { .. }
+            | Self::EndsEarly { .. }
             | Self::ArchiveEndsEarly
             | Self::Unusable(_)
             | Self::OtherHistory { .. }
@@ -146,7 +174,7 @@ pub struct RecoveredStream {
     pub newest_ms: Option<u64>,
     /// The sorted offset ranges whose chunks are missing or damaged. Reading them fails.
     pub missing: Vec<Range<Offset>>,
-    /// The stream reached at least this offset, according to the chunks after the archive.
+    /// The stream reached at least this offset, according to the objects that are left out.
     pub known_offset: Offset,
 }
 
@@ -185,8 +213,8 @@ impl RecoveredStream {
         let Self { next_offset, known_offset, .. } = self;
         let later = (known_offset > next_offset).then(|| {
             format!(
-                "offsets {next_offset} to {known_offset} (exclusive) were shipped after the \
-                 end of the archive, and are not recovered"
+                "offsets {next_offset} to {known_offset} (exclusive) are after the end of the \
+                 recovery, and are left out"
             )
         });
         let renamed = self.former_name.iter().map(move |former| {

@@ -1,4 +1,4 @@
-//! Lists the bucket, and reads and authenticates the objects that a recovery needs. It never writes.
+//! Reads and authenticates the objects that a recovery needs. It never writes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::chain::ChainLink;
 use super::types::{Error, RecoveryPhase, RecoveryProgress};
-use crate::objects::archive::{self, Archive, ListedArchive};
+use crate::objects::archive::{Archive, ListedArchive};
 use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::ListPaginator;
 
@@ -33,17 +33,6 @@ const HEAD_BYTES: u64 = 4 << 10;
 /// Small archive objects are fetched concurrently, up to this total size.
 const PREFETCH_BYTES: u64 = 8 << 20;
 
-/// The names of all objects.
-#[derive(Default)]
-pub(super) struct BucketListing {
-    pub(super) streams: BTreeMap<StreamId, StreamObjects>,
-    /// The snapshots and their lengths, oldest first.
-    pub(super) snapshots: Vec<(SnapshotName, u64)>,
-    pub(super) archive: Vec<ListedArchive>,
-    /// The highest log index in the name of a chunk or page.
-    pub(super) intent_max: u64,
-}
-
 /// The objects of one stream.
 #[derive(Default)]
 pub(super) struct StreamObjects {
@@ -51,14 +40,6 @@ pub(super) struct StreamObjects {
     pub(super) key_objects: Vec<u64>,
     /// The chunks, in offset order.
     pub(super) chunks: Vec<ChunkName>,
-}
-
-impl BucketListing {
-    /// Returns the newest epoch in the names.
-    pub(super) fn epoch_max(&self) -> u32 {
-        let snapshots = self.snapshots.iter().map(|(name, _)| name.epoch);
-        snapshots.chain(self.archive.iter().map(|it| it.name.epoch)).max().unwrap_or(0)
-    }
 }
 
 /// The newest readable key object of a stream.
@@ -100,42 +81,28 @@ impl BucketScanner {
         self.progress.send_modify(|progress| progress.done += 1);
     }
 
-    /// Lists the archive last, so that a running Writer has archived what the others refer to.
-    ///
-    /// Without `keeps_history`, the chunks that are older than all snapshots are left out, so that
-    /// memory does not depend on their number. The index of any replay has those that count.
-    pub(super) async fn list(&self, keeps_history: bool) -> Result<BucketListing, Error> {
-        self.start(RecoveryPhase::Listing, 0);
-        let (names, mut found) = (&self.chunks.names, BucketListing::default());
-        let snapshots = self.chunks.store.list(&names.snapshots_prefix(), None).await;
-        let snapshots = snapshots.map_err(Error::Store)?.objects.into_iter();
-        let indexes = snapshots.filter_map(|it| Some(names.parse_snapshot(&it.key)?.index));
-        let history_upto = indexes.min().filter(|_| !keeps_history);
-        let prefixes =
-            [names.all_chunks_prefix(), names.all_key_objects_prefix(), names.snapshots_prefix()];
-        for prefix in prefixes {
+    /// Lists all chunks and key objects. Also returns the highest log index in their names.
+    pub(super) async fn list_streams(
+        &self,
+    ) -> Result<(BTreeMap<StreamId, StreamObjects>, u64), Error> {
+        let (names, mut intent_max) = (&self.chunks.names, 0);
+        let mut streams = BTreeMap::<StreamId, StreamObjects>::new();
+        for prefix in [names.all_chunks_prefix(), names.all_key_objects_prefix()] {
             let mut pages = ListPaginator::new(&*self.chunks.store, &prefix);
             while let Some(page) = pages.next().await.map_err(Error::Store)? {
-                for ListedObject { key, len } in page {
+                for ListedObject { key, .. } in page {
                     if let Some(name) = names.parse_chunk(&key) {
-                        found.intent_max = found.intent_max.max(name.intent);
-                        let chunks = &mut found.streams.entry(name.stream_id).or_default().chunks;
-                        chunks.extend(Some(name).filter(|it| Some(it.intent) > history_upto));
+                        intent_max = name.intent.max(intent_max);
+                        streams.entry(name.stream_id).or_default().chunks.push(name);
                     } else if let Some(name) = names.parse_page(&key) {
-                        found.intent_max = found.intent_max.max(name.intent);
+                        intent_max = name.intent.max(intent_max);
                     } else if let Some((id, r)) = names.parse_key_object_name(&key) {
-                        found.streams.entry(id).or_default().key_objects.push(r);
-                    } else if let Some(name) = names.parse_snapshot(&key) {
-                        found.snapshots.push((name, len));
+                        streams.entry(id).or_default().key_objects.push(r);
                     }
                 }
             }
         }
-        found.archive = archive::list(&self.chunks).await.map_err(Error::Store)?;
-        if found.streams.is_empty() && found.snapshots.is_empty() && found.archive.is_empty() {
-            return Err(Error::Empty { prefix: names.root_prefix() });
-        }
-        Ok(found)
+        Ok((streams, intent_max))
     }
 
     pub(super) fn snapshot_key(&self, name: &SnapshotName) -> ObjectKey {
@@ -169,11 +136,11 @@ impl BucketScanner {
     pub(super) async fn stream_key(
         &self,
         id: StreamId,
-        objects: &StreamObjects,
+        key_objects: &[u64],
     ) -> Result<Result<FoundKey, Option<OpenError>>, Error> {
         let (names, keks) = (&self.chunks.names, self.chunks.keks.loaded());
         let (mut opened, mut failure) = (Vec::new(), None);
-        for &r in &objects.key_objects {
+        for &r in key_objects {
             let key = names.key_object(id, r);
             let open = |bytes: &Bytes| {
                 let object = KeyObject::open(key.as_str(), bytes, names.cluster_id(), id, &keks)?;

@@ -1,28 +1,28 @@
 //! Ships the records that only the archive holds, so that the first snapshot of the new epoch is
-//! complete by itself.
+//! complete by itself. Those are the unshipped end of each stream, and its missing chunks.
 //!
-//! The archive is read once more, in order, and the live batches are collected by stream. When the
-//! buffer is full, the largest streams become chunks. An interrupted attempt leaves only orphans.
+//! The archive is read once more, in order, and the batches are collected by range. When the
+//! buffer is full, the largest ranges become chunks. An interrupted attempt leaves only orphans.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use pyramid_protocol::{Batch, StreamId};
+use pyramid_protocol::pb::stored::v1::ChunkRef;
+use pyramid_protocol::{Batch, Offset, StreamId};
 use pyramid_runtime::{Entropy, Priority};
 use pyramid_state::Stream;
-use pyramid_state::entry::Entry;
-use pyramid_state::live_index::LiveBatch;
+use pyramid_state::live_index::{LiveBatch, LiveIndex};
 use pyramid_storage::chunk::{self, ChunkIdentity};
 use pyramid_storage::object_store::Condition;
 
+use super::archived::{self, ArchivedChunk, ChunkId};
 use super::epoch::{NewEpoch, ShippedStream};
 use super::replay::Replay;
 use super::retry;
 use super::scan::{ArchiveReader, BucketScanner};
 use super::types::{Error, RecoveryPhase};
-use crate::objects::archive::ReplayEntry;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::Error as UploadError;
 use crate::objects::key_objects;
@@ -36,14 +36,40 @@ const BATCH_BYTES: u64 = 96;
 /// The maximum number of concurrent uploads.
 const UPLOADS_MAX: usize = 32;
 
-/// A stream with live batches.
-struct PendingStream {
+/// The chunks that a recovery has stored.
+#[derive(Default)]
+pub(super) struct ShippedChunks {
+    /// The new end of each stream that had live batches.
+    pub(super) streams: BTreeMap<StreamId, ShippedStream>,
+    /// The replacements for each missing chunk.
+    pub(super) rebuilt: BTreeMap<ChunkId, Vec<ChunkRef>>,
+}
+
+/// Consecutive batches of a stream.
+struct PendingRange {
     stream: Arc<Stream>,
-    /// The next batch to find, or `None` after the last one.
-    wanted: Option<LiveBatch>,
+    /// The missing chunk that had these batches, or `None` if they are live.
+    replaces: Option<Arc<ArchivedChunk>>,
     batches: Vec<Batch>,
     len_bytes: u64,
     shipped: ShippedStream,
+}
+
+impl PendingRange {
+    fn new(stream: &Arc<Stream>, replaces: Option<Arc<ArchivedChunk>>) -> Self {
+        let digest = replaces.as_ref().map_or(stream.last_digest, |it| it.digests[0]);
+        let shipped =
+            ShippedStream { chunks: Vec::new(), digest, key_object_r: stream.key_object_r };
+        Self { stream: Arc::clone(stream), replaces, batches: Vec::new(), len_bytes: 0, shipped }
+    }
+
+    /// Returns the first batch of the range that starts at or after `offset`.
+    fn batch_from(&self, live: &LiveIndex, offset: Offset) -> Option<LiveBatch> {
+        match &self.replaces {
+            Some(it) => it.batches.get(it.batches.partition_point(|it| it.base < offset)).copied(),
+            None => live.batch_at(self.stream.id, offset.max(self.stream.shipped)),
+        }
+    }
 }
 
 /// What all uploads share.
@@ -53,55 +79,53 @@ struct Uploader<'a> {
     epoch: &'a NewEpoch,
 }
 
-/// Ships all live batches of `replay`, and buffers about `buffer_bytes` of them at most.
+/// Ships the live batches and the missing chunks of `replay`, and buffers about `buffer_bytes` of
+/// them at most.
 pub(super) async fn run(
     scanner: &BucketScanner,
     entropy: &Arc<dyn Entropy>,
     replay: &Replay,
     epoch: &NewEpoch,
     buffer_bytes: u64,
-) -> Result<BTreeMap<StreamId, ShippedStream>, Error> {
+) -> Result<ShippedChunks, Error> {
     let uploader = Uploader { chunks: &scanner.chunks, entropy, epoch };
-    let mut pending = BTreeMap::new();
+    let (mut pending, mut objects) = (Vec::new(), replay.live_objects());
     for stream in replay.state.streams().filter(|stream| stream.shipped < stream.next) {
-        let (digest, key_object_r) = (stream.last_digest, stream.key_object_r);
-        let shipped = ShippedStream { chunks: Vec::new(), digest, key_object_r };
-        let (wanted, stream) =
-            (replay.live.batch_at(stream.id, stream.shipped), Arc::clone(stream));
-        let batches = Vec::new();
-        pending.insert(stream.id, PendingStream { stream, wanted, batches, len_bytes: 0, shipped });
+        pending.push(PendingRange::new(stream, None));
     }
-    let oldest = replay.live.oldest_index().unwrap_or(u64::MAX);
-    let objects: Vec<_> =
-        replay.applied.iter().filter(|it| it.name.last >= oldest).copied().collect();
+    for ((id, _), chunk) in &replay.rebuilt {
+        let stream = replay.state.stream(*id);
+        pending.extend(stream.map(|it| PendingRange::new(it, Some(Arc::clone(chunk)))));
+        objects.extend_from_slice(&chunk.objects);
+    }
+    objects.sort_by_key(|it| (it.name.first, it.name));
+    objects.dedup();
+    // The next batch of each range, by its place in the log.
+    let mut wanted: BTreeMap<(u64, u32), (usize, LiveBatch)> = BTreeMap::new();
+    for (at, range) in pending.iter().enumerate() {
+        let first = range.batch_from(&replay.live, Offset::START);
+        wanted.extend(first.map(|it| ((it.index, it.op), (at, it))));
+    }
     scanner.start(RecoveryPhase::Shipping, objects.len());
     let (mut reader, mut buffered) = (ArchiveReader::new(scanner, objects), 0);
     while let Some(read) = reader.next().await? {
         let (archive, _) = read.opened.map_err(|error| Error::Changed(error.to_string()))?;
-        for ReplayEntry { id, entry, records, .. } in archive.entries {
-            let Entry::Batch { ops, .. } = entry else { continue };
+        for entry in archive.entries {
             let mut has_full_chunk = false;
-            for ((position, op), records) in (0..).zip(ops).zip(records) {
-                let Some((stream, records)) = pending.get_mut(&op.stream_id).zip(records) else {
-                    continue;
-                };
-                let Some(live) =
-                    stream.wanted.filter(|it| (it.index, it.op) == (id.index, position))
-                else {
-                    continue;
-                };
-                stream.wanted = replay.live.batch_at(op.stream_id, live.next());
-                stream.batches.push(Batch {
-                    base_offset: live.base,
-                    append_time_ms: live.time_ms,
-                    record_count: op.record_count,
-                    records_crc32c: op.records_crc32c,
-                    // A slice would keep the whole object in memory.
-                    records: records.to_vec().into(),
-                });
-                let len_bytes = u64::from(op.data_len) + BATCH_BYTES;
-                (stream.len_bytes, buffered) = (stream.len_bytes + len_bytes, buffered + len_bytes);
-                has_full_chunk |= stream.len_bytes >= CHUNK_BYTES;
+            for op in (0_u32..).take(entry.records.len()) {
+                if let Some((at, live)) = wanted.get(&(entry.id.index, op)).copied()
+                    && let Some(range) = pending.get_mut(at)
+                    && let Some(batch) = archived::batch(&entry, live)
+                {
+                    wanted.remove(&(live.index, op));
+                    let next = range.batch_from(&replay.live, live.next());
+                    wanted.extend(next.map(|it| ((it.index, it.op), (at, it))));
+                    range.batches.push(batch);
+                    let len_bytes = u64::from(live.len_bytes) + BATCH_BYTES;
+                    range.len_bytes += len_bytes;
+                    buffered += len_bytes;
+                    has_full_chunk |= range.len_bytes >= CHUNK_BYTES;
+                }
             }
             if buffered >= buffer_bytes {
                 buffered = uploader.ship_largest(&mut pending, buffered, buffer_bytes / 2).await?;
@@ -110,23 +134,44 @@ pub(super) async fn run(
             }
         }
     }
-    if let Some(PendingStream { stream, .. }) = pending.values().find(|it| it.wanted.is_some()) {
-        return Err(Error::Changed(format!("the archive lacks records of {}", stream.name)));
+    if let Some(range) = wanted.values().find_map(|(at, _)| pending.get(*at)) {
+        return Err(Error::Changed(format!("the archive lacks records of {}", range.stream.name)));
     }
     uploader.ship_largest(&mut pending, buffered, 0).await?;
-    Ok(pending.into_iter().map(|(id, it)| (id, it.shipped)).collect())
+    finish(pending)
+}
+
+/// Checks that each rebuilt chunk has the records that the log committed.
+fn finish(ranges: Vec<PendingRange>) -> Result<ShippedChunks, Error> {
+    let mut all = ShippedChunks::default();
+    for PendingRange { stream, replaces, shipped, .. } in ranges {
+        let Some(missing) = replaces else {
+            all.streams.insert(stream.id, shipped);
+            continue;
+        };
+        if shipped.digest != missing.digests[1] {
+            return Err(Error::Changed(format!(
+                "the archive has other records of {}",
+                stream.name
+            )));
+        }
+        let ChunkRef { base_offset, sealed_running_ms, .. } = missing.chunk;
+        let chunks = shipped.chunks.into_iter().map(|it| ChunkRef { sealed_running_ms, ..it });
+        all.rebuilt.insert((stream.id, base_offset), chunks.collect());
+    }
+    Ok(all)
 }
 
 impl Uploader<'_> {
-    /// Ships the full chunks, and further streams until at most `target` of the `buffered` bytes
+    /// Ships the full chunks, and further ranges until at most `target` of the `buffered` bytes
     /// remain. Returns how many do.
     async fn ship_largest(
         &self,
-        pending: &mut BTreeMap<StreamId, PendingStream>,
+        pending: &mut [PendingRange],
         mut buffered: u64,
         target: u64,
     ) -> Result<u64, Error> {
-        let mut streams: Vec<_> = pending.values_mut().collect();
+        let mut streams: Vec<_> = pending.iter_mut().collect();
         streams.sort_by_key(|stream| Reverse(stream.len_bytes));
         let mut uploads = Vec::new();
         for stream in streams {
@@ -140,15 +185,20 @@ impl Uploader<'_> {
         uploaded.await.map(|()| buffered).map_err(Error::Upload)
     }
 
-    async fn ship(&self, pending: &mut PendingStream) -> Result<(), UploadError> {
-        let PendingStream { stream, batches, shipped, .. } = pending;
+    async fn ship(&self, pending: &mut PendingRange) -> Result<(), UploadError> {
+        let PendingRange { stream, replaces, batches, shipped, .. } = pending;
         let (chunks, epoch, intent) = (self.chunks, self.epoch.fence.epoch, self.epoch.at.index);
-        if shipped.key_object_r.is_none() {
+        if shipped.key_object_r.is_none() && replaces.is_none() {
             let (entropy, r) = (&**self.entropy, self.entropy.u64());
             retry(|| key_objects::put(chunks, entropy, epoch, stream, r, Condition::None)).await?;
             shipped.key_object_r = Some(r);
         }
         let key = chunks.stream_key(stream).map_err(UploadError::Key)?;
+        // Epochs and key generations never decrease along a stream.
+        let (epoch, generation) = replaces
+            .as_ref()
+            .map_or((epoch, key.generation()), |it| (it.chunk.epoch, it.chunk.key_generation));
+        let key = key.at_generation(generation).unwrap_or(key);
         let (names, entropy) = (chunks.names.clone(), Arc::clone(self.entropy));
         let (stream_id, digest_before, batches) =
             (stream.id, shipped.digest, std::mem::take(batches));

@@ -40,6 +40,8 @@ pub struct Options {
     pub allow_loss: bool,
     /// Ignore the snapshots and the archive, and rebuild the streams from their chunks.
     pub from_chunks: bool,
+    /// End at or before this log time, in milliseconds since the Unix epoch.
+    pub until_ms: Option<u64>,
     /// Fail unless the objects end in this epoch, so that a forgotten request fences no later Writer.
     pub expected_epoch: Option<u32>,
     /// Detach the open streams from the Kubernetes objects that declared them, because that cluster is
@@ -61,7 +63,7 @@ pub struct RecoveryProgress {
 /// A phase of a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RecoveryPhase {
-    /// The recovery is listing all objects.
+    /// The recovery is listing the newest objects.
     #[default]
     Listing,
     /// The recovery is applying the archive.
@@ -138,6 +140,12 @@ pub enum Error {
         /// What is wrong with the newest object that could not be used.
         reason: String,
     },
+    /// The objects of the requested time are deleted, or need another key.
+    #[error(
+        "the store has no readable snapshot and archive for that time, so it is before the \
+         recovery window or needs an older key; try a later --until"
+    )]
+    BeforeWindow,
     /// The recovery would give something up.
     #[error("the recovery would lose data: {}. To accept that, use --allow-loss", .0.summary())]
     Loss(Box<RecoveryReport>),

@@ -199,6 +199,20 @@ fn log_findings(report: &RecoveryReport) {
     for loss in &report.losses {
         tracing::warn!(%loss, "the recovery found a loss");
     }
+    for left_out in &report.tail {
+        tracing::warn!(%left_out, "the recovery ends before the newest objects");
+    }
+    for warning in &report.warnings {
+        tracing::warn!(warning, "the recovery undoes a change");
+    }
+    for key in &report.rebuilt_objects {
+        tracing::warn!(%key, "the recovery rebuilds a missing or damaged object");
+    }
+    tracing::info!(
+        end_ms = report.time_ms,
+        unchecked_chunks = report.unchecked_chunks,
+        "the recovery has checked the recovery window, but no older chunks"
+    );
     for SkippedObject { key, reason } in &report.ignored_objects {
         tracing::warn!(%key, reason, "the recovery ignored an object");
     }
@@ -207,7 +221,7 @@ fn log_findings(report: &RecoveryReport) {
 fn summary(report: &RecoveryReport) -> pb::Recovery {
     log_findings(report);
     let mut losses = BTreeMap::<&str, Vec<String>>::new();
-    for loss in &report.losses {
+    for loss in report.losses.iter().chain(&report.tail) {
         let (stream, text) = (loss.stream().unwrap_or(ALL_STREAMS), loss.to_string());
         let text = text.strip_prefix(&format!("{stream}: ")).unwrap_or(&text).to_owned();
         losses.entry(stream).or_default().push(text);

@@ -518,7 +518,11 @@ async fn failed_request_is_never_a_loss() {
 #[tokio::test(start_paused = true)]
 async fn recovery_rebuilds_lost_pages_and_reports_lost_chunks() {
     let mut machine = Machine::new(&[Archiver, Shipper, Compactor]);
-    with_two_pages(&machine, &[]).await.stop().await;
+    // The archive omits the records, and the chunk is too old to be late.
+    let mut writer = with_two_pages(&machine, &["--archive-interval-ms", "600000"]).await;
+    sleep(Duration::from_secs(310)).await;
+    writer.put_stream("b").await;
+    writer.stop().await;
     let (key, bytes) = chunk(&machine.store, 5);
     machine.store.lose(&key);
     let report = open_recovery(&machine, false).await.report().clone();

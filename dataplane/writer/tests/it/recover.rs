@@ -1,6 +1,7 @@
 //! Tests of recovering a Writer from its bucket.
 
 mod archive;
+mod end;
 mod keys;
 mod losses;
 mod refused;
@@ -54,6 +55,7 @@ const DEFAULT: Options = Options {
     from_chunks: false,
     release_streams: false,
     expected_epoch: None,
+    until_ms: None,
 };
 const TAKE_OVER: Options = Options { take_over: true, ..DEFAULT };
 const ALLOW_LOSS: Options = Options { allow_loss: true, ..TAKE_OVER };
@@ -127,6 +129,17 @@ fn snapshots(store: &MemoryStore) -> Vec<(ObjectKey, SnapshotName)> {
 fn lose_snapshots_if(store: &MemoryStore, is_lost: impl Fn(&ObjectKey, &SnapshotName) -> bool) {
     for (key, name) in snapshots(store) {
         if is_lost(&key, &name) {
+            store.lose(&key);
+        }
+    }
+}
+
+/// Deletes what a Writer deletes once its newest snapshot is older than the recovery window.
+fn keep_only_newest_snapshot(store: &MemoryStore) {
+    let (_, newest) = snapshots(store).pop().unwrap();
+    lose_snapshots_if(store, |_, name| *name != newest);
+    for key in archive(store) {
+        if names().parse_archive(&key).unwrap().last < newest.index {
             store.lose(&key);
         }
     }

@@ -14,9 +14,9 @@ use tokio::time::sleep;
 
 use super::{
     ALLOW_LOSS, ARCHIVED, FLAGS, FROM_CHUNKS, TAKE_OVER, TASKS, all_chunks, archive, archived,
-    assert_serves, copy_objects, killed_after_snapshot, lose_snapshots_if, open, recover,
-    replacement_machine, ship_past_snapshot, snapshot, snapshots, stream_summaries, values,
-    with_copy_of_store,
+    assert_serves, copy_objects, keep_only_newest_snapshot, killed_after_snapshot,
+    lose_snapshots_if, open, recover, replacement_machine, ship_past_snapshot, snapshot, snapshots,
+    stream_summaries, values, with_copy_of_store,
 };
 use crate::harness::{read, wait_until};
 use crate::machine::Machine;
@@ -47,7 +47,7 @@ fn left_out(stream: &str, from: u64) -> Loss {
 }
 
 /// Flips a bit of an object, counting from its start or from its end.
-fn damage(machine: &Machine, key: &ObjectKey, at: isize) {
+pub(super) fn damage(machine: &Machine, key: &ObjectKey, at: isize) {
     let objects = machine.store.objects();
     let mut bytes = objects.iter().find(|(found, _)| found == key).unwrap().1.to_vec();
     let at = at.rem_euclid(bytes.len().cast_signed()).cast_unsigned();
@@ -75,9 +75,18 @@ async fn older_snapshot_replaces_one_that_is_damaged_or_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn missing_chunk_needs_a_flag_and_can_be_restored_later() {
-    let lost = killed_after_snapshot().await;
-    // Chunk 0 is in the snapshot, and the others are newer.
+async fn old_missing_chunk_needs_a_flag_and_can_be_restored() {
+    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+    for value in ["0", "1", "2"] {
+        writer.ship("a", value).await;
+    }
+    sleep(Duration::from_secs(310)).await;
+    writer.put_stream("b").await;
+    snapshot(&writer, &lost.store).await;
+    writer.append("a", &["3"]).await;
+    archived(&writer, &lost.store).await;
+    lost.kill(writer).await;
+    keep_only_newest_snapshot(&lost.store);
     for (at, options) in [(0, TAKE_OVER), (2, TAKE_OVER), (0, FROM_CHUNKS), (1, FROM_CHUNKS)] {
         let mut machine = with_copy_of_store(&lost);
         let key = all_chunks(&machine.store).remove(at);
@@ -106,11 +115,10 @@ async fn missing_chunk_needs_a_flag_and_can_be_restored_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_head_of_the_newest_chunk_is_a_loss() {
+async fn damaged_newest_chunk_stops_a_rebuild_from_chunks() {
     let machine = replacement_machine(&killed_after_snapshot().await);
     let key = all_chunks(&machine.store).pop().unwrap();
     damage(&machine, &key, 100);
-    assert_eq!(refused(&machine, TAKE_OVER).await, [missing(2, 3)]);
     let losses = refused(&machine, FROM_CHUNKS).await;
     assert!(
         matches!(&losses[..], [Loss::Unusable(it), Loss::LeftOut { .. }] if it.key == key),
@@ -119,7 +127,7 @@ async fn damaged_head_of_the_newest_chunk_is_a_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn gap_in_the_archive_needs_a_flag() {
+async fn recovery_ends_before_a_gap_in_the_archive() {
     let lost = killed_after_snapshot().await;
     let objects = archive(&lost.store);
     let [.., middle, newest] = &objects[..] else { panic!("{objects:?}") };
@@ -128,10 +136,9 @@ async fn gap_in_the_archive_needs_a_flag() {
     machine.store.lose(middle);
     let name = names().parse_archive(middle).unwrap();
     let gap = Loss::ArchiveGap { entries: name.first..name.last + 1, next: newest.clone() };
-    assert_eq!(refused(&machine, TAKE_OVER).await, [gap, left_out("a", 2)]);
-    recover(&machine, ALLOW_LOSS).await.unwrap();
+    assert_eq!(recover(&machine, TAKE_OVER).await.unwrap().tail, [gap, left_out("a", 2)]);
     assert_serves(&machine, &["0", "1"]).await;
-    // The administrator has decided, so what was left out is no second history.
+    // What was left out is no second history.
     recover(&replacement_machine(&machine), TAKE_OVER).await.unwrap();
 
     let machine = with_copy_of_store(&lost);
@@ -151,7 +158,7 @@ async fn gap_in_the_archive_needs_a_flag() {
 
 #[tokio::test(start_paused = true)]
 async fn chunks_may_continue_only_briefly_after_the_archive() {
-    for (seconds, is_normal) in [(31, true), (33, false)] {
+    for (seconds, is_normal) in [(61, true), (63, false)] {
         let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
         archived(&writer, &machine.store).await;
         let kept = archive(&machine.store);

@@ -67,6 +67,7 @@ const OPTIONS: Options = Options {
     from_chunks: false,
     release_streams: false,
     expected_epoch: None,
+    until_ms: None,
 };
 
 /// The disasters of one run.
@@ -281,7 +282,8 @@ impl SimEnv {
         self.check_prefix(&recovery)?;
         let report = recovery.report().clone();
         self.disasters.copies[usize::from(!report.is_complete())] += 1;
-        let is_whole = !report.is_complete() || report.index >= last_archived(&copy)?;
+        let is_reported = !report.is_complete() || !report.tail.is_empty();
+        let is_whole = is_reported || report.index >= last_archived(&copy)?;
         ensure!(is_whole, "an archive object is left out without a report: {report:?}");
 
         let mut machine = self.writer[0].second_writer(SimDisk::new())?;

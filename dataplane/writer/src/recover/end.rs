@@ -1,0 +1,223 @@
+//! Chooses the end of a recovery: the newest end of an archive object whose chunks are all there.
+//!
+//! A replicated bucket receives its objects late and in any order. A missing chunk is rebuilt if the
+//! archive has its records. Otherwise the recovery ends before the chunk was committed, where the
+//! archive still holds all records that are in no other chunk. An old chunk is not late but lost, and
+//! no newer record is given up for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use pyramid_protocol::pb::stored::v1::ChunkRef;
+use pyramid_protocol::pb::v1::StreamPermissions;
+use pyramid_protocol::{Offset, StreamId};
+use pyramid_runtime::Entropy;
+use pyramid_state::State;
+use pyramid_storage::ObjectKey;
+
+use super::archived::{self, ArchivedChunk, ChunkId};
+use super::audit::{self, CheckedChunks, LostObject};
+use super::listing::BucketListing;
+use super::replay::{self, Limit, Replay};
+use super::report::{LEFT_OUT_MS_MAX, Loss, RecoveryReport};
+use super::scan::BucketScanner;
+use super::types::Error;
+
+/// A missing object counts as late for this long after its seal, in milliseconds of running time.
+const LATE_MS_MAX: u64 = 5 * 60_000;
+
+/// Moves `replay`, which has gone as far as the archive does, back to the end of the recovery, and
+/// completes its report.
+pub(super) async fn choose(
+    scanner: &BucketScanner,
+    listing: &mut BucketListing,
+    (mut replay, mut report): (Replay, RecoveryReport),
+    until_ms: Option<u64>,
+    entropy: &dyn Entropy,
+) -> Result<(Replay, RecoveryReport), Error> {
+    let (newest, mut limit) = (replay.state.clone(), Limit::NONE);
+    // The log time from which changes are left out because objects are missing.
+    let mut missing_from_ms = (!report.tail.is_empty()).then(|| newest.time_ms());
+    let mut known = BTreeMap::new();
+    if let Some(time_ms) = until_ms.filter(|time_ms| *time_ms < newest.time_ms()) {
+        limit = Limit::until(time_ms, &newest);
+        replay = replay::up_to(scanner, listing, &limit).await?.ok_or(Error::BeforeWindow)?;
+        let is_reached = replay.next_object_ms.as_ref().is_some_and(|it| *it.end() > time_ms);
+        missing_from_ms = (!is_reached).then(|| replay.state.time_ms());
+        report.tail.clear();
+    } else {
+        known = audit::look_beyond(scanner, listing, &replay, &mut report).await?;
+    }
+    let (checked, found) = loop {
+        let checked = audit::check_chunks(scanner, listing, &replay, entropy).await?;
+        let found = archived::find(scanner, listing, &replay.state, &sealed(&checked)).await?;
+        let late = first_late(&checked.lost, &found, &replay.state, newest.running_ms());
+        let Some((index, key)) = late else { break (checked, found) };
+        limit.next_index = index;
+        let earlier = replay::up_to(scanner, listing, &limit).await?;
+        let Some(earlier) = earlier.filter(|it| it.state.epoch() == replay.state.epoch()) else {
+            break (checked, found);
+        };
+        replay = earlier;
+        let next_ms = replay.next_object_ms.as_ref().map(|it| *it.start());
+        missing_from_ms = Some(next_ms.unwrap_or(replay.state.time_ms()));
+        report.tail.insert(0, Loss::MissingObject { key });
+    };
+    audit::remove_undecryptable(scanner, &mut replay, &mut report)?;
+    report.snapshot.clone_from(&replay.snapshot);
+    report.describe(&replay.state);
+    add_missing(checked, found, &mut replay, &mut report);
+    add_left_out(&replay.state, &newest, &known, &mut report);
+    let goal_ms = report.newest_ms.min(until_ms.unwrap_or(u64::MAX));
+    let span_ms = missing_from_ms.map_or(0, |from_ms| goal_ms.saturating_sub(from_ms));
+    if span_ms > LEFT_OUT_MS_MAX + replay.interval_ms {
+        report.losses.push(Loss::EndsEarly { span_ms });
+    }
+    Ok((replay, report))
+}
+
+/// Returns the lost chunks that were sealed from the log, and not merged from others.
+fn sealed(checked: &CheckedChunks) -> BTreeMap<ChunkId, ChunkRef> {
+    let chunks = checked.lost.iter().filter_map(|it| Some((it.chunk_id()?, it.chunk.clone()?)));
+    chunks.filter(|(_, chunk)| chunk.generation == 0).collect()
+}
+
+/// Of the late objects that cannot be rebuilt, returns the one that the log needs first, and the
+/// index of the first entry that may refer to it.
+fn first_late(
+    lost: &[LostObject],
+    found: &BTreeMap<ChunkId, ArchivedChunk>,
+    state: &State,
+    running_ms: u64,
+) -> Option<(u64, ObjectKey)> {
+    // An earlier end must not undo a recovery.
+    let epoch_index = state.epoch_starts().last().map_or(0, |start| start.index);
+    let late = lost.iter().filter_map(|object| {
+        let (intent, sealed_ms) = object.origin?;
+        let archived = object.chunk_id().and_then(|id| found.get(&id));
+        let index = archived.map_or(intent.saturating_add(1), |it| it.commit_index);
+        let is_late = !archived.is_some_and(ArchivedChunk::is_complete)
+            && running_ms.saturating_sub(sealed_ms) <= LATE_MS_MAX
+            && intent >= epoch_index
+            && index < state.next_index();
+        is_late.then(|| (index, object.key.clone()))
+    });
+    late.min()
+}
+
+/// Records what the recovery rebuilds, and reports what stays missing.
+fn add_missing(
+    CheckedChunks { repairs, repaired, lost, unchecked_count }: CheckedChunks,
+    mut found: BTreeMap<ChunkId, ArchivedChunk>,
+    replay: &mut Replay,
+    report: &mut RecoveryReport,
+) {
+    found.retain(|_, chunk| chunk.is_complete());
+    (report.rebuilt_objects, report.unchecked_chunks) = (repaired, unchecked_count);
+    replay.absent = lost.iter().map(|it| it.key.clone()).collect();
+    let mut missing = BTreeMap::<StreamId, Vec<_>>::new();
+    for object in lost {
+        if object.chunk_id().is_some_and(|id| found.contains_key(&id)) {
+            report.rebuilt_objects.push(object.key);
+        } else {
+            missing.entry(object.stream_id).or_default().push(object.offsets);
+        }
+    }
+    for stream in &mut report.streams {
+        let ranges = missing.remove(&stream.stream_id).unwrap_or_default();
+        ranges.into_iter().for_each(|range| stream.add_missing(range));
+        report.losses.extend(stream.losses());
+    }
+    replay.repairs = repairs;
+    replay.repairs.retain(|repair| {
+        let is_rebuilt = |it: &ChunkRef| found.contains_key(&(repair.stream_id, it.base_offset));
+        repair.has_replacements || repair.chunks.iter().any(is_rebuilt)
+    });
+    replay.rebuilt = found.into_iter().map(|(id, chunk)| (id, Arc::new(chunk))).collect();
+}
+
+/// Reports what the `newest` State and the chunks after it, which end at `known`, have beyond `state`.
+fn add_left_out(
+    state: &State,
+    newest: &State,
+    known: &BTreeMap<StreamId, Offset>,
+    report: &mut RecoveryReport,
+) {
+    for stream in &mut report.streams {
+        let archived = newest.stream(stream.stream_id).map(|it| it.next);
+        let ends = archived.into_iter().chain(known.get(&stream.stream_id).copied());
+        stream.known_offset = ends.fold(stream.next_offset, Offset::max);
+    }
+    if state.applied() != newest.applied() {
+        let created = newest.streams_by_name("", None).filter(|it| state.stream(it.id).is_none());
+        let created = created.filter(|it| it.first < it.next);
+        let left_out =
+            created.map(|it| Loss::LeftOut { stream: it.name.to_string(), from: it.first });
+        report.tail.extend(left_out);
+        report.warnings = undone(state, newest);
+    }
+}
+
+/// Describes the rotations and revocations that `newest` has and `state` lacks.
+fn undone(state: &State, newest: &State) -> Vec<String> {
+    let (mut warnings, mut is_rotated) = (Vec::new(), newest.is_kek_retired(state.kek_id()));
+    for stream in state.streams_by_name("", None) {
+        let Some(later) = newest.stream(stream.id) else { continue };
+        is_rotated |= later.key_generation() > stream.key_generation();
+        if !grants(&stream.permissions).is_subset(&grants(&later.permissions)) {
+            let name = &stream.name;
+            warnings.push(format!("a revocation on stream {name} is undone: repeat it"));
+        }
+    }
+    for subscription in state.subscriptions("") {
+        let is_kept = newest.subscription(&subscription.name).is_some_and(|later| {
+            subscription.streams.iter().all(|it| later.streams.contains(it))
+                && subscription
+                    .service_accounts
+                    .iter()
+                    .all(|it| later.service_accounts.contains(it))
+        });
+        if !is_kept {
+            let name = &subscription.name;
+            warnings.push(format!("a revocation on subscription {name} is undone: repeat it"));
+        }
+    }
+    if is_rotated {
+        let text = "a key rotation is undone: keep the old key, and watch `pyramid keys status`";
+        warnings.insert(0, text.to_owned());
+    }
+    warnings
+}
+
+/// Returns each identity with the number of its role.
+fn grants(permissions: &StreamPermissions) -> BTreeSet<(usize, &String)> {
+    let roles = [&permissions.appenders, &permissions.readers, &permissions.managers];
+    let roles = roles.into_iter().enumerate();
+    roles.flat_map(|(role, identities)| identities.iter().map(move |it| (role, it))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::LogId;
+    use pyramid_state::entry::Entry;
+
+    use super::*;
+
+    #[test]
+    fn missing_object_is_late_for_five_minutes() {
+        let mut state = State::default();
+        for index in 0..10 {
+            state.apply(LogId { term: 1, index }, &Entry::Blank);
+        }
+        let key: ObjectKey = "page".parse().unwrap();
+        let lost = [LostObject {
+            stream_id: StreamId::new(1).unwrap(),
+            key: key.clone(),
+            offsets: 0..1,
+            chunk: None,
+            origin: Some((4, 1_000)),
+        }];
+        let late = |running_ms| first_late(&lost, &BTreeMap::new(), &state, running_ms);
+        assert_eq!([late(301_000), late(301_001)], [Some((5, key)), None]);
+    }
+}

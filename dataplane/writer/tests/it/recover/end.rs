@@ -1,0 +1,227 @@
+//! Tests of where a recovery ends, and of how much of the bucket it reads to find out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{Offset, StreamId};
+use pyramid_runtime::SystemEntropy;
+use pyramid_storage::Keks;
+use pyramid_storage::object_names::{ArchiveName, ChunkName};
+use pyramid_writer::recover::{Error, Loss, Options, RecoveryReport};
+use pyramid_writer::task::Task::{Archiver, KeyRotation, Shipper};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::losses::{damage, refused};
+use super::{
+    ALLOW_LOSS, FLAGS, FROM_CHUNKS, TAKE_OVER, TASKS, all_chunks, archive, archived, assert_serves,
+    killed_after_snapshot, open, recover, replacement_machine, snapshot, snapshots,
+    stream_summaries, with_copy_of_store,
+};
+use crate::harness::{Writer, wait_until};
+use crate::machine::Machine;
+use crate::store::names;
+
+fn until(time_ms: u64) -> Options {
+    Options { until_ms: Some(time_ms), ..TAKE_OVER }
+}
+
+async fn plan(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {
+    Ok(open(machine, Arc::clone(&machine.store) as _, options).await?.report().clone())
+}
+
+/// Appends a record to the stream `a`, waits until it is archived, and returns its time.
+async fn archive_record(machine: &Machine, writer: &mut Writer, value: &str) -> u64 {
+    let time_ms = writer.append("a", &[value]).await.append_time_ms;
+    archived(writer, &machine.store).await;
+    time_ms
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_chunk_is_rebuilt_from_the_archive() {
+    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+    for value in ["0", "1"] {
+        archive_record(&lost, &mut writer, value).await;
+        snapshot(&writer, &lost.store).await;
+    }
+    archive_record(&lost, &mut writer, "2").await;
+    writer.seal("a").await;
+    archived(&writer, &lost.store).await;
+    lost.kill(writer).await;
+    // The records of chunk 1 are older than the newest snapshot.
+    for (at, is_damaged) in [(1, false), (2, false), (2, true)] {
+        let machine = with_copy_of_store(&lost);
+        let key = all_chunks(&machine.store).remove(at);
+        if is_damaged {
+            damage(&machine, &key, 100);
+        } else {
+            machine.store.lose(&key);
+        }
+        let report = recover(&machine, TAKE_OVER).await.unwrap();
+        assert_eq!((report.rebuilt_objects, report.tail), (vec![key], vec![]));
+        assert_serves(&machine, &["0", "1", "2"]).await;
+        let rebuilt = plan(&machine, FROM_CHUNKS).await.unwrap();
+        assert_eq!(stream_summaries(&rebuilt), [("a", 0, 3, vec![])]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_chunk_ends_the_recovery_before_it() {
+    for (seconds, needs_flag) in [(61, false), (63, true)] {
+        let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
+        archive_record(&lost, &mut writer, "0").await;
+        // The next archive object omits this record, because it also has the commit of its chunk.
+        let shipped_at = Instant::now();
+        writer.ship("a", "1").await;
+        sleep_until(shipped_at + Duration::from_secs(seconds)).await;
+        archive_record(&lost, &mut writer, "2").await;
+        lost.kill(writer).await;
+        let machine = with_copy_of_store(&lost);
+        let key = all_chunks(&machine.store).remove(0);
+        let late = machine.store.objects().into_iter().find(|it| it.0 == key).unwrap();
+        machine.store.lose(&key);
+        if needs_flag {
+            let losses = refused(&machine, TAKE_OVER).await;
+            assert!(matches!(losses[..], [Loss::EndsEarly { .. }]), "{losses:?}");
+        }
+        let options = if needs_flag { ALLOW_LOSS } else { TAKE_OVER };
+        let report = recover(&machine, options).await.unwrap();
+        assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![])]);
+        assert_eq!(report.streams[0].known_offset, Offset::new(3));
+        assert_eq!(report.tail, [Loss::MissingObject { key }]);
+
+        machine.store.tamper(&late.0, late.1);
+        assert_serves(&machine, &["0"]).await;
+        let again = replacement_machine(&machine);
+        recover(&again, TAKE_OVER).await.unwrap();
+        assert_serves(&again, &["0"]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gap_in_the_archive_needs_a_flag_after_a_minute() {
+    for (seconds, needs_flag) in [(61, false), (63, true)] {
+        let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver], &[]).await;
+        let first_at = Instant::now();
+        archive_record(&machine, &mut writer, "0").await;
+        archive_record(&machine, &mut writer, "1").await;
+        let late = archive(&machine.store).pop().unwrap();
+        sleep_until(first_at + Duration::from_secs(seconds)).await;
+        archive_record(&machine, &mut writer, "2").await;
+        machine.kill(writer).await;
+        machine.store.lose(&late);
+        let report = plan(&machine, TAKE_OVER).await.unwrap();
+        assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![])]);
+        assert_eq!(report.is_complete(), !needs_flag, "{report:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn until_starts_from_a_snapshot_before_that_time() {
+    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+    let mut times = Vec::new();
+    for value in ["0", "1", "2"] {
+        times.push(archive_record(&lost, &mut writer, value).await);
+        snapshot(&writer, &lost.store).await;
+    }
+    lost.kill(writer).await;
+    // An object ends at most one archive interval after its first entry.
+    let [second, third] = [times[1] + 3_000, times[2] + 3_000];
+    for (time_ms, next) in [(times[1] - 1, 1), (second, 2), (third, 3), (u64::MAX, 3)] {
+        let report = plan(&lost, until(time_ms)).await.unwrap();
+        assert_eq!(stream_summaries(&report), [("a", 0, next, vec![])]);
+        assert!(report.is_complete() && report.warnings.is_empty(), "{report:?}");
+    }
+    let refusal = plan(&lost, until(1)).await;
+    assert!(matches!(refusal, Err(Error::BeforeWindow)), "{refusal:?}");
+    let machine = replacement_machine(&lost);
+    recover(&machine, until(second)).await.unwrap();
+    assert_serves(&machine, &["0", "1"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn until_warns_of_an_undone_rotation_and_revocation() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Archiver, KeyRotation], &[]).await;
+    let readers = vec!["spiffe://td/ns/n/sa/s".to_owned()];
+    writer.put_permissions("a", pb::StreamPermissions { readers, ..Default::default() }).await;
+    let time_ms = archive_record(&machine, &mut writer, "0").await + 5_000;
+    sleep(Duration::from_secs(10)).await;
+    writer.put_permissions("a", pb::StreamPermissions::default()).await;
+    let (path, new) = (machine.dir.path().join("kek"), Keks::generate("kek-2", &SystemEntropy));
+    let old = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(&path, format!("{old}\n{}", *new)).unwrap();
+    wait_until("the rotation", async || writer.streams_per_kek().await == [0, 1]).await;
+    writer.stop().await;
+    assert_eq!(
+        plan(&machine, until(time_ms)).await.unwrap().warnings,
+        [
+            "a key rotation is undone: keep the old key, and watch `pyramid keys status`",
+            "a revocation on stream a is undone: repeat it",
+        ]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn until_never_replays_what_a_recovery_left_out() {
+    let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver], &[]).await;
+    let kept_ms = archive_record(&lost, &mut writer, "0").await;
+    sleep(Duration::from_secs(10)).await;
+    let left_out_ms = archive_record(&lost, &mut writer, "left out").await;
+    lost.kill(writer).await;
+    let mut machine = replacement_machine(&lost);
+    recover(&machine, until(kept_ms + 5_000)).await.unwrap();
+    let (first, _) = snapshots(&machine.store).remove(0);
+    sleep(Duration::from_secs(30)).await;
+    machine.tasks = TASKS;
+    let mut writer = machine.start(&FLAGS).await;
+    writer.append("a", &["new"]).await;
+    snapshot(&writer, &machine.store).await;
+    writer.stop().await;
+    // The hold keeps the old epoch for longer than the window keeps this snapshot.
+    machine.store.lose(&first);
+    let report = plan(&machine, until(left_out_ms + 5_000)).await.unwrap();
+    assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![])]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn objects_that_were_never_deleted_are_not_listed() {
+    let machine = replacement_machine(&killed_after_snapshot().await);
+    recover(&machine, TAKE_OVER).await.unwrap();
+    let count_calls = async || {
+        let before = machine.store.calls();
+        let report = plan(&machine, TAKE_OVER).await.unwrap();
+        assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])]);
+        assert_eq!(report.losses, []);
+        machine.store.calls() - before
+    };
+    let calls = count_calls().await;
+    // These would fill 300 pages. The log of epoch 1 starts far beyond them.
+    let (names, stream_id) = (names(), StreamId::new(1).unwrap());
+    for index in 1..=100_000 {
+        let chunk = ChunkName { stream_id, base_offset: Offset::new(index), intent: 1, r: 1 };
+        let object = ArchiveName { epoch: 1, first: index, last: index, term: 1, r: 1 };
+        for key in [names.chunk(&chunk), names.archive(&object), names.snapshot(1, index, 1, 1)] {
+            machine.store.tamper(&key, Bytes::new());
+        }
+    }
+    let more = count_calls().await - calls;
+    assert!(more < 70, "{more} more requests");
+}
+
+#[tokio::test(start_paused = true)]
+async fn chunks_before_the_window_are_not_checked() {
+    for (seconds, unchecked_chunks) in [(3_500, 0), (3_700, 1)] {
+        let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+        writer.ship("a", "0").await;
+        sleep(Duration::from_secs(seconds)).await;
+        writer.put_stream("b").await;
+        snapshot(&writer, &machine.store).await;
+        machine.kill(writer).await;
+        super::keep_only_newest_snapshot(&machine.store);
+        machine.store.lose(&all_chunks(&machine.store)[0]);
+        let report = plan(&machine, TAKE_OVER).await.unwrap();
+        assert_eq!(report.unchecked_chunks, unchecked_chunks);
+        assert_eq!(report.is_complete(), unchecked_chunks == 1, "{report:?}");
+    }
+}
