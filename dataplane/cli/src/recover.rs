@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
+use pyramid_protocol::Batch;
 use pyramid_runtime::{SystemEntropy, Threads, create_directory};
 use pyramid_storage::object_store::{Error as StoreError, Occasion, ProbeError};
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
@@ -23,7 +24,8 @@ use tokio::sync::watch;
 
 use crate::dev_dir::{self, DATA_DIR, store};
 use crate::output::{
-    self, Output, format_table, format_time, ignore_closed, pluralize, shell_quote,
+    self, Output, format_table, format_time, ignore_closed, pluralize, print_notice, print_record,
+    shell_quote,
 };
 use crate::signals::{InterruptedError, ShutdownSignal};
 use crate::verify;
@@ -36,6 +38,7 @@ const BUFFER_BYTES: u64 = 256 << 20;
 Examples:
   pyramid recover --dry-run                    # Show what is recoverable for ./.pyramid
   pyramid recover --dry-run --verify           # Also read every object, as a restore drill
+  pyramid recover --until 15m --export orders --output json > orders.jsonl  # Undo a mistake
   pyramid recover --object-store s3://records --s3-region eu-central-1 --kek-file kek \\
     --data-dir recovered
 
@@ -105,6 +108,11 @@ pub(crate) struct Args {
         conflicts_with = "from_chunks")]
     until: Option<u64>,
 
+    /// Recover nothing, but print the records of this stream as they were at --until, like
+    /// `pyramid stream read`. Only reads, so it is safe while the Writer is running.
+    #[arg(long, value_name = "STREAM", conflicts_with_all = ["dry_run", "take_over"])]
+    export: Option<String>,
+
     /// Show what would be recovered without making changes. Safe to use while the Writer is
     /// running.
     #[arg(long)]
@@ -137,6 +145,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
         ..Options::default()
     };
     let job = RecoveryJob { names, keks, options };
+    if let Some(stream) = &args.export {
+        return job.export(store, stream, output).await.map(|()| 0);
+    }
     if args.dry_run {
         return job.plan(store, args.verify, output).await;
     }
@@ -199,6 +210,39 @@ impl RecoveryJob {
         });
         verify::verify_recovery(Arc::clone(&store), &self.names, &self.keks, expected, now, output)
             .await
+    }
+
+    /// Prints the records on standard output, and where they end on standard error.
+    async fn export(
+        &self,
+        store: Arc<dyn ObjectStore>,
+        name: &str,
+        output: &mut Output,
+    ) -> anyhow::Result<()> {
+        let recovery = with_progress(|progress| self.open(store, progress)).await?;
+        let print = |batch: &Batch| -> anyhow::Result<()> {
+            for record in batch.iter() {
+                let (offset, record) = record?;
+                print_record(None, offset, batch.append_time_ms, &record, output)?;
+            }
+            Ok(())
+        };
+        let interrupt = ShutdownSignal::listen()?;
+        tokio::select! {
+            biased;
+            () = interrupt.wait() => return Err(InterruptedError.into()),
+            exported = Box::pin(recovery.export(name, print)) => exported?,
+        }
+        output.flush()?;
+        let (report, time) = (recovery.report(), format_time(recovery.report().time_ms));
+        if let Some(stream) = report.streams.iter().find(|stream| stream.name == name) {
+            stream.losses().for_each(|loss| print_notice(&loss.to_string()));
+            let (first, next) = (stream.first_offset, stream.next_offset);
+            print_notice(&format!(
+                "exported offsets {first} to {next} (exclusive) of {name}, as of {time}"
+            ));
+        }
+        Ok(())
     }
 
     async fn build(

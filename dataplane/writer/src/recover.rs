@@ -23,6 +23,7 @@ mod audit;
 mod chain;
 mod end;
 mod epoch;
+mod export;
 mod fence;
 mod fork;
 mod listing;

@@ -157,6 +157,36 @@ fn documented_recovery_commands_work() {
 }
 
 #[test]
+fn documented_commands_undo_a_removal_and_a_trim() {
+    let blocks = shell_blocks("Undo a mistake");
+    let [undo] = &blocks[..] else { panic!("expected one block") };
+    for mistake in [&["rm", "orders", "--yes"][..], &["trim", "orders", "2", "--yes"][..]] {
+        let dev = DevProcess::start().with_orders(&["tea"]);
+        let dir = dev.dir.path().to_owned();
+        std::os::unix::fs::symlink("data", dir.join(".pyramid")).unwrap();
+        dev.run(["stream", "seal", "orders", "--wait"]).ok();
+        dev.run(["stream", "append", "orders", "coffee"]).ok();
+        // A drain waits for the archive.
+        let archive = || {
+            dev.run(["drain"]).ok();
+            let plan = dev.run(["recover", "--dry-run", "--output", "json"]).json().remove(0);
+            dev.run(["drain", "--undo"]).ok();
+            plan["log_time_ms"].to_string()
+        };
+        let time = archive();
+        run(dev.command(["stream"]).args(mistake)).ok();
+        archive();
+        let owner = || std::fs::read(dev.objects("json").remove(0)).unwrap();
+        let before = owner();
+        let outcome = run_script(&dir, &format!("TIME={time}\n{undo}"));
+        assert_eq!(outcome.code, Some(0), "{outcome:?}");
+        assert!(outcome.stderr.contains("exported offsets 0 to 2 (exclusive)"), "{outcome:?}");
+        assert_eq!(dev.run(["stream", "read", "orders-restored"]).ok(), "tea\ncoffee\n");
+        assert_eq!(owner(), before);
+    }
+}
+
+#[test]
 fn drained_writer_is_moved_without_loss() {
     let flags = ["--archive-interval-ms", "600000"];
     let mut dev = DevProcess::start_with(&flags).with_orders(&["tea"]);

@@ -7,7 +7,9 @@ use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Entropy, Threads};
 use pyramid_state::ImageError;
 use pyramid_storage::key_object::OpenError;
-use pyramid_storage::{Keks, ObjectKey, ObjectNames, ObjectStore, cluster_file, object_store};
+use pyramid_storage::{
+    DamagedError, Keks, ObjectKey, ObjectNames, ObjectStore, cluster_file, object_store,
+};
 
 use super::report::RecoveryReport;
 use crate::log::data_dir;
@@ -146,6 +148,18 @@ pub enum Error {
          recovery window or needs an older key; try a later --until"
     )]
     BeforeWindow,
+    /// The stream to export did not exist at the end of the recovery.
+    #[error(
+        "there is no stream {name:?} at the end of the recovery; check the name, or choose another \
+         time with --until"
+    )]
+    NoStream {
+        /// The requested name.
+        name: String,
+    },
+    /// A chunk of the stream to export failed a check.
+    #[error("read a chunk")]
+    Damaged(#[source] DamagedError),
     /// The recovery would give something up.
     #[error("the recovery would lose data: {}. To accept that, use --allow-loss", .0.summary())]
     Loss(Box<RecoveryReport>),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Offset, StreamId};
+use pyramid_protocol::{Batch, Offset, StreamId};
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
 use pyramid_storage::object_names::{ArchiveName, ChunkName};
@@ -29,6 +29,19 @@ fn until(time_ms: u64) -> Options {
 
 async fn plan(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {
     Ok(open(machine, Arc::clone(&machine.store) as _, options).await?.report().clone())
+}
+
+/// Returns the base offsets of the exported batches.
+async fn export(machine: &Machine, name: &str, options: Options) -> Result<Vec<u64>, Error> {
+    let (changes, mut bases) = (machine.store.changes(), Vec::new());
+    let recovery = open(machine, Arc::clone(&machine.store) as _, options).await?;
+    let visit = |batch: &Batch| {
+        bases.push(batch.base_offset.get());
+        Ok::<_, Error>(())
+    };
+    recovery.export(name, visit).await?;
+    assert_eq!(machine.store.changes(), changes);
+    Ok(bases)
 }
 
 /// Appends a record to the stream `a`, waits until it is archived, and returns its time.
@@ -58,6 +71,7 @@ async fn missing_chunk_is_rebuilt_from_the_archive() {
         } else {
             machine.store.lose(&key);
         }
+        assert_eq!(export(&machine, "a", TAKE_OVER).await.unwrap(), [0, 1, 2]);
         let report = recover(&machine, TAKE_OVER).await.unwrap();
         assert_eq!((report.rebuilt_objects, report.tail), (vec![key], vec![]));
         assert_serves(&machine, &["0", "1", "2"]).await;
@@ -138,6 +152,21 @@ async fn until_starts_from_a_snapshot_before_that_time() {
     let machine = replacement_machine(&lost);
     recover(&machine, until(second)).await.unwrap();
     assert_serves(&machine, &["0", "1"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn export_has_the_retained_records_of_a_deleted_stream() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
+    writer.append("a", &["trimmed", "1"]).await;
+    writer.ship("a", "2").await;
+    writer.trim("a", 1).await.unwrap();
+    let time_ms = archive_record(&machine, &mut writer, "3").await + 5_000;
+    sleep(Duration::from_secs(10)).await;
+    writer.delete_stream("a").await;
+    writer.stop().await;
+    assert_eq!(export(&machine, "a", until(time_ms)).await.unwrap(), [1, 2, 3]);
+    let refusal = export(&machine, "a", TAKE_OVER).await;
+    assert!(matches!(refusal, Err(Error::NoStream { .. })), "{refusal:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,144 @@
+//! Reads one stream as a recovery would restore it. This only reads, so it is safe beside the Writer.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use pyramid_protocol::pb::stored::v1::ChunkRef;
+use pyramid_protocol::{Batch, Offset};
+use pyramid_state::Stream;
+use pyramid_state::live_index::LiveBatch;
+use pyramid_storage::chunk::{ChunkReader, ReadError, StartPosition};
+
+use super::report::Loss;
+use super::scan::ArchiveReader;
+use super::types::Error;
+use super::{Recovery, archived};
+use crate::objects::archive::ListedArchive;
+use crate::objects::index::{self, Section, sections};
+
+/// The number of chunks that are fetched concurrently.
+const READERS_MAX: usize = 16;
+
+impl Recovery {
+    /// Passes the retained batches of a stream to `visit`, in order. With
+    /// [`allow_loss`](super::Options::allow_loss), the offsets that the report calls missing are
+    /// skipped. The losses of other streams do not matter.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no such stream, if it would lose records, or with the error of `visit`.
+    pub async fn export<E: From<Error>>(
+        &self,
+        name: &str,
+        mut visit: impl FnMut(&Batch) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (report, replay) = (self.report(), &self.survey.replay);
+        let concerns_stream = |loss: &Loss| loss.stream().is_none_or(|stream| stream == name);
+        if !self.options.allow_loss && report.losses.iter().any(concerns_stream) {
+            return Err(Error::Loss(Box::new(report.clone())).into());
+        }
+        let found = report.streams.iter().find(|stream| stream.name == name);
+        let stream = found.and_then(|it| replay.state.stream(it.stream_id));
+        let stream = stream.ok_or_else(|| Error::NoStream { name: name.to_owned() })?;
+        let mut visit_retained = |batch: &Batch| {
+            if batch.base_offset >= stream.first {
+                visit(batch)
+            } else if batch.next_offset() > stream.first {
+                let rest = batch.skip_to(stream.first);
+                visit(&rest.map_err(|error| Error::Changed(error.to_string()))?)
+            } else {
+                Ok(())
+            }
+        };
+        for section in sections(stream, 0..u64::MAX) {
+            let chunks = self.chunks_of(stream, &section).await.map_err(Error::from)?;
+            self.read_chunks(stream, chunks, &mut visit_retained).await?;
+        }
+        let live = replay.live.batches(stream.id, stream.shipped);
+        self.read_archived(replay.live_objects(), live, &mut visit_retained).await
+    }
+
+    /// Returns the chunks of a section with the repairs that a recovery would make.
+    pub(super) async fn chunks_of(
+        &self,
+        stream: &Stream,
+        section: &Section,
+    ) -> Result<Vec<ChunkRef>, index::Error> {
+        let (replay, end) = (&self.survey.replay, Some(section.offsets().end));
+        let repair = replay.repairs.iter().find(|it| {
+            it.stream_id == stream.id && it.chunks.last().map(|last| last.next_offset) == end
+        });
+        if let Some(repair) = repair {
+            return Ok(repair.chunks.clone());
+        }
+        match self.scanner.chunks.read_section(stream, section).await {
+            Err(index::Error::LostPage { key, .. }) if replay.absent.contains(&key) => {
+                Ok(Vec::new())
+            }
+            read => read,
+        }
+    }
+
+    async fn read_chunks<E: From<Error>>(
+        &self,
+        stream: &Stream,
+        chunks: Vec<ChunkRef>,
+        visit: &mut impl FnMut(&Batch) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (store, replay) = (&self.scanner.chunks, &self.survey.replay);
+        let key = store.stream_key(stream).map_err(|error| Error::Changed(error.to_string()))?;
+        let mut readers = chunks.into_iter().map(|chunk| {
+            let is_stored = !replay.absent.contains(&store.names.chunk_of(stream.id, &chunk));
+            let (id, start) =
+                ((stream.id, chunk.base_offset), StartPosition::Offset(Offset::START));
+            let (objects, names) = (Arc::clone(&store.store), &store.names);
+            let reader = is_stored.then(|| {
+                ChunkReader::stored(objects, names, stream.id, chunk, &key, start, store.threads)
+            });
+            (id, reader)
+        });
+        let mut started: VecDeque<_> = readers.by_ref().take(READERS_MAX).collect();
+        while let Some((id, reader)) = started.pop_front() {
+            if let Some(mut reader) = reader {
+                while let Some(batches) = reader.next().await.map_err(read_error)? {
+                    batches.iter().try_for_each(&mut *visit)?;
+                }
+            } else if let Some(found) = replay.rebuilt.get(&id) {
+                let batches = found.batches.iter().copied();
+                self.read_archived(found.objects.clone(), batches, &mut *visit).await?;
+            }
+            started.extend(readers.next());
+        }
+        Ok(())
+    }
+
+    async fn read_archived<E: From<Error>>(
+        &self,
+        mut objects: Vec<ListedArchive>,
+        mut batches: impl Iterator<Item = LiveBatch>,
+        visit: &mut impl FnMut(&Batch) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut wanted = batches.next();
+        objects.retain(|it| wanted.is_some_and(|first| it.name.last >= first.index));
+        let mut reader = ArchiveReader::new(&self.scanner, objects);
+        while wanted.is_some() {
+            let lacking = || Error::Changed("the archive lacks records of the stream".to_owned());
+            let read = reader.next().await?.ok_or_else(lacking)?;
+            let (archive, _) = read.opened.map_err(|error| Error::Changed(error.to_string()))?;
+            for entry in &archive.entries {
+                while let Some(batch) = wanted.and_then(|live| archived::batch(entry, live)) {
+                    visit(&batch)?;
+                    wanted = batches.next();
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn read_error(error: ReadError) -> Error {
+    match error {
+        ReadError::Store(error) => Error::Store(error),
+        ReadError::Damaged(error) => Error::Damaged(error),
+    }
+}
