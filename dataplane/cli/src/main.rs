@@ -12,6 +12,7 @@
 mod admin;
 mod backend;
 mod bench;
+mod bucket;
 mod certificate;
 mod chunk;
 #[cfg(feature = "kubernetes")]
@@ -110,7 +111,7 @@ enum Command {
     /// Inspect chunk files from the object store.
     #[command(subcommand)]
     Chunk(chunk::Command),
-    /// Verify the integrity of the object store.
+    /// Check that a Writer can be recovered from its object store and key file.
     Verify(Box<verify::Args>),
     /// Stop all appends and wait until they are archived, for a move without loss.
     Drain(drain::Args),
@@ -182,7 +183,7 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
     let writer_error = error.downcast_ref::<pyramid_writer::replica::Error>();
     ExitCode::from(
         writer_error
-            .map_or_else(|| verify::exit_code(error), pyramid_writer::replica::Error::exit_code),
+            .map_or_else(|| bucket::exit_code(error), pyramid_writer::replica::Error::exit_code),
     )
 }
 

@@ -299,10 +299,6 @@ impl ProgressIndicator {
         Self(bar)
     }
 
-    pub(crate) fn is_hidden(&self) -> bool {
-        self.0.is_hidden()
-    }
-
     /// Advances the position by `count`.
     pub(crate) fn add(&self, count: u64) {
         self.0.inc(count);

@@ -9,35 +9,30 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
 use pyramid_protocol::Batch;
-use pyramid_runtime::{SystemEntropy, Threads, create_directory};
+use pyramid_runtime::create_directory;
 use pyramid_storage::object_store::{Error as StoreError, Occasion, ProbeError};
-use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
+use pyramid_storage::{Keks, ObjectNames};
 use pyramid_wal::disk::RealDisk;
 use pyramid_wal::{self as wal, WalIdentity};
 use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};
 use pyramid_writer::log::data_dir::{self, DataDir, DataDirState};
-use pyramid_writer::recover::{
-    Error, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource, SkippedObject,
-};
+use pyramid_writer::recover::{Error, Options, RecoveryReport, SkippedObject};
 use serde_json::{Value, json};
-use tokio::sync::watch;
 
+use crate::bucket::{
+    Bucket, BucketArgs, StoreUnavailableError, StoreUnwritableError, explain_error, with_progress,
+};
 use crate::dev_dir::{self, DATA_DIR, store};
 use crate::output::{
     self, Output, format_table, format_time, ignore_closed, pluralize, print_notice, print_record,
     shell_quote,
 };
 use crate::signals::{InterruptedError, ShutdownSignal};
-use crate::verify;
-
-/// The memory in which archived records are collected into chunks.
-const BUFFER_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid recover --dry-run                    # Show what is recoverable for ./.pyramid
-  pyramid recover --dry-run --verify           # Also read every object, as a restore drill
   pyramid recover --until 15m --export orders --output json > orders.jsonl  # Undo a mistake
   pyramid recover --object-store s3://records --s3-region eu-central-1 --kek-file kek \\
     --data-dir recovered
@@ -48,10 +43,9 @@ already consumed later records, its stream halts and reports the last safe offse
 recovery, start `pyramid dev` with the same data directory. The recovered Writer has one replica,
 even if the lost Writer had several.
 
-A recovery writes to the object store and takes it over. To try a backup, use --dry-run, or recover
-from a copy of it. If it would leave a gap, or leave out more than about a minute, it changes nothing
-and fails. It waits up to 20 seconds for the old Writer to respond, and is safe to interrupt and
-rerun at any time.
+A recovery writes to the object store and takes it over. To test a backup, use `pyramid verify`.
+If it would leave a hole, or leave out more than about a minute, it changes nothing and fails. It
+waits up to 20 seconds for the old Writer to respond, and is safe to interrupt and rerun at any time.
 
 Exit codes:
   0   Success
@@ -64,22 +58,8 @@ pub(crate) struct Args {
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Object store to recover from: `s3://BUCKET`, `gs://BUCKET`, `az://ACCOUNT/CONTAINER` or
-    /// `file:DIR`. Default: the object store of the
-    /// data directory.
-    #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
-    object_store: Option<String>,
-
     #[command(flatten)]
-    objects: ObjectArgs,
-
-    /// Key file of the lost Writer. Default: the key file in the data directory.
-    #[arg(long, alias = "kek", env = "PYRAMID_KEK_FILE", value_name = "FILE")]
-    kek_file: Option<PathBuf>,
-
-    /// Cluster id, as 32 hexadecimal digits. Default: the only cluster in the object store.
-    #[arg(long, value_name = "ID")]
-    cluster: Option<ClusterId>,
+    bucket: BucketArgs,
 
     /// Size of the new log's segments. Start the Writer with the same value.
     #[arg(long, env = "PYRAMID_SEGMENT_BYTES", default_value_t = SEGMENT_BYTES, value_name = "SIZE",
@@ -117,26 +97,13 @@ pub(crate) struct Args {
     /// running.
     #[arg(long)]
     dry_run: bool,
-
-    /// With --dry-run, also read and verify every object that recovery needs.
-    #[arg(long, requires = "dry_run")]
-    verify: bool,
 }
 
 /// Runs or plans the recovery and returns the exit code. After an error, nothing has been
 /// recovered.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
-    let (object_store, objects) =
-        store::merge_recorded_flags(&args.data_dir, args.object_store, args.objects)?;
-    let args = Args { object_store, objects, ..args };
-    let url = match &args.object_store {
-        Some(url) => url.clone(),
-        None => format!("file:{}", verify::objects_dir(&args.data_dir)?.display()),
-    };
-    let (settings, prefix) = args.objects.clone().into_settings(&url)?;
-    let default_key = args.data_dir.join("kek");
-    let keks = Keks::load(args.kek_file.as_deref().unwrap_or(&default_key))?;
-    let (store, names) = verify::open(&settings, &prefix, args.cluster).await?;
+    let args = Args { bucket: args.bucket.clone().with_recorded_flags(&args.data_dir)?, ..args };
+    let mut bucket = args.bucket.open(&args.data_dir).await?;
     let options = Options {
         take_over: args.take_over,
         allow_loss: args.allow_loss,
@@ -144,170 +111,95 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
         until_ms: args.until,
         ..Options::default()
     };
-    let job = RecoveryJob { names, keks, options };
     if let Some(stream) = &args.export {
-        return job.export(store, stream, output).await.map(|()| 0);
+        return export(&bucket, options, stream, output).await.map(|()| 0);
     }
     if args.dry_run {
-        return job.plan(store, args.verify, output).await;
+        let recovery = with_progress(|progress| bucket.plan(options, progress)).await?;
+        ignore_closed(print_report(recovery.report(), &bucket.names, None, output))?;
+        return recovery.check().map(|()| 0).map_err(|_| refusal());
     }
-    let store = settings.open().await.context(verify::StoreUnwritableError)?;
-    if let Some(probe) = settings.probe(&store, &prefix)? {
+    bucket.store = bucket.settings.open().await.context(StoreUnwritableError)?;
+    if let Some(probe) = bucket.settings.probe(&bucket.store, &bucket.prefix)? {
         with_progress(|_| async { probe.run(Occasion::Write).await.map_err(explain_probe_error) })
             .await?;
     }
-    let report = match job.build(store, &args).await {
+    let report = match build(&bucket, options, &args).await {
         Ok(report) => report,
         Err(error) => {
             let Some(Error::Loss(report)) = error.downcast_ref() else { return Err(error) };
-            ignore_closed(print_report(report, &job.names, None, output))?;
+            ignore_closed(print_report(report, &bucket.names, None, output))?;
             return Err(refusal());
         }
     };
-    ignore_closed(print_report(&report, &job.names, Some(&next_command(&args)), output))?;
+    ignore_closed(print_report(&report, &bucket.names, Some(&next_command(&args)), output))?;
     Ok(0)
 }
 
-/// The objects to recover, their keys, and the options.
-struct RecoveryJob {
-    names: ObjectNames,
-    keks: Keks,
+/// Prints the records on standard output, and where they end on standard error.
+async fn export(
+    bucket: &Bucket,
     options: Options,
-}
-
-impl RecoveryJob {
-    async fn open(
-        &self,
-        store: Arc<dyn ObjectStore>,
-        progress: watch::Sender<RecoveryProgress>,
-    ) -> anyhow::Result<Recovery> {
-        let source = RecoverySource {
-            store,
-            names: self.names.clone(),
-            keks: self.keks.clone(),
-            entropy: Arc::new(SystemEntropy),
-            threads: Threads::Dedicated,
-            buffer_bytes: BUFFER_BYTES,
-        };
-        Recovery::open(source, self.options, progress).await.map_err(explain_error)
-    }
-
-    async fn plan(
-        &self,
-        store: Arc<dyn ObjectStore>,
-        should_verify: bool,
-        output: &mut Output,
-    ) -> anyhow::Result<u8> {
-        let open = || with_progress(|progress| self.open(Arc::clone(&store), progress));
-        let recovery = open().await?;
-        ignore_closed(print_report(recovery.report(), &self.names, None, output))?;
-        recovery.check().map_err(|_| refusal())?;
-        if !should_verify {
-            return Ok(0);
-        }
-        let (expected, now) = (recovery.expected_chunks().await?, async {
-            Ok(open().await?.expected_chunks().await?)
-        });
-        verify::verify_recovery(Arc::clone(&store), &self.names, &self.keks, expected, now, output)
-            .await
-    }
-
-    /// Prints the records on standard output, and where they end on standard error.
-    async fn export(
-        &self,
-        store: Arc<dyn ObjectStore>,
-        name: &str,
-        output: &mut Output,
-    ) -> anyhow::Result<()> {
-        let recovery = with_progress(|progress| self.open(store, progress)).await?;
-        let print = |batch: &Batch| -> anyhow::Result<()> {
-            for record in batch.iter() {
-                let (offset, record) = record?;
-                print_record(None, offset, batch.append_time_ms, &record, output)?;
-            }
-            Ok(())
-        };
-        let interrupt = ShutdownSignal::listen()?;
-        tokio::select! {
-            biased;
-            () = interrupt.wait() => return Err(InterruptedError.into()),
-            exported = Box::pin(recovery.export(name, print)) => exported?,
-        }
-        output.flush()?;
-        let (report, time) = (recovery.report(), format_time(recovery.report().time_ms));
-        if let Some(stream) = report.streams.iter().find(|stream| stream.name == name) {
-            stream.losses().for_each(|loss| print_notice(&loss.to_string()));
-            let (first, next) = (stream.first_offset, stream.next_offset);
-            print_notice(&format!(
-                "exported offsets {first} to {next} (exclusive) of {name}, as of {time}"
-            ));
+    name: &str,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let recovery = with_progress(|progress| bucket.plan(options, progress)).await?;
+    let print = |batch: &Batch| -> anyhow::Result<()> {
+        for record in batch.iter() {
+            let (offset, record) = record?;
+            print_record(None, offset, batch.append_time_ms, &record, output)?;
         }
         Ok(())
+    };
+    let interrupt = ShutdownSignal::listen()?;
+    tokio::select! {
+        biased;
+        () = interrupt.wait() => return Err(InterruptedError.into()),
+        exported = Box::pin(recovery.export(name, print)) => exported?,
     }
-
-    async fn build(
-        &self,
-        store: Arc<dyn ObjectStore>,
-        args: &Args,
-    ) -> anyhow::Result<RecoveryReport> {
-        let locked = dev_dir::lock(&args.data_dir).await?;
-        let path = &locked.path;
-        ensure!(
-            !dev_dir::layout::any_has_log(path),
-            "a replica in {} still has its log; move the replica-* directories away, or choose \
-             another --data-dir",
-            path.display()
-        );
-        let disk = RealDisk::open(path).context("open the data directory")?;
-        let mut directory = DataDir::open(Arc::new(disk)).map_err(Error::DataDir)?;
-        if let DataDirState::Member(WalIdentity { node_id, .. }) = directory.contents() {
-            return Err(Error::DataDir(data_dir::Error::NodeMismatch { node_id }).into());
-        }
-        with_progress(|progress| async move {
-            let recovery = self.open(store, progress).await?;
-            recovery.check()?;
-            // Write these files only after the objects were checked, so that a wrong key or store is
-            // not left in the directory.
-            if let Some(kek_file) = &args.kek_file {
-                install_key(kek_file, &path.join("kek"), &self.keks)?;
-            }
-            store::record(path, args.object_store.as_deref(), &args.objects)?;
-            // The user of a new directory has another identity than the one in the permissions.
-            dev_dir::write(&path.join(dev_dir::GRANTS_PENDING_FILE), b"")?;
-            let bytes_max = wal::default_bytes_max(directory.disk().volume().ok());
-            let wal =
-                wal::Config { segment_bytes: args.segment_bytes, ..wal::Config::new(bytes_max, 0) };
-            recovery.run(&mut directory, &wal).await.map_err(explain_error)
-        })
-        .await
+    output.flush()?;
+    let (report, time) = (recovery.report(), format_time(recovery.report().time_ms));
+    if let Some(stream) = report.streams.iter().find(|stream| stream.name == name) {
+        stream.losses().for_each(|loss| print_notice(&loss.to_string()));
+        let (first, next) = (stream.first_offset, stream.next_offset);
+        print_notice(&format!(
+            "exported offsets {first} to {next} (exclusive) of {name}, as of {time}"
+        ));
     }
+    Ok(())
 }
 
-/// Runs `work` with a progress bar until it completes or a signal arrives.
-async fn with_progress<T, W>(
-    work: impl FnOnce(watch::Sender<RecoveryProgress>) -> W,
-) -> anyhow::Result<T>
-where
-    W: Future<Output = anyhow::Result<T>>,
-{
-    let (progress, mut changes) = watch::channel(RecoveryProgress::default());
-    let (line, interrupt) = (output::ProgressIndicator::steps(), ShutdownSignal::listen()?);
-    let mut work = Box::pin(work(progress));
-    let mut step = None;
-    loop {
-        tokio::select! {
-            biased;
-            () = interrupt.wait() => return Err(InterruptedError.into()),
-            done = &mut work => return done,
-            Ok(()) = changes.changed() => {
-                let RecoveryProgress { phase, done, total } = *changes.borrow_and_update();
-                if step.replace((phase, total)) != Some((phase, total)) {
-                    line.step(phase.text(), u64::try_from(total).ok().filter(|total| *total > 0));
-                }
-                line.set(u64::try_from(done).unwrap_or(u64::MAX));
-            }
-        }
+async fn build(bucket: &Bucket, options: Options, args: &Args) -> anyhow::Result<RecoveryReport> {
+    let locked = dev_dir::lock(&args.data_dir).await?;
+    let path = &locked.path;
+    ensure!(
+        !dev_dir::layout::any_has_log(path),
+        "a replica in {} still has its log; move the replica-* directories away, or choose \
+         another --data-dir",
+        path.display()
+    );
+    let disk = RealDisk::open(path).context("open the data directory")?;
+    let mut directory = DataDir::open(Arc::new(disk)).map_err(Error::DataDir)?;
+    if let DataDirState::Member(WalIdentity { node_id, .. }) = directory.contents() {
+        return Err(Error::DataDir(data_dir::Error::NodeMismatch { node_id }).into());
     }
+    with_progress(|progress| async move {
+        let recovery = bucket.plan(options, progress).await?;
+        recovery.check()?;
+        // Write these files only after the objects were checked, so that a wrong key or store is
+        // not left in the directory.
+        if let Some(kek_file) = &args.bucket.kek_file {
+            install_key(kek_file, &path.join("kek"), &bucket.keks)?;
+        }
+        store::record(path, args.bucket.object_store.as_deref(), &args.bucket.objects)?;
+        // The user of a new directory has another identity than the one in the permissions.
+        dev_dir::write(&path.join(dev_dir::GRANTS_PENDING_FILE), b"")?;
+        let bytes_max = wal::default_bytes_max(directory.disk().volume().ok());
+        let wal =
+            wal::Config { segment_bytes: args.segment_bytes, ..wal::Config::new(bytes_max, 0) };
+        recovery.run(&mut directory, &wal).await.map_err(explain_error)
+    })
+    .await
 }
 
 /// Returns the error that follows a report with losses.
@@ -323,23 +215,11 @@ fn explain_probe_error(error: ProbeError) -> anyhow::Error {
         ProbeError::Store(
             error @ (StoreError::Refused { action: "put", .. }
             | StoreError::Unavailable { action: "put", .. }),
-        ) => anyhow::Error::from(error).context(verify::StoreUnwritableError),
-        ProbeError::Store(error) => {
-            anyhow::Error::from(error).context(verify::StoreUnavailableError)
-        }
+        ) => anyhow::Error::from(error).context(StoreUnwritableError),
+        ProbeError::Store(error) => anyhow::Error::from(error).context(StoreUnavailableError),
         ProbeError::Missing { .. } | ProbeError::Prefix { .. } => anyhow::Error::from(error)
             .context("nothing was changed; recover from a copy of the objects in another store"),
     }
-}
-
-fn explain_error(error: Error) -> anyhow::Error {
-    if error.is_write_failure() {
-        return anyhow::Error::from(error).context(verify::StoreUnwritableError);
-    }
-    if error.is_store_failure() {
-        return anyhow::Error::from(error).context(verify::StoreUnavailableError);
-    }
-    error.into()
 }
 
 /// Copies the key file to the location where `pyramid dev` expects it.
@@ -378,7 +258,8 @@ fn install_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
 
 /// Returns the command that starts the recovered Writer.
 fn next_command(args: &Args) -> String {
-    let Args { data_dir, object_store, objects, segment_bytes, .. } = args;
+    let Args { data_dir, bucket: BucketArgs { object_store, objects, .. }, segment_bytes, .. } =
+        args;
     let ObjectArgs { object_prefix, store_endpoint, s3_region, store_ca, store_credentials } =
         objects;
     let path = |path: &Path| path.display().to_string();
@@ -408,7 +289,8 @@ fn print_report(
     output.print_all(to_text(report, names, next), [to_json(report, names, next)])
 }
 
-fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> Vec<String> {
+/// Returns a table of the streams, and an empty line.
+pub(crate) fn stream_table(report: &RecoveryReport) -> Vec<String> {
     let time = |ms: Option<u64>| ms.map_or_else(|| "-".to_owned(), format_time);
     let rows: Vec<Vec<String>> = report
         .streams
@@ -424,6 +306,11 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         .collect();
     let mut lines = format_table(2, &["STREAM", "NEWEST RECORD", "FIRST", "NEXT"], &rows);
     lines.push(String::new());
+    lines
+}
+
+fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> Vec<String> {
+    let mut lines = stream_table(report);
     lines.extend(report.losses.iter().map(ToString::to_string));
     lines.extend(note_lines(report));
     let streams = pluralize(u64::try_from(report.streams.len()).unwrap_or(u64::MAX), "stream");
@@ -460,7 +347,7 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
 }
 
 /// Describes where the recovery ends, and how much of the bucket is newer.
-fn end_line(report: &RecoveryReport) -> String {
+pub(crate) fn end_line(report: &RecoveryReport) -> String {
     let (time, index) = (format_time(report.time_ms), report.index.unwrap_or(0));
     let later = match report.newest_ms.saturating_sub(report.time_ms).div_ceil(1_000) {
         0 => String::new(),
@@ -495,7 +382,7 @@ fn note_lines(report: &RecoveryReport) -> Vec<String> {
     lines
 }
 
-fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> Value {
+pub(crate) fn streams_json(report: &RecoveryReport) -> Vec<Value> {
     let streams = report.streams.iter().map(|stream| {
         let missing = stream.missing.iter();
         let missing =
@@ -511,6 +398,10 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
             "known_offset": stream.known_offset.get(),
         })
     });
+    streams.collect()
+}
+
+fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> Value {
     let losses = report.losses.iter();
     let losses = losses.map(|loss| json!({"stream": loss.stream(), "message": loss.to_string()}));
     let ignored = report.ignored_objects.iter();
@@ -533,7 +424,7 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         "ignored_objects": ignored.collect::<Vec<_>>(),
         "later_chunks": report.later_chunks,
         "late_objects": report.late_objects,
-        "streams": streams.collect::<Vec<_>>(),
+        "streams": streams_json(report),
         "next_command": next,
     })
 }

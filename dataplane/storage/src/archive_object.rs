@@ -80,7 +80,7 @@ pub fn open(
     Ok(std::mem::take(&mut *content.map_err(|error| OpenError::of(object, error))?).into())
 }
 
-pub(crate) fn identity(cluster_id: ClusterId, name: &ArchiveName) -> ObjectIdentity {
+fn identity(cluster_id: ClusterId, name: &ArchiveName) -> ObjectIdentity {
     ObjectIdentity { kind: ObjectKind::Archive, cluster_id, ident: [name.first, name.last] }
 }
 

@@ -142,7 +142,7 @@ pub async fn read(
 }
 
 impl ClusterFile {
-    fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let Self { cluster_id, epoch, incarnation, holder, challenger } = self;
         let ClusterHolder { place, running, term } = *holder;
         let json = ClusterFileJson {
@@ -154,13 +154,6 @@ impl ClusterFile {
             format: FORMAT,
         };
         serde_json::to_vec(&json).expect("strings and numbers always serialize")
-    }
-
-    /// Returns whether `bytes` are a cluster file in a format that this build does not support.
-    pub(crate) fn has_unknown_format(bytes: &[u8]) -> bool {
-        let json: Option<serde_json::Value> = serde_json::from_slice(bytes).ok();
-        let format = json.as_ref().and_then(|json| json.get("format")?.as_u64());
-        format.is_some_and(|format| format != u64::from(FORMAT))
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {

@@ -76,11 +76,8 @@ fn fuzz_sealed_objects(bytes: &[u8]) {
 
 /// Fuzzes object names and the two plaintext formats: `cluster.json` and the key file.
 fn fuzz_object_names(bytes: &[u8]) {
-    if ClusterFile::decode(bytes).is_some() {
-        assert!(
-            !ClusterFile::has_unknown_format(bytes),
-            "a decoded file must have the current format"
-        );
+    if let Some(file) = ClusterFile::decode(bytes) {
+        assert_eq!(ClusterFile::decode(&file.encode()), Some(file));
     }
     let Ok(text) = str::from_utf8(bytes) else { return };
     if let Ok(keks) = Keks::parse(text) {

@@ -63,7 +63,7 @@ pub fn open(
     open().ok_or_else(|| DamagedError { object: names.page_of(stream_id, page).to_string() })
 }
 
-pub(crate) fn identity(cluster_id: ClusterId, stream_id: StreamId, r: u64) -> ObjectIdentity {
+fn identity(cluster_id: ClusterId, stream_id: StreamId, r: u64) -> ObjectIdentity {
     ObjectIdentity { kind: ObjectKind::IndexPage, cluster_id, ident: [stream_id.get(), r] }
 }
 

@@ -20,6 +20,7 @@ pub mod archive_object;
 pub mod chunk;
 pub mod cluster_file;
 mod cluster_id;
+pub mod clusters;
 mod fetcher;
 mod file_url;
 mod frame;
@@ -35,7 +36,6 @@ pub mod snapshot_object;
 #[cfg(test)]
 mod test_server;
 mod transport;
-pub mod verify;
 
 pub use chunk::{Chunk, ChunkReader, DamagedError, SealedChunk};
 pub use cluster_id::{ClusterId, ParseClusterIdError};

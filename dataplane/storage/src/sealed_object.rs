@@ -239,7 +239,7 @@ pub(crate) struct SealedObject {
     kind: ObjectKind,
     keys: FrameKeys,
     context: Vec<u8>,
-    pub(crate) table: FrameTable,
+    table: FrameTable,
     plain_bytes: u64,
 }
 
@@ -275,12 +275,6 @@ impl SealedObject {
         Ok(Self { kind, keys, context, table, plain_bytes: header.plain_bytes })
     }
 
-    /// Returns the head length in bytes of the object that starts with `bytes`, or `None` if the
-    /// header is invalid.
-    pub(crate) fn head_len(bytes: &[u8]) -> Option<usize> {
-        frame::head_len(HEADER_LEN, ObjectHeader::decode(bytes).ok()?.frame_count)
-    }
-
     /// Decrypts the frames of the whole `object` in order.
     pub(crate) fn for_each_frame(
         &self,
@@ -298,11 +292,7 @@ impl SealedObject {
     }
 
     /// Decrypts one frame. `ciphertext` must be exactly the bytes in [`FrameTable::range`].
-    pub(crate) fn open_frame(
-        &self,
-        frame: usize,
-        ciphertext: &[u8],
-    ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
+    fn open_frame(&self, frame: usize, ciphertext: &[u8]) -> Result<Zeroizing<Vec<u8>>, OpenError> {
         let row = self.table.row(frame).ok_or(CorruptError)?;
         let number = u32::try_from(frame).map_err(|_| CorruptError)?;
         let before = frame.checked_sub(1).and_then(|before| self.table.row(before));
@@ -323,18 +313,6 @@ impl SealedObject {
 pub(crate) fn peek_header(bytes: &[u8]) -> Option<(ObjectIdentity, String)> {
     let ObjectHeader { name, kek_id, .. } = ObjectHeader::decode(bytes).ok()?;
     Some((name, kek_id))
-}
-
-/// Returns whether `bytes` look like a sealed object with a version or kind that this build does
-/// not support. The result is unauthenticated, so use it for diagnostics only.
-pub(crate) fn has_unknown_version(bytes: &[u8]) -> bool {
-    let Some(mut rest) = bytes.strip_prefix(MAGIC).and_then(|rest| rest.get(..8)) else {
-        return false;
-    };
-    let version = rest.get_u16_le();
-    let _header_len = rest.get_u16_le();
-    let kind = rest.get_u32_le();
-    version != VERSION || ObjectKind::of(kind).is_none()
 }
 
 impl ObjectIdentity {

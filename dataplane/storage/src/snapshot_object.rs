@@ -84,7 +84,7 @@ pub fn image_sha256(
     Ok(hash.finalize().into())
 }
 
-pub(crate) fn identity(cluster_id: ClusterId, id: SnapshotId) -> ObjectIdentity {
+fn identity(cluster_id: ClusterId, id: SnapshotId) -> ObjectIdentity {
     ObjectIdentity { kind: ObjectKind::Snapshot, cluster_id, ident: [id.index, id.term] }
 }
 

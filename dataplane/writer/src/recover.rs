@@ -15,6 +15,8 @@
 //! killed at any point can therefore be run again. Of two concurrent recoveries, one fails with
 //! [`Error::Superseded`].
 //!
+//! [`Recovery::verify`] checks a backup, and [`Recovery::export`] reads one stream. Both only read.
+//!
 //! A replica that has survived the loss of its majority continues with its own log, and so can a
 //! single replica that was refused; see `survivor`.
 
@@ -34,6 +36,7 @@ mod scan;
 mod ship;
 pub(crate) mod survivor;
 mod types;
+mod verify;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,13 +44,12 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::{ChunkRef, SnapshotDescriptor};
-use pyramid_protocol::{LogId, Offset, StreamId};
+use pyramid_protocol::{LogId, StreamId};
 use pyramid_runtime::{Entropy, Priority};
 use pyramid_state::State;
 use pyramid_state::view::StateImage;
 use pyramid_storage::cluster_file::ClusterFile;
 use pyramid_storage::object_store::RetryingStore;
-use pyramid_storage::verify::{ExpectedStream, ReferencedChunk, WriterView};
 use pyramid_wal::disk::Disk;
 use pyramid_wal::{self as wal, WalIdentity};
 use tokio::sync::watch;
@@ -61,10 +63,11 @@ use self::replay::{Repair, Replay};
 pub use self::report::{Loss, RecoveredStream, RecoveryReport, SkippedObject};
 use self::scan::{BucketScanner, GETS_MAX};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
+pub use self::verify::{Finding, Verification, VerifyOptions};
 use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::objects::checkpoint::{Checkpoint, ImageReader};
 use crate::objects::chunks::ChunkStore;
-use crate::objects::index::{self, PAGE_CHUNKS_MAX, Section, sections};
+use crate::objects::index::{PAGE_CHUNKS_MAX, Section, sections};
 use crate::objects::keks::SharedKeks;
 use crate::objects::page_cache::PageCache;
 use crate::objects::snapshot;
@@ -138,36 +141,6 @@ impl Recovery {
     #[must_use]
     pub fn state(&self) -> &State {
         &self.survey.replay.state
-    }
-
-    /// Returns the chunks that the recovered Writer would refer to, for verification.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the bucket is unreachable.
-    pub async fn expected_chunks(&self) -> Result<WriterView, Error> {
-        let mut view = WriterView::default();
-        for stream in self.state().streams() {
-            let mut heads = Vec::new();
-            for section in sections(stream, 0..u64::MAX) {
-                let start = Some(section.offsets().start);
-                let repair = self.survey.replay.repairs.iter().find(|it| {
-                    it.stream_id == stream.id && it.chunks.first().map(|it| it.base_offset) == start
-                });
-                let read = match repair {
-                    Some(repair) => Ok(repair.chunks.clone()),
-                    None => self.scanner.chunks.read_section(stream, &section).await,
-                };
-                if !matches!(read, Err(index::Error::LostPage { .. })) {
-                    heads.extend(read?.iter().map(referenced));
-                }
-            }
-            let (name, first_offset, shipped_offset) =
-                (stream.name.to_string(), stream.first, stream.shipped);
-            view.streams
-                .insert(stream.id, ExpectedStream { name, first_offset, shipped_offset, heads });
-        }
-        Ok(view)
     }
 
     /// Checks that the administrator has asked for what the bucket would yield.
@@ -365,12 +338,4 @@ async fn retry<T, E, F: Future<Output = Result<T, E>>>(attempt: impl Fn() -> F) 
         }
     }
     attempt().await
-}
-
-fn referenced(chunk: &ChunkRef) -> ReferencedChunk {
-    ReferencedChunk {
-        base_offset: Offset::new(chunk.base_offset),
-        next_offset: Offset::new(chunk.next_offset),
-        head_sha256: <[u8; 32]>::try_from(chunk.head_sha256.as_ref()).unwrap_or_default(),
-    }
 }

@@ -1,5 +1,5 @@
-# Checks every night that the Writer "default" can be recovered from its bucket. The job reads every
-# object that a recovery needs and changes nothing. Fill in the values from the Writer's
+# Checks every night that the Writer "default" can be recovered from its bucket. The job reads the
+# newest objects and a sample of the others, and changes nothing. Fill in the values from the Writer's
 # spec.objectStorage, then apply it in the Writer's namespace.
 apiVersion: batch/v1
 kind: CronJob
@@ -28,7 +28,7 @@ spec:
           containers:
             - name: pyramid
               image: localhost/pyramid:0.1.0
-              args: ["recover", "--dry-run", "--verify"]
+              args: ["verify", "--max-age", "30m"]
               env:
                 # For gs://BUCKET or az://ACCOUNT/CONTAINER, remove PYRAMID_S3_REGION.
                 - {name: PYRAMID_OBJECT_STORE, value: "s3://my-events"}

@@ -100,12 +100,14 @@ async fn verify_detects_chunks_missing_from_the_bucket() {
         "the lines that were read differ from the input"
     );
 
+    // A drain waits for the archive.
+    dev.run_ok(&["drain"]).await;
     let report: Value =
         serde_json::from_str(&dev.run_ok(&["verify", "--output", "json"]).await).unwrap();
     let stream = &report["streams"][0];
     assert_eq!(
-        [&report["clean"], &report["compared_with_writer"], &stream["name"], &stream["records"]],
-        [&json!(true), &json!(true), &json!("orders"), &json!(LINES)],
+        [&report["clean"], &stream["name"], &stream["next_offset"]],
+        [&json!(true), &json!("orders"), &json!(LINES)],
         "{report}"
     );
 
@@ -115,21 +117,15 @@ async fn verify_detects_chunks_missing_from_the_bucket() {
     let chunks: Vec<&ObjectKey> =
         objects.iter().map(|object| &object.key).filter(is_chunk).collect();
     assert!(chunks.len() > 10, "{} chunks", chunks.len());
-    assert_eq!(stream["chunks"], json!(chunks.len()));
-    // The loss of the last chunk is detected by comparison with the Writer.
+    assert_eq!(report["chunks_read"], json!(chunks.len()));
     for gone in [chunks[chunks.len() / 2], chunks[chunks.len() - 1]] {
         let len = objects.iter().find(|object| object.key == *gone).unwrap().len;
         let bytes = store.get(gone, 0..len).await.unwrap().bytes;
         store.delete(gone).await.unwrap();
         let (code, output) = dev.run(&["verify"]).await;
         assert_eq!(code, Some(1), "{output}");
-        // A missing chunk can only be identified by its offsets.
-        let name = gone.to_string();
-        let from = name.rsplit('/').next().and_then(|name| name.split('-').next());
-        let from: u64 = from.unwrap().parse().unwrap();
-        let missing = format!("missing: stream orders, offsets {from} to ");
+        let missing = format!("finding: {gone} is missing or damaged");
         assert!(output.contains(&missing), "{output} lacks {missing}");
-        assert!(output.ends_with("\nnot clean: 1 finding\n"), "{output}");
         store.put(gone, bytes, pyramid_storage::object_store::Condition::Absent).await.unwrap();
         dev.run_ok(&["verify"]).await;
     }
@@ -155,6 +151,7 @@ async fn copied_data_directory_refuses_to_start() {
     dev.run_ok(&["stream", "append", "orders", "--file", file.to_str().unwrap()]).await;
     dev.run_ok(&["stream", "seal", "orders", "--wait"]).await;
     assert_eq!(dev.run_ok(&["stream", "read", "orders"]).await, input);
+    dev.run_ok(&["drain"]).await;
     dev.run_ok(&["verify"]).await;
     dev.stop().await;
 }

@@ -108,7 +108,7 @@ fn recovery_into_a_new_directory_copies_the_key() {
 fn restore_drill_names_a_damaged_chunk() {
     let args = CRON_JOB.lines().find_map(|line| line.trim().strip_prefix("args: ")).unwrap();
     let args: [&str; 3] = serde_json::from_str(args).unwrap();
-    assert_eq!(args, ["recover", "--dry-run", "--verify"]);
+    assert_eq!(args, ["verify", "--max-age", "30m"]);
     let dev = stopped_dev();
     dev.run(args).ok();
 
@@ -116,13 +116,14 @@ fn restore_drill_names_a_damaged_chunk() {
     let mut bytes = std::fs::read(&chunk).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&chunk, bytes).unwrap();
-    // The head is intact, so only --verify finds the damage.
+    // The head is intact, so only the drill finds the damage.
     dev.run(["recover", "--dry-run"]).ok();
     let outcome = dev.run(args);
     assert_eq!(outcome.code, Some(1), "{outcome:?}");
     let object = chunk.strip_prefix(dev.data_dir().join("objects")).unwrap();
-    let is_finding =
-        |line: &str| line.contains("damaged: ") && line.ends_with(object.to_str().unwrap());
+    let is_finding = |line: &str| {
+        line.starts_with(&format!("finding: {} is missing or damaged", object.display()))
+    };
     assert!(outcome.stdout.lines().any(is_finding), "{outcome:?}");
 }
 

@@ -15,6 +15,8 @@ fn dev_with_three_chunks() -> (DevProcess, Vec<PathBuf>) {
         dev.run(["stream", "append", "orders", &format!("{day}-1"), &format!("{day}-2")]).ok();
         dev.run(["stream", "seal", "orders", "--wait"]).ok();
     }
+    // A drain waits for the archive.
+    dev.run(["drain"]).ok();
     let chunks = dev.objects("pyc");
     assert_eq!(chunks.len(), 3);
     (dev, chunks)
@@ -31,83 +33,41 @@ fn verify(dev: &DevProcess) -> CommandOutput {
     dev.run(["verify", "--output", "json"])
 }
 
-/// Returns the kind and offsets of each finding or note.
-fn kinds_and_offsets(list: &Value) -> Vec<(Value, Value, Value)> {
-    let one = |found: &Value| (found["kind"].clone(), found["from"].clone(), found["to"].clone());
-    list.as_array().unwrap().iter().map(one).collect()
-}
-
 #[test]
 fn intact_store_is_clean_running_or_stopped() {
     let (mut dev, chunks) = dev_with_three_chunks();
-    dev.run(["drain"]).ok();
-    let (found, objects) = (report(&verify(&dev), 0), 5 + dev.objects("pya").len());
     let stored: u64 = chunks.iter().map(|chunk| fs::metadata(chunk).unwrap().len()).sum();
-    let stream = &found["streams"][0];
-    let fields = ["name", "first_offset", "next_offset", "chunks", "records", "stored_bytes"];
-    assert_eq!(
-        fields.map(|field| stream[field].clone()),
-        [json!("orders"), json!(0), json!(6), json!(3), json!(6), json!(stored)]
-    );
-    assert_eq!(
-        [&found["clean"], &found["cluster_id"], &found["compared_with_writer"], &found["objects"]],
-        [&json!(true), &dev.startup_info["cluster_id"], &json!(true), &json!(objects)]
-    );
-    assert_eq!((&found["findings"], &found["notes"]), (&json!([]), &json!([])));
-
-    assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
-    let mut stopped = report(&verify(&dev), 0);
-    assert_eq!(stopped["compared_with_writer"], json!(false));
-    stopped["compared_with_writer"] = json!(true);
-    assert_eq!(stopped["unshipped_records"], json!(null));
-    stopped["unshipped_records"] = json!(0);
-    stopped["streams"][0]["listed"] = json!(true);
-    // The size of `cluster.json` depends on whether the Writer is running.
-    stopped["bytes"] = found["bytes"].clone();
-    assert_eq!(stopped, found);
+    for stop in [false, true] {
+        if stop {
+            assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
+        }
+        let found = report(&verify(&dev), 0);
+        let fields = ["clean", "chunks_read", "bytes_read", "chunks_skipped", "findings", "notes"];
+        assert_eq!(
+            fields.map(|field| found[field].clone()),
+            [json!(true), json!(3), json!(stored), json!(0), json!([]), json!([])]
+        );
+        assert_eq!(found["cluster_id"], dev.startup_info["cluster_id"]);
+    }
     let output = dev.run(["verify"]).ok();
-    let rows: Vec<Vec<&str>> =
-        output.lines().map(|line| line.split_whitespace().collect()).collect();
-    assert_eq!(rows[0], ["STREAM", "FIRST", "NEXT", "CHUNKS", "RECORDS", "STORED", "UNCOMPRESSED"]);
-    assert_eq!(rows[1][..5], ["orders", "0", "6", "3", "6"]);
-    assert!(output.contains("\nclean: all objects are intact; missing"), "{output}");
-}
-
-#[test]
-fn unshipped_records_are_reported_as_not_checked() {
-    let mut dev = DevProcess::start().with_orders(&["tea"]);
-    dev.run(["stream", "seal", "orders", "--wait"]).ok();
-    assert!(!dev.run(["verify"]).ok().contains("not checked"));
-    dev.run(["stream", "append", "orders", "coffee", "milk"]).ok();
-    assert_eq!(report(&verify(&dev), 0)["unshipped_records"], 2);
-    assert!(dev.run(["verify"]).ok().contains("\nnot checked: 2 records that the Writer"));
-    dev.signal(Signal::SIGTERM);
-    assert!(dev.run(["verify"]).ok().contains("\nnot checked: any records that the Writer"));
+    assert!(output.ends_with("\nclean: all chunks were read\n"), "{output}");
 }
 
 #[test]
 fn flipped_bit_is_reported_with_object_and_offsets() {
-    let (mut dev, chunks) = dev_with_three_chunks();
-    let good = fs::read(&chunks[1]).unwrap();
-    for stop in [false, true] {
-        if stop {
-            dev.signal(Signal::SIGTERM);
-        }
-        let mut bad = good.clone();
-        *bad.last_mut().unwrap() ^= 1;
-        fs::write(&chunks[1], bad).unwrap();
-        let found = report(&verify(&dev), 1);
-        assert_eq!(kinds_and_offsets(&found["findings"]), [(json!("damaged"), json!(2), json!(4))]);
-        let object = found["findings"][0]["object"].as_str().unwrap();
-        assert_eq!(dev.data_dir().join("objects").join(object), chunks[1]);
-        let outcome = dev.run(["verify"]);
-        assert_eq!((outcome.code, outcome.stderr.as_str()), (Some(1), ""));
-        let named = format!("damaged: stream orders, offsets 2 to 4 (exclusive), {object}\n");
-        assert!(outcome.stdout.contains(&named), "{}", outcome.stdout);
-        assert!(outcome.stdout.ends_with("\nnot clean: 1 finding\n"), "{}", outcome.stdout);
-        fs::write(&chunks[1], &good).unwrap();
-        report(&verify(&dev), 0);
-    }
+    let (dev, chunks) = dev_with_three_chunks();
+    let mut bad = fs::read(&chunks[1]).unwrap();
+    *bad.last_mut().unwrap() ^= 1;
+    fs::write(&chunks[1], bad).unwrap();
+    let found = report(&verify(&dev), 1);
+    let object = found["findings"][0]["object"].as_str().unwrap();
+    assert_eq!(dev.data_dir().join("objects").join(object), chunks[1]);
+    let outcome = dev.run(["verify"]);
+    assert_eq!((outcome.code, outcome.stderr.as_str()), (Some(1), ""));
+    let named =
+        format!("finding: {object} is missing or damaged, so offsets 2 to 4 (exclusive) of");
+    assert!(outcome.stdout.contains(&named), "{}", outcome.stdout);
+    assert!(outcome.stdout.ends_with("\nnot clean: 1 finding\n"), "{}", outcome.stdout);
 }
 
 #[test]
@@ -121,38 +81,19 @@ fn damage_sets_the_exit_code_with_closed_stdout() {
 }
 
 #[test]
-fn removed_stream_is_marked_as_not_listed() {
-    let (dev, _) = dev_with_three_chunks();
-    assert!(dev.run(["verify"]).ok().contains("\norders  "));
-    dev.run(["stream", "rm", "orders", "--yes"]).ok();
-    let output = dev.run(["verify"]).ok();
-    assert!(output.contains("\norders (not listed)  "), "{output}");
-    assert!(output.contains("\nnot listed: the stream was removed"), "{output}");
-}
-
-#[test]
-fn missing_last_chunk_is_only_found_with_a_writer() {
+fn stale_copy_or_lost_chunk_or_lost_log_is_not_clean() {
     let (mut dev, chunks) = dev_with_three_chunks();
-    let take = |chunk: usize| {
-        let bytes = fs::read(&chunks[chunk]).unwrap();
-        fs::remove_file(&chunks[chunk]).unwrap();
-        bytes
-    };
-    let missing = |from: u64, to: u64| (json!("missing"), json!(from), json!(to));
-    for (chunk, from, to) in [(0, 0, 2), (1, 2, 4), (2, 4, 6)] {
-        let bytes = take(chunk);
-        assert_eq!(kinds_and_offsets(&report(&verify(&dev), 1)["findings"]), [missing(from, to)]);
-        fs::write(&chunks[chunk], bytes).unwrap();
-    }
     dev.signal(Signal::SIGTERM);
-    let bytes = take(1);
-    assert_eq!(kinds_and_offsets(&report(&verify(&dev), 1)["findings"]), [missing(2, 4)]);
-    fs::write(&chunks[1], bytes).unwrap();
-    take(2);
-    assert_eq!(report(&verify(&dev), 0)["streams"][0]["next_offset"], json!(4));
-    take(0);
-    let found = report(&verify(&dev), 0);
-    assert_eq!(kinds_and_offsets(&found["notes"]), [(json!("starts_later"), json!(0), json!(2))]);
+    dev.run(["verify", "--max-age", "1d"]).ok();
+    let stale = report(&dev.run(["verify", "--max-age", "0s", "--output", "json"]), 1);
+    assert!(stale["findings"][0]["message"].to_string().contains("older than --max-age"));
+    fs::remove_file(&chunks[2]).unwrap();
+    assert_eq!(report(&verify(&dev), 1)["clean"], false);
+    for object in [dev.objects("pys"), dev.objects("pya")].concat() {
+        fs::remove_file(object).unwrap();
+    }
+    let error = verify(&dev).expect_failure(1);
+    assert!(error.contains("the log cannot be restored"), "{error}");
 }
 
 #[test]
@@ -162,25 +103,13 @@ fn wrong_or_missing_key_file_is_reported() {
     let other = dev.dir.path().join("other-kek");
     let other = path_str(&other);
     let key = "0123456789abcdef".repeat(4);
-    for (id, advice) in [("dev-1", "cannot decrypt the object"), ("dev-2", "has no key \"dev-1\"")]
-    {
+    for (id, advice) in [("dev-1", "restore the original key"), ("dev-2", "add that key")] {
         fs::write(other, format!("{id} = {key}\n")).unwrap();
-        let verify = ["verify", "--kek-file", other, "--output", "json"];
-        let found = report(&dev.run(verify), 1);
-        assert_eq!(found["finding_count"], json!(1 + dev.objects("pya").len()));
-        for finding in found["findings"].as_array().unwrap() {
-            assert_eq!(finding["kind"], json!("wrong_kek"));
-            assert!(finding["advice"].as_str().unwrap().contains(advice), "{finding}");
-        }
+        let error = dev.run(["verify", "--kek-file", other]).expect_failure(1);
+        assert!(error.contains(advice), "{error}");
     }
     let error = dev.run(["verify", "--kek-file", "missing"]).expect_failure(1);
     assert!(error.starts_with("error: read the key file missing"), "{error}");
-    fs::remove_file(dev.objects("pyk").remove(0)).unwrap();
-    let found = report(&verify(&dev), 1);
-    assert_eq!(
-        kinds_and_offsets(&found["findings"]),
-        [(json!("missing_key"), json!(0), json!(null))]
-    );
 }
 
 #[test]
@@ -203,14 +132,12 @@ fn backup_is_verified_without_the_data_directory() {
         command.args(["verify", "--output", "json", "--object-store", url, "--kek-file", kek]);
         run(command.args(more))
     };
-    assert_eq!(report(&on_copy(&[]), 0)["streams"][0]["records"], json!(6));
+    assert_eq!(report(&on_copy(&[]), 0)["streams"][0]["next_offset"], json!(6));
     assert!(!store_dir.exists());
     let cluster = dev.startup_info["cluster_id"].as_str().unwrap();
-    assert_eq!(report(&on_copy(&["--cluster", cluster, "--stream", "orders"]), 0)["objects"], 5);
-    let error = on_copy(&["--stream", "clicks"]).expect_failure(1);
-    assert!(error.contains("belongs to stream \"clicks\""), "{error}");
+    assert_eq!(report(&on_copy(&["--cluster", cluster, "--all"]), 0)["chunks_read"], 3);
     let error = on_copy(&["--cluster", &cluster.replace(|_: char| true, "0")]).expect_failure(1);
-    assert!(error.contains("no objects found under"), "{error}");
+    assert!(error.contains("there is nothing to recover below"), "{error}");
     let error = on_copy(&["--object-prefix", "eu"]).expect_failure(1);
     assert!(error.contains("under eu/ contains no Pyramid objects"), "{error}");
     let dir = copy.join("0".repeat(32));
@@ -229,7 +156,7 @@ fn object_store_is_taken_from_the_data_directory() {
     let mut dev = DevProcess::start_with(&flags).with_orders(&["tea"]);
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     dev.signal(Signal::SIGTERM);
-    assert_eq!(report(&verify(&dev), 0)["streams"][0]["records"], 1);
+    assert_eq!(report(&verify(&dev), 0)["streams"][0]["next_offset"], 1);
     let plan = dev.run(["recover", "--dry-run", "--output", "json"]);
     assert_eq!(report(&plan, 0)["streams"][0]["next_offset"], 1);
 }
@@ -248,7 +175,7 @@ fn unreadable_store_is_not_reported_as_damage() {
 
 #[test]
 fn invalid_arguments_are_rejected() {
-    for arguments in [&["--cluster", "abc"][..], &["--stream"]] {
+    for arguments in [&["--cluster", "abc"][..], &["--max-age", "soon"][..]] {
         run(command().arg("verify").args(arguments)).expect_failure(2);
     }
     let dir = tempfile::tempdir().unwrap();
@@ -414,6 +341,5 @@ fn old_key_decrypts_nothing_after_a_rotation() {
         run(command().args(flags))
     };
     assert_eq!(verify(&new).json()[0]["clean"], true);
-    let report: Value = serde_json::from_str(&verify(&old).stdout).unwrap();
-    assert_eq!((&report["clean"], &report["streams"]), (&false.into(), &json!([])));
+    assert_eq!(verify(&old).code, Some(1));
 }

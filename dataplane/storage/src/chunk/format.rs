@@ -175,20 +175,6 @@ impl ChunkHeader {
         if known && header.is_valid() { Ok(header) } else { Err(CorruptError) }
     }
 
-    /// Returns whether `bytes` look like a chunk with a version, codec or cipher that this build
-    /// does not support. The result is unauthenticated, so use it for diagnostics only.
-    pub(crate) fn has_unknown_version(bytes: &[u8]) -> bool {
-        let field = |at: usize, value: &[u8]| {
-            bytes
-                .get(at..)
-                .is_some_and(|rest| rest.len() >= value.len() && !rest.starts_with(value))
-        };
-        bytes.starts_with(MAGIC)
-            && (field(8, &VERSION.to_le_bytes())
-                || field(84, &[CODEC_ZSTD])
-                || field(85, &[CIPHER_AES_256_CBC_BLAKE3]))
-    }
-
     fn is_valid(&self) -> bool {
         self.key_generation > 0
             && self.base_offset < self.next_offset

@@ -327,7 +327,7 @@ async fn is_stored(chunks: &ChunkStore, id: StreamId, chunk: &ChunkRef) -> Resul
 
 /// Returns whether the whole object of a chunk is the one that the reference describes, and its
 /// records lead from its first digest to its second.
-pub(super) async fn is_intact(
+pub(crate) async fn is_intact(
     chunks: &ChunkStore,
     stream: &Stream,
     chunk: &ChunkRef,

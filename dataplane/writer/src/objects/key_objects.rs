@@ -1,7 +1,7 @@
 //! Stores the key objects of streams, and restores those that the object store has lost.
 //!
-//! The Writer itself needs no key objects, because State holds all stream keys. `pyramid verify`
-//! does, and so does a recovery that has lost the snapshots or the archive. So each key object is
+//! The Writer itself needs no key objects, because State holds all stream keys. A recovery
+//! that has lost the snapshots or the archive does. So each key object is
 //! read back after it is written, and older ones are deleted only after [`verify`] has found the
 //! current one intact.
 

@@ -40,7 +40,7 @@ impl Recovery {
         let found = report.streams.iter().find(|stream| stream.name == name);
         let stream = found.and_then(|it| replay.state.stream(it.stream_id));
         let stream = stream.ok_or_else(|| Error::NoStream { name: name.to_owned() })?;
-        let mut visit_retained = |batch: &Batch| {
+        let mut visit_retained = |batch: &Batch| -> Result<(), E> {
             if batch.base_offset >= stream.first {
                 visit(batch)
             } else if batch.next_offset() > stream.first {

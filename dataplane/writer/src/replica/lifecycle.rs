@@ -8,7 +8,7 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::text::error_chain;
 use pyramid_storage::object_store::check_access;
-use pyramid_storage::{ObjectStore, verify};
+use pyramid_storage::{ObjectStore, clusters};
 use pyramid_wal::WalIdentity;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -131,7 +131,7 @@ pub async fn check_prefix_is_unused(
     if is_empty {
         return Ok(());
     }
-    let clusters = verify::clusters(Arc::clone(store), prefix).await;
+    let clusters = clusters::find(Arc::clone(store), prefix).await;
     let clusters = clusters.map_err(|error| unknown(&error_chain(&error)))?;
     let Some(cluster) = clusters.first() else { return Ok(()) };
     let message = format!(

@@ -12,13 +12,13 @@ use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::{SystemEntropy, Threads};
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::{Fault, StoreOperation};
-use pyramid_storage::{Keks, MemoryStore, ObjectKey, verify};
+use pyramid_storage::{Keks, MemoryStore, ObjectKey};
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::config::Config;
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::objects::index::PAGE_CHUNKS_MAX;
 use pyramid_writer::objects::settings::IndexLimits;
-use pyramid_writer::recover::{Options, Recovery, RecoverySource};
+use pyramid_writer::recover::{Options, Recovery, RecoverySource, VerifyOptions};
 use pyramid_writer::replica::wal_config;
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Compactor, Shipper};
 use tokio::sync::watch;
@@ -82,10 +82,12 @@ fn keks(machine: &Machine) -> Keks {
     Keks::load(&machine.dir.path().join("kek")).unwrap()
 }
 
-async fn findings(machine: &Machine, expected: Option<verify::WriterView>) -> Vec<verify::Finding> {
-    let (store, options) =
-        (Arc::clone(&machine.store), verify::Options { writer: expected, ..Default::default() });
-    verify::verify(store, &names(), &keks(machine), &options, &mut |_| ()).await.unwrap().findings
+/// Waits for the archive, and returns the object of each finding of a verification.
+async fn findings(machine: &Machine) -> Vec<Option<ObjectKey>> {
+    sleep(Duration::from_secs(3)).await;
+    let options = VerifyOptions { reads_all: true, end_ms_min: None };
+    let verified = open_recovery(machine, false).await.verify(options).await.unwrap();
+    verified.findings.into_iter().map(|it| it.object).collect()
 }
 
 async fn open_recovery(machine: &Machine, from_chunks: bool) -> Recovery {
@@ -174,7 +176,7 @@ async fn history_never_stops_appends_and_its_memory_levels_off() {
 
 #[tokio::test(start_paused = true)]
 async fn reads_by_offset_and_by_time_go_through_pages() {
-    let machine = Machine::new(&[Shipper, Compactor]);
+    let machine = Machine::new(&[Archiver, Shipper, Compactor]);
     let (mut writer, _) = machine.bootstrap_with_tenants(small_pages(&machine, &NO_MERGES)).await;
     writer.put_stream("a").await;
     let mut times = Vec::new();
@@ -196,7 +198,7 @@ async fn reads_by_offset_and_by_time_go_through_pages() {
         assert_eq!(start.position.unwrap().offset, first);
         assert_eq!(writer.values("a", first).await, records(first..10));
     }
-    assert_eq!(findings(&machine, None).await, []);
+    assert_eq!(findings(&machine).await, []);
     writer.stop().await;
 }
 
@@ -318,7 +320,7 @@ async fn deleted_streams_cause_one_snapshot_per_window() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_page_fails_only_its_range_and_is_rebuilt() {
-    let machine = Machine::new(&[Shipper, Compactor, Cleaner]);
+    let machine = Machine::new(&[Archiver, Shipper, Compactor, Cleaner]);
     let (mut writer, store) = (with_two_pages(&machine, &[]).await, &machine.store);
     let lost = pages(store);
     store.lose(&lost[0]);
@@ -335,11 +337,7 @@ async fn lost_page_fails_only_its_range_and_is_rebuilt() {
     assert_eq!(writer.values("a", 0).await, records(0..10));
 
     store.tamper(&lost[1], Bytes::from_static(b"damaged"));
-    let found = findings(&machine, None).await;
-    assert_eq!(
-        found.iter().map(|it| it.object.clone()).collect::<Vec<_>>(),
-        [Some(lost[1].to_string())]
-    );
+    assert_eq!(findings(&machine).await, [Some(lost[1].clone())]);
     // No reader notices this one, because the page is cached.
     wait_for_metric(&writer, "index_repairs_total", 2.0).await;
     writer.stop().await;
@@ -530,9 +528,8 @@ async fn recovery_rebuilds_lost_pages_and_reports_lost_chunks() {
     machine.store.tamper(&key, bytes);
 
     pages(&machine.store).iter().for_each(|page| machine.store.lose(page));
-    let expected = open_recovery(&machine, false).await.expected_chunks().await.unwrap();
-    assert_eq!(findings(&machine, Some(expected)).await, []);
     let mut writer = recover(&mut machine, false).await;
+    assert_eq!(findings(&machine).await, []);
     assert_eq!(writer.values("a", 0).await, records(0..10));
     writer.stop().await;
 }
@@ -571,11 +568,11 @@ async fn merge_keeps_the_records_and_then_deletes_the_sources() {
     ship(&mut writer, "a", 15..16).await;
     wait_for_metric(&writer, "chunks_merged_total", 16.0).await;
     assert_eq!(chunk_bases(&machine.store).len(), 17, "a reader may still use its URL");
-    assert_eq!(findings(&machine, None).await, []);
+    assert_eq!(findings(&machine).await, []);
     ship(&mut writer, "a", 16..17).await;
     wait_until("deleting the sources", async || chunk_bases(&machine.store) == [0, 16]).await;
     assert_eq!(batches(&mut writer).await, before);
-    assert_eq!(findings(&machine, None).await, []);
+    assert_eq!(findings(&machine).await, []);
     writer.stop().await;
 }
 
@@ -595,7 +592,7 @@ async fn trimmed_records_are_erased_from_a_merged_chunk() {
             assert_eq!(writer.values("a", first).await, records(first..16));
         }
         assert_eq!(pages(&machine.store).is_empty(), unpaged_bytes_max > 0);
-        assert_eq!(findings(&machine, None).await, []);
+        assert_eq!(findings(&machine).await, []);
         writer.stop().await;
     }
 }

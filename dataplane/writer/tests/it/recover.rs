@@ -5,6 +5,7 @@ mod end;
 mod keys;
 mod losses;
 mod refused;
+mod verify;
 mod window;
 
 use std::sync::Arc;
@@ -32,6 +33,7 @@ use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::objects::checkpoint;
 use pyramid_writer::recover::{
     Error, Options, RecoveredStream, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
+    VerifyOptions,
 };
 use pyramid_writer::replica;
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Shipper, StoreMonitor};
@@ -504,14 +506,10 @@ async fn plan_matches_recovery_and_changes_nothing() {
     let writer = ship_past_snapshot(&machine).await;
     let changes = machine.store.changes();
     let recovery = open(&machine, Arc::clone(&machine.store) as _, DEFAULT).await.unwrap();
-    let (planned, expected) =
-        (recovery.report().clone(), recovery.expected_chunks().await.unwrap());
+    let planned = recovery.report().clone();
+    let verified = recovery.verify(VerifyOptions::default()).await.unwrap();
     assert_eq!(machine.store.changes(), changes);
-    let heads = &expected.streams[&stream(&planned, "a").stream_id].heads;
-    assert_eq!(
-        heads.iter().map(|head| head.next_offset).collect::<Vec<_>>(),
-        [1, 2, 3].map(Offset::new)
-    );
+    assert_eq!((verified.findings, verified.chunks_read), (vec![], 3));
     machine.kill(writer).await;
     assert_eq!(recover(&replacement_machine(&machine), DEFAULT).await.unwrap(), planned);
 }

@@ -7,16 +7,16 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use pyramid_protocol::Offset;
 use pyramid_protocol::pb::stored::v1::ChunkRef;
+use pyramid_runtime::{SeededEntropy, Threads};
 use pyramid_state::entry::Entry;
 use pyramid_state::{State, Stream};
-use pyramid_storage::verify::{self, Options};
-use pyramid_storage::{
-    ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, index_page,
-};
+use pyramid_storage::{ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, index_page};
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_wal::{self as wal, Wal};
 use pyramid_writer::log::data_dir::{DataDir, DataDirState};
 use pyramid_writer::objects::checkpoint;
+use pyramid_writer::recover::{Options, Recovery, RecoverySource, VerifyOptions};
+use tokio::sync::watch;
 
 use super::admin::CLUSTER_ID;
 use super::machine::SimMachine;
@@ -113,12 +113,20 @@ pub(super) fn missing_objects(
     Ok(missing)
 }
 
-/// Verifies all objects with the current keys, like `pyramid verify`.
+/// Verifies all objects with the current keys, like `pyramid verify --all`.
 pub(super) async fn verify(machine: &SimMachine) -> anyhow::Result<()> {
-    let store: Arc<dyn ObjectStore> = Arc::clone(&machine.store) as _;
-    let (names, keks) = (names()?, machine.key_file.keks()?);
-    let report = verify::verify(store, &names, &keks, &Options::default(), &mut |_| ()).await;
-    let report = report.context("verify the object store")?;
-    ensure!(report.is_clean(), "the object store is damaged: {:?}", report.findings);
+    let source = RecoverySource {
+        store: Arc::clone(&machine.store) as _,
+        names: names()?,
+        keks: machine.key_file.keks()?,
+        entropy: Arc::new(SeededEntropy::new(0)),
+        threads: Threads::Inline,
+        buffer_bytes: 0,
+    };
+    let opening = Recovery::open(source, Options::default(), watch::Sender::default());
+    let recovery = Box::pin(opening).await.context("plan a recovery")?;
+    let options = VerifyOptions { reads_all: true, end_ms_min: None };
+    let findings = recovery.verify(options).await.context("verify the object store")?.findings;
+    ensure!(findings.is_empty(), "the object store is damaged: {findings:?}");
     Ok(())
 }

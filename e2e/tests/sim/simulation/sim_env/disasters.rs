@@ -16,11 +16,10 @@ use pyramid_e2e::check::AllowedLoss;
 use pyramid_e2e::history::HistoryLine;
 use pyramid_e2e::load::{Appender, AppenderKind, TargetService};
 use pyramid_storage::object_store::{Fault as StoreFault, FaultRates, StoreOperation};
-use pyramid_storage::verify::{self, FindingKind};
 use pyramid_storage::{MemoryStore, ObjectKey};
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::objects::checkpoint;
-use pyramid_writer::recover::{Error, Loss, Options, Recovery, RecoveryReport};
+use pyramid_writer::recover::{Error, Loss, Options, Recovery, RecoveryReport, VerifyOptions};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tokio::task::JoinSet;
@@ -291,18 +290,17 @@ impl SimEnv {
         machine.recover(options)?.await?;
         // Now every record must be in a chunk, except for those that were reported as missing.
         let recovered = machine.open_recovery(Arc::clone(&copy), options)?.await?;
-        let options = verify::Options {
-            writer: Some(recovered.expected_chunks().await?),
-            ..Default::default()
-        };
-        let verified =
-            verify::verify(copy, &names, &machine.key_file.keks()?, &options, &mut |_| ()).await?;
+        let options = VerifyOptions { reads_all: true, end_ms_min: None };
+        let mut findings = recovered.verify(options).await?.findings;
+        findings.retain(|it| {
+            it.object.as_ref().is_none_or(|key| names.parse_key_object(key).is_none())
+        });
         let has_gaps = report.streams.iter().any(|stream| !stream.missing.is_empty());
-        let is_explained = |kind: &FindingKind| {
-            *kind == FindingKind::MissingKey || (has_gaps && *kind == FindingKind::Missing)
-        };
-        let findings = verified.findings;
-        ensure!(findings.iter().all(|it| is_explained(&it.kind)), "{findings:?} after {report:?}");
+        // A gap has no object. A chunk before the recovery window has one, and was not checked.
+        findings.retain(
+            |it| if it.object.is_some() { report.unchecked_chunks == 0 } else { !has_gaps },
+        );
+        ensure!(findings.is_empty(), "{findings:?} after {report:?}");
         Ok(())
     }
 

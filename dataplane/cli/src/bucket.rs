@@ -1,0 +1,202 @@
+//! Opens the objects of a Writer without that Writer, for `pyramid recover` and `pyramid verify`.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, anyhow, bail};
+use pyramid_runtime::{SystemEntropy, Threads};
+use pyramid_storage::object_store::StoreSettings;
+use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore, clusters};
+use pyramid_writer::config::ObjectArgs;
+use pyramid_writer::recover::{Error, Options, Recovery, RecoveryProgress, RecoverySource};
+use tokio::sync::watch;
+
+use crate::dev_dir::store;
+use crate::output;
+use crate::signals::{InterruptedError, ShutdownSignal};
+
+/// The exit code for damaged or missing objects, and for other failures.
+const EXIT_FAILED: u8 = 1;
+/// The exit code for an object store that could not be read completely (`EX_IOERR`).
+const EXIT_UNREADABLE: u8 = 74;
+
+/// The memory in which archived records are collected into chunks.
+const BUFFER_BYTES: u64 = 256 << 20;
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct BucketArgs {
+    /// Object store of the Writer: `s3://BUCKET`, `gs://BUCKET`, `az://ACCOUNT/CONTAINER` or
+    /// `file:DIR`. Default: the object store of the data directory.
+    #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
+    pub(crate) object_store: Option<String>,
+
+    #[command(flatten)]
+    pub(crate) objects: ObjectArgs,
+
+    /// Key file of the Writer. Default: the key file in the data directory.
+    #[arg(long, alias = "kek", env = "PYRAMID_KEK_FILE", value_name = "FILE")]
+    pub(crate) kek_file: Option<PathBuf>,
+
+    /// Cluster id, as 32 hexadecimal digits. Default: the only cluster in the object store.
+    #[arg(long, value_name = "ID")]
+    cluster: Option<ClusterId>,
+}
+
+/// The object store is unavailable. This implies nothing about the integrity of its contents.
+#[derive(Debug, thiserror::Error)]
+#[error("the object store could not be read, so its contents were not checked")]
+pub(crate) struct StoreUnavailableError;
+
+/// The object store can be read, but refuses a write.
+#[derive(Debug, thiserror::Error)]
+#[error("a recovery must write to the object store, but a write failed")]
+pub(crate) struct StoreUnwritableError;
+
+/// Returns the exit code for a failed command.
+pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
+    if error.is::<StoreUnavailableError>() || error.is::<StoreUnwritableError>() {
+        EXIT_UNREADABLE
+    } else {
+        EXIT_FAILED
+    }
+}
+
+/// The objects of one cluster, and their keys.
+pub(crate) struct Bucket {
+    pub(crate) settings: StoreSettings,
+    pub(crate) prefix: String,
+    /// The store, which is opened only for reading at first.
+    pub(crate) store: Arc<dyn ObjectStore>,
+    pub(crate) names: ObjectNames,
+    pub(crate) keks: Keks,
+}
+
+impl BucketArgs {
+    /// Adds the object store flags that `pyramid dev` was last started with.
+    pub(crate) fn with_recorded_flags(self, data_dir: &Path) -> anyhow::Result<Self> {
+        let (object_store, objects) =
+            store::merge_recorded_flags(data_dir, self.object_store, self.objects)?;
+        Ok(Self { object_store, objects, kek_file: self.kek_file, cluster: self.cluster })
+    }
+
+    /// Opens the objects for reading. Without `--cluster`, the store must contain exactly one.
+    pub(crate) async fn open(&self, data_dir: &Path) -> anyhow::Result<Bucket> {
+        let url = match &self.object_store {
+            Some(url) => url.clone(),
+            None => format!("file:{}", objects_dir(data_dir)?.display()),
+        };
+        let (settings, prefix) = self.objects.clone().into_settings(&url)?;
+        let keks = Keks::load(&self.kek_file.clone().unwrap_or_else(|| data_dir.join("kek")))?;
+        if let StoreSettings::Directory(directory) = &settings
+            && !directory.is_dir()
+        {
+            bail!("directory {} does not exist; check --object-store", directory.display());
+        }
+        let store = settings.open_to_read().await;
+        let store = store.map_err(anyhow::Error::from).context(StoreUnavailableError)?;
+        let cluster = match self.cluster {
+            Some(cluster) => cluster,
+            None => find_sole_cluster(Arc::clone(&store), &prefix, &settings).await?,
+        };
+        let names = ObjectNames::new(&prefix, cluster).context("--object-prefix")?;
+        Ok(Bucket { settings, prefix, store, names, keks })
+    }
+}
+
+impl Bucket {
+    /// Reads what a recovery would restore.
+    pub(crate) async fn plan(
+        &self,
+        options: Options,
+        progress: watch::Sender<RecoveryProgress>,
+    ) -> anyhow::Result<Recovery> {
+        let source = RecoverySource {
+            store: Arc::clone(&self.store),
+            names: self.names.clone(),
+            keks: self.keks.clone(),
+            entropy: Arc::new(SystemEntropy),
+            threads: Threads::Dedicated,
+            buffer_bytes: BUFFER_BYTES,
+        };
+        Recovery::open(source, options, progress).await.map_err(explain_error)
+    }
+}
+
+/// Returns the object directory of a `pyramid dev`, which does not have to be running.
+fn objects_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    let objects = data_dir.join("objects");
+    if !objects.is_dir() {
+        bail!(
+            "{} contains no `pyramid dev` objects; pass --data-dir, or --object-store and \
+             --kek-file",
+            data_dir.display()
+        );
+    }
+    Ok(objects)
+}
+
+async fn find_sole_cluster(
+    store: Arc<dyn ObjectStore>,
+    prefix: &str,
+    settings: &StoreSettings,
+) -> anyhow::Result<ClusterId> {
+    let found = clusters::find(store, prefix).await.context(StoreUnavailableError)?;
+    let with_file = || found.iter().filter(|cluster| cluster.has_cluster_file);
+    let location = if prefix.is_empty() {
+        settings.to_string()
+    } else {
+        format!("{settings} under {prefix}/")
+    };
+    match (with_file().count(), &found[..]) {
+        (1, _) => with_file().map(|cluster| cluster.id).next().context("no cluster found"),
+        (0, [orphan]) => Ok(orphan.id),
+        (_, []) => Err(anyhow!(
+            "{location} contains no Pyramid objects; check --object-store and --object-prefix"
+        )),
+        (_, several) => {
+            let ids: Vec<_> = several.iter().map(|cluster| cluster.id.to_string()).collect();
+            Err(anyhow!(
+                "{location} contains several clusters; pass --cluster with one of {}",
+                ids.join(", ")
+            ))
+        }
+    }
+}
+
+/// Runs `work` with a progress bar until it completes or a signal arrives.
+pub(crate) async fn with_progress<T, W>(
+    work: impl FnOnce(watch::Sender<RecoveryProgress>) -> W,
+) -> anyhow::Result<T>
+where
+    W: Future<Output = anyhow::Result<T>>,
+{
+    let (progress, mut changes) = watch::channel(RecoveryProgress::default());
+    let (line, interrupt) = (output::ProgressIndicator::steps(), ShutdownSignal::listen()?);
+    let mut work = Box::pin(work(progress));
+    let mut step = None;
+    loop {
+        tokio::select! {
+            biased;
+            () = interrupt.wait() => return Err(InterruptedError.into()),
+            done = &mut work => return done,
+            Ok(()) = changes.changed() => {
+                let RecoveryProgress { phase, done, total } = *changes.borrow_and_update();
+                if step.replace((phase, total)) != Some((phase, total)) {
+                    line.step(phase.text(), u64::try_from(total).ok().filter(|total| *total > 0));
+                }
+                line.set(u64::try_from(done).unwrap_or(u64::MAX));
+            }
+        }
+    }
+}
+
+/// Marks a failure of the object store, which has its own exit code.
+pub(crate) fn explain_error(error: Error) -> anyhow::Error {
+    if error.is_write_failure() {
+        return anyhow::Error::from(error).context(StoreUnwritableError);
+    }
+    if error.is_store_failure() {
+        return anyhow::Error::from(error).context(StoreUnavailableError);
+    }
+    error.into()
+}

@@ -1,0 +1,343 @@
+//! Checks a backup: plans a recovery, and then reads the objects that it would rely on.
+//!
+//! The log pins the head of each chunk, so a chunk is either the committed one or a finding. Objects
+//! that the log does not refer to are ignored.
+
+use std::sync::Arc;
+
+use futures::future::try_join_all;
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use pyramid_protocol::Offset;
+use pyramid_protocol::pb::stored::v1::ChunkRef;
+use pyramid_state::{State, Stream};
+use pyramid_storage::ObjectKey;
+use pyramid_storage::key_object::OpenError;
+use tokio::sync::Semaphore;
+
+use super::Recovery;
+use super::audit::{CHECKED_MS_MIN, Window, chunk_count};
+use super::listing::{self, BucketListing};
+use super::replay::{self, Limit};
+use super::scan::{ArchiveReader, GETS_MAX};
+use super::types::{Error, RecoveryPhase};
+use crate::objects::gaps::is_intact;
+use crate::objects::index::{self, Section, sections};
+
+/// Of the chunks before the recovery window, at most this many are read by default.
+const SAMPLE_CHUNKS_MAX: u64 = 200;
+
+/// The maximum number of whole chunks in memory.
+const CHUNK_READS_MAX: usize = 8;
+
+/// The choices for [`Recovery::verify`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VerifyOptions {
+    /// Read every chunk, and not only the recovery window and a sample.
+    pub reads_all: bool,
+    /// Fail if a recovery would end before this time, in milliseconds since the Unix epoch. A copy
+    /// may lag that much, so the objects that a recovery can do without are then only notes.
+    pub end_ms_min: Option<u64>,
+}
+
+/// The result of [`Recovery::verify`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verification {
+    /// What is wrong with the backup.
+    pub findings: Vec<Finding>,
+    /// What needs no action.
+    pub notes: Vec<Finding>,
+    /// The number of chunks that were read.
+    pub chunks_read: u64,
+    /// Their total size.
+    pub bytes_read: u64,
+    /// The number of older chunks that were not in the sample.
+    pub chunks_skipped: u64,
+}
+
+/// A problem with a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// The object, if the problem concerns one.
+    pub object: Option<ObjectKey>,
+    /// What is wrong, and what to do. It names the object.
+    pub message: String,
+}
+
+impl Finding {
+    fn of(key: &ObjectKey, problem: &str) -> Self {
+        Self { object: Some(key.clone()), message: format!("{key} {problem}") }
+    }
+
+    fn general(message: String) -> Self {
+        Self { object: None, message }
+    }
+}
+
+/// Every `stride`th chunk of all streams, counted from a random one.
+#[derive(Clone, Copy)]
+struct Sample {
+    stride: u64,
+    /// The number of the next chunk.
+    number: u64,
+}
+
+impl Sample {
+    /// Returns whether one of the next `count` chunks is in the sample, and moves past them.
+    fn advance(&mut self, count: u64) -> bool {
+        let first = self.number;
+        self.number += count;
+        first.next_multiple_of(self.stride) < self.number
+    }
+}
+
+/// A chunk or a page that could not be read.
+struct FailedObject {
+    stream: Arc<Stream>,
+    key: ObjectKey,
+    from: u64,
+    to: u64,
+}
+
+#[derive(Default)]
+struct ReadSection {
+    failed: Vec<FailedObject>,
+    chunks_read: u64,
+    bytes_read: u64,
+    chunks_skipped: u64,
+}
+
+impl Recovery {
+    /// Reads the recovery window and older chunks in full. Changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the object store does.
+    pub async fn verify(&self, options: VerifyOptions) -> Result<Verification, Error> {
+        let (report, mut result) = (self.report(), Verification::default());
+        result.findings.extend(report.losses.iter().map(|it| Finding::general(it.to_string())));
+        if self.file.is_none() {
+            let key = self.scanner.chunks.names.cluster_file();
+            result.findings.push(Finding::of(&key, "is missing: restore it"));
+        }
+        if let Some(behind_ms) = options.end_ms_min.map(|min| min.saturating_sub(report.time_ms))
+            && behind_ms > 0
+        {
+            result.findings.push(Finding::general(format!(
+                "the backup is {} s older than --max-age allows: check that the Writer runs, and \
+                 that its bucket is replicated",
+                behind_ms.div_ceil(1_000)
+            )));
+        }
+        let mut late: Vec<_> =
+            report.tail.iter().map(|it| Finding::general(it.to_string())).collect();
+        let problem = "is missing or damaged, but a recovery can still rebuild it";
+        late.extend(report.rebuilt_objects.iter().map(|key| Finding::of(key, problem)));
+        late.extend(self.verify_key_objects().await?);
+        if options.end_ms_min.is_some() {
+            result.notes = late;
+        } else {
+            result.findings.extend(late);
+        }
+        for ignored in &report.ignored_objects {
+            let problem = format!("is ignored: {}", ignored.reason);
+            result.notes.push(Finding::of(&ignored.key, &problem));
+        }
+        result.findings.extend(Box::pin(self.verify_log()).await?);
+        let failed = Box::pin(self.verify_chunks(options.reads_all, &mut result)).await?;
+        result.findings.extend(Box::pin(self.confirm(failed)).await?);
+        Ok(result)
+    }
+
+    /// Only a rebuild from chunks needs the key objects.
+    async fn verify_key_objects(&self) -> Result<Vec<Finding>, Error> {
+        let scanner = &self.scanner;
+        let stored: Vec<_> =
+            self.state().streams().filter_map(|it| Some((it.id, it.key_object_r?))).collect();
+        scanner.start(RecoveryPhase::Checking, stored.len());
+        let reads = stream::iter(stored).map(|(id, r)| async move {
+            let is_lost = scanner.stream_key(id, &[r]).await?.is_err();
+            scanner.count_step();
+            Ok::<_, Error>(is_lost.then(|| scanner.chunks.names.key_object(id, r)))
+        });
+        let lost: Vec<Option<ObjectKey>> = reads.buffered(GETS_MAX).try_collect().await?;
+        let problem = "is missing or damaged: restore it, or let the running Writer store it again";
+        Ok(lost.iter().flatten().map(|key| Finding::of(key, problem)).collect())
+    }
+
+    /// Reads the snapshots and archive objects of the last hour that the recovery did not need. A copy
+    /// may still have older ones, and those that only a retired key opens.
+    async fn verify_log(&self) -> Result<Vec<Finding>, Error> {
+        let (scanner, state, mut failed) = (&self.scanner, self.state(), Vec::new());
+        let (listing, epoch) = (&self.survey.listing, state.epoch());
+        let end = self.survey.replay.first_index;
+        let mut from = if listing.has_all_snapshots() { 0 } else { end };
+        let mut snapshots = listing.snapshots.clone();
+        snapshots.retain(|(it, _)| it.epoch == epoch && it.index < state.next_index());
+        while let Some((name, len)) = snapshots.pop() {
+            let opened = scanner.snapshot(&name, len).await?;
+            let is_oldest = match &opened {
+                Ok(older) => older.running_ms() + CHECKED_MS_MIN < state.running_ms(),
+                Err(error) => needs_retired_key(error, state),
+            };
+            failed.extend(opened.err().map(|error| (scanner.snapshot_key(&name), error)));
+            from = if is_oldest { name.index } else { from.min(name.index) };
+            if is_oldest {
+                break;
+            }
+        }
+        let mut objects =
+            listing::archive_around(&scanner.chunks, (epoch, from)..(epoch, end)).await?;
+        objects.retain(|it| it.name.epoch == epoch && it.name.last >= from);
+        scanner.start(RecoveryPhase::Checking, objects.len());
+        let mut reader = ArchiveReader::new(scanner, objects);
+        while let Some(read) = reader.next().await? {
+            if let Err(error) = read.opened {
+                failed.push((read.key, error));
+            }
+        }
+        let mut findings = Vec::new();
+        for (key, error) in failed {
+            // A running Writer may have deleted the object since it was listed.
+            if !needs_retired_key(&error, state) && scanner.chunks.get(&key, 1).await?.is_some() {
+                findings.push(Finding { object: Some(key), message: error.to_string() });
+            }
+        }
+        Ok(findings)
+    }
+
+    async fn verify_chunks(
+        &self,
+        reads_all: bool,
+        result: &mut Verification,
+    ) -> Result<Vec<FailedObject>, Error> {
+        let window = Window::new(&self.survey.listing, self.state());
+        let total: u64 = self.state().streams().map(|it| it.chunk_count()).sum();
+        let stride = if reads_all { 1 } else { total.div_ceil(SAMPLE_CHUNKS_MAX).max(1) };
+        let mut sample = Sample { stride, number: self.fencer.entropy.u64() % stride };
+        let mut selected = Vec::new();
+        for stream in self.state().streams() {
+            for section in sections(stream, 0..u64::MAX) {
+                let (start, count) = (sample, chunk_count(&section));
+                if sample.advance(count) || window.has_part_of(&section) {
+                    selected.push((Arc::clone(stream), section, start));
+                } else {
+                    result.chunks_skipped += count;
+                }
+            }
+        }
+        self.scanner.start(RecoveryPhase::Checking, selected.len());
+        let (permits, mut failed) = (&Semaphore::new(CHUNK_READS_MAX), Vec::new());
+        let reads = stream::iter(selected).map(|(stream, section, sample)| async move {
+            self.verify_section(&stream, &section, (window, sample), permits).await
+        });
+        let mut reads = reads.buffered(GETS_MAX);
+        while let Some(read) = reads.try_next().await? {
+            self.scanner.count_step();
+            result.chunks_read += read.chunks_read;
+            result.bytes_read += read.bytes_read;
+            result.chunks_skipped += read.chunks_skipped;
+            failed.extend(read.failed);
+        }
+        Ok(failed)
+    }
+
+    async fn verify_section(
+        &self,
+        stream: &Arc<Stream>,
+        section: &Section,
+        (window, mut sample): (Window, Sample),
+        permits: &Semaphore,
+    ) -> Result<ReadSection, Error> {
+        let (store, mut read) = (&self.scanner.chunks, ReadSection::default());
+        let failure = |key, from, to| FailedObject { stream: Arc::clone(stream), key, from, to };
+        let mut chunks = match self.chunks_of(stream, section).await {
+            Err(index::Error::LostPage { key, offsets }) => {
+                read.failed.push(failure(key, offsets.start, offsets.end));
+                return Ok(read);
+            }
+            chunks => chunks?,
+        };
+        // The recovery has reported these.
+        chunks
+            .retain(|it| !self.survey.replay.absent.contains(&store.names.chunk_of(stream.id, it)));
+        let count = chunks.len();
+        chunks.retain(|it| sample.advance(1) || window.has_chunk(it));
+        (read.chunks_read, read.chunks_skipped) =
+            (chunks.len() as u64, (count - chunks.len()) as u64);
+        read.bytes_read = chunks.iter().map(|it| it.total_len).sum();
+        let mut checks = Vec::new();
+        for chunk in &chunks {
+            checks.push(async move {
+                // The semaphore is never closed.
+                let _permit = permits.acquire().await.ok();
+                is_intact(store, stream, chunk).await
+            });
+        }
+        let are_intact = try_join_all(checks).await?;
+        for (chunk, _) in chunks.iter().zip(are_intact).filter(|(_, is_intact)| !is_intact) {
+            let key = store.names.chunk_of(stream.id, chunk);
+            read.failed.push(failure(key, chunk.base_offset, chunk.next_offset));
+        }
+        Ok(read)
+    }
+
+    /// Drops the objects that a running Writer has trimmed, merged or deleted during a long check.
+    async fn confirm(&self, failed: Vec<FailedObject>) -> Result<Vec<Finding>, Error> {
+        let (scanner, mut findings) = (&self.scanner, Vec::new());
+        if failed.is_empty() {
+            return Ok(findings);
+        }
+        let mut listing = BucketListing::new(&scanner.chunks).await?;
+        let newest = replay::up_to(scanner, &mut listing, &Limit::NONE).await?;
+        let state = newest.as_ref().map_or(self.state(), |replay| &replay.state);
+        for object in failed {
+            if self.is_referenced(state, &object).await? {
+                let FailedObject { stream, key, from, to } = object;
+                let problem = format!(
+                    "is missing or damaged, so offsets {from} to {to} (exclusive) of {} cannot be \
+                     read: restore it",
+                    stream.name
+                );
+                findings.push(Finding::of(&key, &problem));
+            }
+        }
+        Ok(findings)
+    }
+
+    async fn is_referenced(&self, state: &State, object: &FailedObject) -> Result<bool, Error> {
+        let (store, id) = (&self.scanner.chunks, object.stream.id);
+        let stream = state.stream(id).filter(|it| it.first < Offset::new(object.to));
+        let Some(stream) = stream else { return Ok(false) };
+        if stream.index_revision == object.stream.index_revision {
+            return Ok(true);
+        }
+        let Some(section) = sections(stream, object.from..object.to).next() else {
+            return Ok(false);
+        };
+        let is_meant = |chunk: &ChunkRef| store.names.chunk_of(id, chunk) == object.key;
+        match store.read_section(stream, &section).await {
+            Err(index::Error::LostPage { .. }) => Ok(true),
+            chunks => Ok(chunks?.iter().any(is_meant)),
+        }
+    }
+}
+
+fn needs_retired_key(error: &OpenError, state: &State) -> bool {
+    matches!(error, OpenError::UnknownKek { kek_id, .. } if state.is_kek_retired(kek_id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sample_has_every_chunk_for_exactly_one_start() {
+        let picks = |number| {
+            let mut sample = Sample { stride: 3, number };
+            [1, 1, 1, 0, 3].map(|count| sample.advance(count))
+        };
+        assert_eq!(picks(0), [true, false, false, false, true]);
+        assert_eq!(picks(1), [false, false, true, false, true]);
+        assert_eq!(picks(2), [false, true, false, false, true]);
+    }
+}

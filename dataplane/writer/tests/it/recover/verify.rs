@@ -1,0 +1,108 @@
+//! Tests of the check of a backup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyramid_storage::ObjectKey;
+use pyramid_writer::recover::{Verification, VerifyOptions};
+use pyramid_writer::task::Task::{Archiver, Shipper};
+use tokio::time::sleep;
+
+use super::losses::damage;
+use super::{
+    FLAGS, TAKE_OVER, TASKS, all_chunks, archive, archived, keep_only_newest_snapshot, open,
+    snapshot, snapshots, with_copy_of_store,
+};
+use crate::machine::Machine;
+use crate::store::names;
+
+const SAMPLE: VerifyOptions = VerifyOptions { reads_all: false, end_ms_min: None };
+
+async fn verify(machine: &Machine, options: VerifyOptions) -> Verification {
+    let recovery = open(machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+    recovery.verify(options).await.unwrap()
+}
+
+fn objects(verified: Verification) -> Vec<Option<ObjectKey>> {
+    verified.findings.into_iter().map(|it| it.object).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn damage_to_each_kind_of_object_is_a_finding() {
+    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+    for value in ["0", "1"] {
+        writer.ship("a", value).await;
+        snapshot(&writer, &lost.store).await;
+    }
+    lost.kill(writer).await;
+    assert_eq!(objects(verify(&lost, SAMPLE).await), []);
+    let mut keys = lost.store.objects().into_iter().map(|(key, _)| key);
+    let key_object = keys.find(|key| names().parse_key_object(key).is_some()).unwrap();
+    // A recovery reads none of these bytes.
+    let older_snapshot = snapshots(&lost.store).remove(0).0;
+    let (chunk, older_archive) =
+        (all_chunks(&lost.store).remove(0), archive(&lost.store).remove(0));
+    for key in [key_object, older_snapshot, chunk, older_archive] {
+        let machine = with_copy_of_store(&lost);
+        damage(&machine, &key, -1);
+        assert_eq!(objects(verify(&machine, SAMPLE).await), [Some(key)]);
+    }
+    lost.store.lose(&names().cluster_file());
+    assert_eq!(objects(verify(&lost, SAMPLE).await), [Some(names().cluster_file())]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn max_age_tolerates_late_objects_but_no_stale_copy() {
+    let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
+    writer.append("a", &["0"]).await;
+    archived(&writer, &machine.store).await;
+    writer.seal("a").await;
+    archived(&writer, &machine.store).await;
+    machine.kill(writer).await;
+    let key = all_chunks(&machine.store).remove(0);
+    machine.store.lose(&key);
+    assert_eq!(objects(verify(&machine, SAMPLE).await), [Some(key)]);
+
+    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+    let end_ms = recovery.report().time_ms;
+    for (end_ms_min, findings) in [(end_ms, vec![]), (end_ms + 1, vec![None])] {
+        let options = VerifyOptions { end_ms_min: Some(end_ms_min), ..SAMPLE };
+        let verified = recovery.verify(options).await.unwrap();
+        assert_eq!((verified.notes.len(), objects(verified)), (1, findings));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_chunks_are_sampled_unless_all_are_requested() {
+    let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+    for _ in 0..202 {
+        writer.ship("a", "old").await;
+    }
+    sleep(Duration::from_secs(3_700)).await;
+    writer.put_stream("b").await;
+    snapshot(&writer, &machine.store).await;
+    machine.kill(writer).await;
+    keep_only_newest_snapshot(&machine.store);
+    let sampled = verify(&machine, SAMPLE).await;
+    assert_eq!((sampled.chunks_read, sampled.chunks_skipped, sampled.findings), (101, 101, vec![]));
+    let key = all_chunks(&machine.store).remove(7);
+    machine.store.lose(&key);
+    let all = verify(&machine, VerifyOptions { reads_all: true, ..SAMPLE }).await;
+    assert_eq!((all.chunks_read, all.chunks_skipped), (202, 0));
+    assert_eq!(objects(all), [Some(key)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn chunk_that_is_trimmed_during_the_check_is_no_finding() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
+    for value in ["0", "1"] {
+        writer.ship("a", value).await;
+    }
+    archived(&writer, &machine.store).await;
+    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+    writer.trim("a", 1).await.unwrap();
+    writer.stop().await;
+    let chunks = all_chunks(&machine.store);
+    chunks.iter().for_each(|key| machine.store.lose(key));
+    assert_eq!(objects(recovery.verify(SAMPLE).await.unwrap()), [Some(chunks[1].clone())]);
+}
