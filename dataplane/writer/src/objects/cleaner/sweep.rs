@@ -461,8 +461,6 @@ impl ObjectCleaner {
                 // Replaced key objects stay for the recovery window, and then go together.
                 Some(_) if state.stream(id).is_some_and(|it| it.replaced_key_r.is_some()) => {}
                 None if !is_gone(&state, id) => {}
-                // The cleaner deletes a replaced key object when its time has come.
-                Some(_) if state.stream(id).is_some_and(|it| it.has_outdated_key_object()) => {}
                 Some(_) | None => self.sweep.orphans.push((key, id, None)),
             }
         }
