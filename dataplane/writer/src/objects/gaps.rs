@@ -46,8 +46,8 @@ pub(crate) struct CheckedSection {
     pub(crate) repaired: Vec<ObjectKey>,
     /// The objects that could not be replaced, each with the retained offsets that are lost.
     pub(crate) lost: Vec<(ObjectKey, Range<u64>)>,
-    /// The lost offsets that `lost` leaves out, because an administrator has accepted their loss.
-    pub(crate) accepted: Vec<Range<u64>>,
+    /// The objects that `lost` leaves out, because an administrator has accepted their loss.
+    pub(crate) accepted: Vec<(ObjectKey, Range<u64>)>,
 }
 
 /// What the leader knows about a section, beyond State and the listing.
@@ -123,7 +123,7 @@ impl SectionChecker<'_> {
             let missing = first..parts.first().map_or(gap.next_offset, |part| part.base_offset);
             if !missing.is_empty() {
                 if stream.is_loss_accepted(&missing) {
-                    accepted.push(missing);
+                    accepted.push((key.clone(), missing));
                 } else {
                     lost.push((key.clone(), missing));
                 }

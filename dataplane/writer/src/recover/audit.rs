@@ -82,6 +82,8 @@ pub(super) struct CheckedChunks {
     pub(super) repaired: Vec<ObjectKey>,
     /// The other lost objects, in offset order within each stream.
     pub(super) lost: Vec<LostObject>,
+    /// The objects that `lost` leaves out, because their loss is accepted.
+    pub(super) accepted: Vec<ObjectKey>,
     /// The number of chunks before the window.
     pub(super) unchecked_count: u64,
 }
@@ -229,7 +231,7 @@ fn ends_early<'a>(
     !has_archive || later.into_iter().any(|it| it.last_time_ms > end_ms || it.epoch > state.epoch())
 }
 
-/// Checks the sections that reach into the window, and those with a gap.
+/// Checks the sections that reach into the window, and those with a gap or a known loss.
 pub(super) async fn check_chunks(
     scanner: &BucketScanner,
     listing: &BucketListing,
@@ -243,7 +245,7 @@ pub(super) async fn check_chunks(
         for section in sections(stream, 0..u64::MAX) {
             let has_gap =
                 matches!(&section, Section::Chunks(it) if it.iter().any(chunk::is_placeholder));
-            if has_gap || window.has_part_of(&section) {
+            if has_gap || stream.has_loss(&section.offsets()) || window.has_part_of(&section) {
                 recent.push((Arc::clone(stream), section));
             } else {
                 result.unchecked_count += chunk_count(&section);
@@ -261,6 +263,7 @@ pub(super) async fn check_chunks(
     while let Some((stream_id, section, checked)) = checks.try_next().await? {
         let (is_page, has_replacements) =
             (matches!(section, Section::Page(_)), !checked.repaired.is_empty());
+        result.accepted.extend(checked.accepted.into_iter().map(|(key, _)| key));
         if has_replacements || !checked.lost.is_empty() {
             let repair = Repair { stream_id, chunks: checked.chunks, is_page, has_replacements };
             for lost in checked.lost {

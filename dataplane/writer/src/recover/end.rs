@@ -107,14 +107,14 @@ fn first_late(
 
 /// Records what the recovery rebuilds, and reports what stays missing.
 fn add_missing(
-    CheckedChunks { repairs, repaired, lost, unchecked_count }: CheckedChunks,
+    CheckedChunks { repairs, repaired, lost, accepted, unchecked_count }: CheckedChunks,
     mut found: BTreeMap<ChunkId, ArchivedChunk>,
     replay: &mut Replay,
     report: &mut RecoveryReport,
 ) {
     found.retain(|_, chunk| chunk.is_complete());
     (report.rebuilt_objects, report.unchecked_chunks) = (repaired, unchecked_count);
-    replay.absent = lost.iter().map(|it| it.key.clone()).collect();
+    replay.absent = lost.iter().map(|it| it.key.clone()).chain(accepted).collect();
     let mut missing = BTreeMap::<StreamId, Vec<_>>::new();
     for object in lost {
         if object.chunk_id().is_some_and(|id| found.contains_key(&id)) {

@@ -22,7 +22,7 @@ const READERS_MAX: usize = 16;
 impl Recovery {
     /// Passes the retained batches of a stream to `visit`, in order. With
     /// [`allow_loss`](super::Options::allow_loss), the offsets that the report calls missing are
-    /// skipped. The losses of other streams do not matter.
+    /// skipped. Accepted losses are always skipped, and those of other streams do not matter.
     ///
     /// # Errors
     ///

@@ -257,7 +257,7 @@ impl Recovery {
             }
             chunks => chunks?,
         };
-        // The recovery has reported these.
+        // The recovery has reported these, or their loss is accepted.
         chunks
             .retain(|it| !self.survey.replay.absent.contains(&store.names.chunk_of(stream.id, it)));
         let count = chunks.len();

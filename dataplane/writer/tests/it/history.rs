@@ -473,6 +473,7 @@ async fn loss_fails_a_drain_and_a_recovery_until_it_is_accepted() {
     }
     wait_for_metric(&writer, "chunks_lost", 0.0).await;
     assert_eq!(writer.get_info().await.drain_state(), pb::DrainState::Drained);
+    assert_eq!(findings(&machine).await, []);
     writer.stop().await;
     let mut writer = recover(&mut machine, false).await;
     assert_eq!(loss_end(&mut writer, 0).await, Some(4));

@@ -408,8 +408,8 @@ impl ObjectCleaner {
         offsets: Range<u64>,
         checked: &CheckedSection,
     ) -> Result<bool, Error> {
-        let mut lost = checked.accepted.clone();
-        lost.extend(checked.lost.iter().map(|(_, offsets)| offsets.clone()));
+        let found = checked.lost.iter().chain(&checked.accepted);
+        let mut lost: Vec<_> = found.map(|(_, offsets)| offsets.clone()).collect();
         lost.sort_unstable_by_key(|it| it.start);
         let has_changed = stream.losses_after(&offsets, &lost) != stream.losses;
         if has_changed {
