@@ -51,6 +51,9 @@ const TASKS: &[Task] = &[Archiver, Shipper, Checkpointer];
 /// The chunk age also sets how soon a change triggers a snapshot.
 const FLAGS: [&str; 2] = ["--chunk-age-ms", "10000"];
 
+/// Like [`FLAGS`], but the Writer keeps its older snapshots and archive objects.
+const LONG_WINDOW_FLAGS: [&str; 4] = [FLAGS[0], FLAGS[1], "--recovery-window-seconds", "3600"];
+
 const DEFAULT: Options = Options {
     take_over: false,
     allow_loss: false,

@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::losses::{damage, refused};
 use super::{
-    ALLOW_LOSS, FLAGS, FROM_CHUNKS, TAKE_OVER, TASKS, all_chunks, archive, archived, assert_serves,
-    killed_after_snapshot, open, recover, replacement_machine, snapshot, snapshots,
-    stream_summaries, with_copy_of_store,
+    ALLOW_LOSS, FLAGS, FROM_CHUNKS, LONG_WINDOW_FLAGS, TAKE_OVER, TASKS, all_chunks, archive,
+    archived, assert_serves, killed_after_snapshot, open, recover, replacement_machine, snapshot,
+    snapshots, stream_summaries, with_copy_of_store,
 };
 use crate::harness::{Writer, wait_until};
 use crate::machine::Machine;
@@ -53,7 +53,7 @@ async fn archive_record(machine: &Machine, writer: &mut Writer, value: &str) -> 
 
 #[tokio::test(start_paused = true)]
 async fn missing_chunk_is_rebuilt_from_the_archive() {
-    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &LONG_WINDOW_FLAGS).await;
     for value in ["0", "1"] {
         archive_record(&lost, &mut writer, value).await;
         snapshot(&writer, &lost.store).await;
@@ -133,7 +133,7 @@ async fn gap_in_the_archive_needs_a_flag_after_a_minute() {
 
 #[tokio::test(start_paused = true)]
 async fn until_starts_from_a_snapshot_before_that_time() {
-    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &LONG_WINDOW_FLAGS).await;
     let mut times = Vec::new();
     for value in ["0", "1", "2"] {
         times.push(archive_record(&lost, &mut writer, value).await);

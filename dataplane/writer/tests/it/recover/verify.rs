@@ -10,8 +10,8 @@ use tokio::time::sleep;
 
 use super::losses::damage;
 use super::{
-    FLAGS, TAKE_OVER, TASKS, all_chunks, archive, archived, keep_only_newest_snapshot, open,
-    snapshot, snapshots, with_copy_of_store,
+    FLAGS, LONG_WINDOW_FLAGS, TAKE_OVER, TASKS, all_chunks, archive, archived,
+    keep_only_newest_snapshot, open, snapshot, snapshots, with_copy_of_store,
 };
 use crate::machine::Machine;
 use crate::store::names;
@@ -29,7 +29,7 @@ fn objects(verified: Verification) -> Vec<Option<ObjectKey>> {
 
 #[tokio::test(start_paused = true)]
 async fn damage_to_each_kind_of_object_is_a_finding() {
-    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &LONG_WINDOW_FLAGS).await;
     for value in ["0", "1"] {
         writer.ship("a", value).await;
         snapshot(&writer, &lost.store).await;
