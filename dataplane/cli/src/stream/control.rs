@@ -255,9 +255,9 @@ pub(crate) async fn seal_stream(
 Examples:
   pyramid stream trim orders 1000 --yes        # Discard records 0 to 999
 
-Trimming cannot be undone. The records leave the object store after four to eight times the
-longest chunk age of any stream, which is four to eight hours by default. A partly trimmed chunk
-stays unless it is a merged one.")]
+Only a recovery within the Writer's recovery window, an hour by default, gets the records back. By
+default, they leave the object store within about three to six hours. A partly trimmed chunk stays
+unless it is a merged one.")]
 pub(super) struct TrimArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -525,8 +525,8 @@ Examples:
   pyramid stream set-retention orders --forever
 
 Records are trimmed in whole chunks, oldest first, so slightly more than the limit may be
-retained. Trimming cannot be undone. On a Kubernetes cluster, this command sets spec.retention of
-the Stream object, and the limits must be at least 60 seconds and 1 MiB.")]
+retained. Trimming is final after the recovery window. On a Kubernetes cluster, this command sets
+spec.retention of the Stream object, and the limits must be at least 60 seconds and 1 MiB.")]
 pub(super) struct SetRetentionArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
