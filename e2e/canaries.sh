@@ -42,6 +42,7 @@ tests_for() {
         AppliesRuleBelowLevel) echo control::new_rule_applies ;;
         PurgesBeforeArchive) echo archive::snapshot_waits ;;
         IgnoresUnreadablePage | DeletesSourcesEarly) echo object_store_has_exactly ;;
+        DeletesWithinWindow) echo lagging_copies_and_earlier_times ;;
         ServesBeforeComparing | RestartsChallengeTimer)
             echo every_seed_upholds_all_guarantees_with_replicas
             ;;

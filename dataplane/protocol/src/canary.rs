@@ -76,6 +76,8 @@ pub enum Canary {
     ServesBeforeComparing = 29,
     /// The wait for the response to a challenge starts again at every read of `cluster.json`.
     RestartsChallengeTimer = 30,
+    /// Trimmed chunks wait only for their readers, and not for the recovery window.
+    DeletesWithinWindow = 31,
 }
 
 impl Canary {

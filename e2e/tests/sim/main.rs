@@ -21,8 +21,8 @@ use pyramid_e2e::process::log_line;
 use pyramid_telemetry::logs::{self, LogFormat};
 
 use self::simulation::{
-    Fault, IncidentCounts, RunReport, Scenario, churn, cold_stream, handovers, idle_hour, simulate,
-    simulate_with, stalls,
+    Fault, IncidentCounts, RunReport, Scenario, churn, cold_stream, failover, handovers, idle_hour,
+    simulate, simulate_with, stalls,
 };
 
 /// The default number of seeds with a single replica.
@@ -36,6 +36,9 @@ const PROGRESS_SEEDS: u64 = 50;
 
 /// The default number of seeds with a lost volume.
 const VOLUME_LOSS_SEEDS: u64 = 6;
+
+/// The default number of seeds with a replicated bucket.
+const FAILOVER_SEEDS: u64 = 2;
 
 fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var_os(name)?.into_string().unwrap();
@@ -238,6 +241,25 @@ fn lost_volumes_are_recovered_to_a_prefix_of_the_log() {
     assert_eq!(total.failed, [0_u64; 0]);
     let is_lively = gone > 0 && total.disasters as u64 >= seeds && !total.copies.contains(&0);
     assert!(is_lively || seeds < VOLUME_LOSS_SEEDS, "too quiet");
+}
+
+/// `FAILOVERS` sets the number of seeds.
+#[test]
+fn lagging_copies_and_earlier_times_leave_no_hole() {
+    let from = env_number("FROM").unwrap_or(1);
+    let seeds = env_number("FAILOVERS").unwrap_or(FAILOVER_SEEDS);
+    if seeds == 1 {
+        print_logs();
+    }
+    let (mut early_ends, mut rebuilt_objects) = (0, 0);
+    for seed in from..from + seeds {
+        let stats = failover(seed).unwrap();
+        log_line(&format!("failover, seed {seed}: {stats:?}"));
+        assert!(stats.deleted_objects > 50 && stats.records > 1_000, "too quiet");
+        early_ends += stats.early_ends;
+        rebuilt_objects += stats.rebuilt_objects;
+    }
+    assert!(early_ends.min(rebuilt_objects) > 0 || seeds < FAILOVER_SEEDS, "too quiet");
 }
 
 /// `ROTATIONS` sets the number of seeds. Odd ones have three replicas.

@@ -16,12 +16,14 @@
 //! random seeds rarely produce.
 //!
 //! Two smaller simulations check the time limits of a healthy system: `stalls` has consumers and
-//! readers that stop with much unread data, and `handovers` has pods that come, go and fail.
+//! readers that stop with much unread data, and `handovers` has pods that come, go and fail. A third,
+//! `failover`, recovers from copies of the bucket that lag.
 
 mod admin;
 mod application;
 mod churn;
 mod contents;
+mod failover;
 mod handovers;
 mod idle;
 mod leaks;
@@ -57,6 +59,7 @@ use pyramid_wal::disk::sim::{Operation, OperationKind};
 use tokio::runtime::{Builder, RngSeed};
 
 pub(crate) use self::churn::ChurnStats;
+use self::failover::FailoverStats;
 use self::handovers::HandoverReport;
 pub(crate) use self::plan::{Fault, Scenario};
 pub(crate) use self::sim_env::IncidentCounts;
@@ -194,6 +197,11 @@ pub(crate) fn simulate_with(
 /// Runs the [`mod@churn`] simulation for this seed.
 pub(crate) fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
     run_simulated(seed, churn::churn(seed))
+}
+
+/// Runs the [`mod@failover`] simulation for this seed.
+pub(crate) fn failover(seed: u64) -> anyhow::Result<FailoverStats> {
+    run_simulated(seed, Box::pin(failover::failover(seed)))
 }
 
 /// Runs the [`mod@stalls`] simulation for this seed.

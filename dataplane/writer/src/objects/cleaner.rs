@@ -207,11 +207,11 @@ impl ObjectCleaner {
         let wait = self.handle.defaults.delete_wait;
         for range in &stream.garbage {
             self.deleter.period.snapshots.require(range.index);
-            // The canary is a deliberate bug for `make canaries`.
+            // The canaries are deliberate bugs for `make canaries`.
             let is_early = !range.trimmed && Canary::DeletesSourcesEarly.is_planted();
-            if is_early
-                || (Some(range.index) <= barrier && has_elapsed(range.marked_ms, running_ms, wait))
-            {
+            let has_left_window = Some(range.index) <= barrier
+                || (range.trimmed && Canary::DeletesWithinWindow.is_planted());
+            if is_early || (has_left_window && has_elapsed(range.marked_ms, running_ms, wait)) {
                 let deleted = self.delete_garbage(stream.id, range).await;
                 visit.is_unfinished |= deleted.is_ok() && self.has_garbage(stream.id, range.index);
                 visit.failures.extend(deleted.err());

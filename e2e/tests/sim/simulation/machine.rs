@@ -243,6 +243,11 @@ impl SimMachine {
         self
     }
 
+    pub(super) fn with_recovery_window(mut self, window: Duration) -> Self {
+        self.config.chunks.recovery_window = window;
+        self
+    }
+
     /// Slows down heartbeats, which would otherwise dominate simulations of hours.
     pub(super) fn with_rare_heartbeats(mut self) -> Self {
         self.config.timing = RaftTiming {
