@@ -117,7 +117,9 @@ impl Recovery {
         result.findings.extend(report.losses.iter().map(|it| Finding::general(it.to_string())));
         if self.file.is_none() {
             let key = self.scanner.chunks.names.cluster_file();
-            result.findings.push(Finding::of(&key, "is missing: restore it"));
+            let problem = "is missing, and a Writer archives nothing without it: start every replica \
+                           once with --restore-cluster-file";
+            result.findings.push(Finding::of(&key, problem));
         }
         if let Some(behind_ms) = options.end_ms_min.map(|min| min.saturating_sub(report.time_ms))
             && behind_ms > 0
