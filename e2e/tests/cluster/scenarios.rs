@@ -1,4 +1,4 @@
-//! The table of all scenarios, and the tests that run them on three clusters.
+//! The table of all scenarios, and the tests that run them on four clusters.
 //!
 //! A typical scenario creates its own namespace, appends numbered records, injects a fault, and
 //! then checks the application's table for lost, duplicated or reordered records.
@@ -219,6 +219,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
     }
     Recovery {
         recovery::writer_is_recovered_from_its_bucket,
+        recovery::writer_fails_over_to_a_lagging_bucket,
     }
 };
 
@@ -328,9 +329,9 @@ async fn three_replicas_stay_available() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_cluster_is_recovered() {
-    if has_selected(&[Stage::Recovery]) {
+    for scenario in selected(Stage::Recovery) {
         let dir = TestDir::new().unwrap();
         let cluster = start_cluster(&dir).await;
-        run(&cluster, Stage::Recovery).await.unwrap();
+        timed(scenario.name, (scenario.run)(&cluster)).await.unwrap();
     }
 }

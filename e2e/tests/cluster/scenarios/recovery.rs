@@ -1,18 +1,20 @@
 //! Recovers a Writer from its bucket with the commands of `docs/disaster-recovery.md`.
 //!
-//! This scenario removes the whole installation, so it has its own cluster.
+//! Each scenario removes the whole installation, so it has its own cluster.
 
 use std::path::PathBuf;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 use pyramid_e2e::cluster::{Cluster, INSTALL_COMMAND, PREPARE_SCRIPT};
 use pyramid_e2e::process::{DEADLINE, TestDir, program};
+use pyramid_storage::object_store::{self, Condition};
+use pyramid_storage::{ObjectKey, ObjectStore};
 use serde_json::{Value, json};
 
 use super::metrics::PodMetrics;
 use super::remote::bootstrap;
 use super::replicas::ReplicatedWriter;
-use super::shop::{CONSUMER_DEPLOYMENT, Shop, example};
+use super::shop::{CONSUMER_DEPLOYMENT, Shop, example, is_complete, orders};
 use crate::quickstart::shell_blocks;
 
 const RECOVERY_DOC: &str = include_str!("../../../../docs/disaster-recovery.md");
@@ -33,6 +35,16 @@ helm uninstall pyramid --namespace pyramid-system --wait
 kubectl delete crd writers.pyramid.dev streams.pyramid.dev subscriptions.pyramid.dev
 kubectl delete namespace pyramid-system shop --timeout=600s
 ";
+
+/// The bucket in the other region.
+const REPLICA_BUCKET: &str = "pyramid-replica";
+
+/// An upper bound for the length of the objects that are copied.
+const OBJECT_BYTES_MAX: u64 = 64 << 20;
+
+/// The suffixes of archive objects and of chunks.
+const ARCHIVE_SUFFIX: &str = ".pya";
+const CHUNK_SUFFIX: &str = ".pyc";
 
 /// A user with a shell and a home directory outside the cluster.
 struct ShellUser<'a> {
@@ -69,6 +81,20 @@ impl ShellUser<'_> {
     }
 }
 
+/// Returns the guide's commands that back up the key, install Pyramid again, and declare the stream.
+fn guide() -> anyhow::Result<[String; 3]> {
+    let blocks =
+        shell_blocks(RECOVERY_DOC).into_iter().filter(|step| step.heading == "On Kubernetes");
+    let blocks: Vec<String> = blocks.map(|step| step.lines).collect();
+    <[String; 3]>::try_from(blocks).map_err(|found| anyhow!("expected three blocks, got {found:?}"))
+}
+
+/// Parses the `status.recovery` that the guide's last command prints.
+fn recovery_status(output: &str) -> anyhow::Result<Value> {
+    serde_json::from_str(output.lines().last().unwrap_or_default())
+        .with_context(|| format!("no ranges in {output}"))
+}
+
 /// Deploys the example consumer with a persistent database.
 async fn start_consumer(shop: &Shop<'_>) -> anyhow::Result<()> {
     let consumer = example("consumer")?;
@@ -88,12 +114,7 @@ async fn create_shop(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
 /// another namespace with a new CA, and the application resumes at its position.
 async fn recover_from_lost_cluster(user: &ShellUser<'_>) -> anyhow::Result<()> {
     let cluster = user.cluster;
-    let blocks =
-        shell_blocks(RECOVERY_DOC).into_iter().filter(|step| step.heading == "On Kubernetes");
-    let blocks: Vec<String> = blocks.map(|step| step.lines).collect();
-    let [keep, install, declare] = &blocks[..] else {
-        bail!("expected three blocks, got {blocks:?}")
-    };
+    let [keep, install, declare] = &guide()?;
     user.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND}")).await?;
     let shop = create_shop(cluster).await?;
     shop.apply_examples(&["stream", "subscription"]).await?;
@@ -114,9 +135,7 @@ async fn recover_from_lost_cluster(user: &ShellUser<'_>) -> anyhow::Result<()> {
     cluster.kubectl(&patch).await?;
     let shop = create_shop(cluster).await?;
     user.shell(install).await?;
-    let output = user.shell(declare).await?;
-    let recovery: Value = serde_json::from_str(output.lines().last().unwrap_or_default())
-        .with_context(|| format!("no ranges in {output}"))?;
+    let recovery = recovery_status(&user.shell(declare).await?)?;
     let stream = &recovery["streams"][0];
     let is_whole = stream["name"] == "shop/orders" && stream["nextOffset"] == 2;
     ensure!(is_whole && stream["loss"].is_null(), "{recovery}");
@@ -154,4 +173,102 @@ pub(crate) async fn writer_is_recovered_from_its_bucket(cluster: &Cluster) -> an
     let user = ShellUser { cluster, home: dir.join("home") };
     recover_from_lost_cluster(&user).await?;
     recover_from_lost_volumes(&user).await
+}
+
+/// Waits until the Writer's bucket has `count` more objects with this suffix, and returns all keys.
+async fn wait_for_uploads(
+    cluster: &Cluster,
+    suffix: &str,
+    count: usize,
+) -> anyhow::Result<Vec<ObjectKey>> {
+    let before = cluster.s3().list("").await?;
+    let has_grown =
+        async || Ok(added(&before, &cluster.s3().list("").await?, suffix).len() >= count);
+    cluster.wait_for(&format!("{count} more {suffix} objects"), DEADLINE, has_grown).await?;
+    cluster.s3().list("").await
+}
+
+/// Returns the keys with this suffix that only `after` has.
+fn added(before: &[ObjectKey], after: &[ObjectKey], suffix: &str) -> Vec<ObjectKey> {
+    let is_added = |key: &&ObjectKey| key.as_str().ends_with(suffix) && !before.contains(key);
+    after.iter().filter(is_added).cloned().collect()
+}
+
+/// Fills the second bucket like a replication that lags: of the last seconds, it lacks the first
+/// chunk and an archive object, but has later ones. Returns the number of orders before that.
+async fn replicate_with_lag(shop: &Shop<'_>) -> anyhow::Result<u64> {
+    let cluster = shop.cluster;
+    let source = cluster.s3().open().await?;
+    let target = cluster.s3().create_bucket(REPLICA_BUCKET).await?;
+    let replicated = shop.orders().await?;
+    // The first upload may have started before those orders, and the last may seal the late chunk.
+    let complete = wait_for_uploads(cluster, ARCHIVE_SUFFIX, 3).await?;
+    wait_for_uploads(cluster, CHUNK_SUFFIX, 2).await?;
+    let mut keys = wait_for_uploads(cluster, ARCHIVE_SUFFIX, 2).await?;
+    let late = [
+        added(&complete, &keys, CHUNK_SUFFIX).into_iter().next(),
+        added(&complete, &keys, ARCHIVE_SUFFIX).into_iter().nth_back(1),
+    ];
+    keys.retain(|key| !late.iter().flatten().any(|it| it == key));
+    for key in &keys {
+        copy_object(&*source, &*target, key).await?;
+    }
+    Ok(replicated)
+}
+
+/// Copies an object unless it has been deleted.
+async fn copy_object(
+    source: &dyn ObjectStore,
+    target: &dyn ObjectStore,
+    key: &ObjectKey,
+) -> anyhow::Result<()> {
+    let found = source.get(key, 0..OBJECT_BYTES_MAX).await;
+    if !matches!(found, Err(object_store::Error::NotFound { .. })) {
+        target.put(key, found?.bytes, Condition::None).await?;
+    }
+    Ok(())
+}
+
+/// Follows "Move to another region" while a producer is running. The recovery needs no approval, and
+/// a consumer with an empty database gets every order up to its end, and then the new ones.
+pub(crate) async fn writer_fails_over_to_a_lagging_bucket(cluster: &Cluster) -> anyhow::Result<()> {
+    let dir = TestDir::new()?;
+    let user = ShellUser { cluster, home: dir.join("home") };
+    let [keep, install, declare] = &guide()?;
+    let small_chunks = "--set defaultWriter.spec.chunks.maxAgeSeconds=5";
+    user.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND} {small_chunks}")).await?;
+    let shop = Shop::new(cluster, "shop").await?;
+    shop.apply_examples(&["stream", "subscription"]).await?;
+    shop.wait_subscribed().await?;
+    user.shell(keep).await?;
+    shop.apply_examples(&["consumer", "producer"]).await?;
+    shop.wait_orders(50).await?;
+    let replicated = replicate_with_lag(&shop).await?;
+    shop.wait_more_orders(10).await?;
+    let consumed = shop.orders().await?;
+
+    // Steps 1 and 2: the old Writer is gone, and nothing is copied any more.
+    user.shell(DISASTER_SCRIPT).await?;
+    let old_bucket = cluster.s3().list("").await?;
+
+    // Step 3.
+    let shop = Shop::new(cluster, "shop").await?;
+    user.shell(&format!("S3_BUCKET={REPLICA_BUCKET}\n{install}")).await?;
+    let recovery = recovery_status(&user.shell(declare).await?)?;
+    let streams = recovery["streams"].as_array().context("the status has no streams")?;
+    let next_offset = streams.iter().find(|stream| stream["name"] == "shop/orders");
+    let recovered = next_offset.and_then(|stream| stream["nextOffset"].as_u64()).unwrap_or(0);
+    ensure!((replicated..consumed).contains(&recovered), "{replicated} to {consumed}: {recovery}");
+    let is_reported = streams.iter().any(|stream| stream["loss"].is_string());
+    ensure!(is_reported, "the status does not say what was left out: {recovery}");
+
+    // Step 4.
+    shop.apply_examples(&["consumer"]).await?;
+    shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", recovered).await?;
+    shop.apply_examples(&["producer"]).await?;
+    shop.wait_more_orders(20).await?;
+    let checked = shop.check(CONSUMER_DEPLOYMENT).await?;
+    is_complete(&checked, orders(&checked)?).with_context(|| checked.to_string())?;
+    ensure!(cluster.s3().list("").await? == old_bucket, "the new Writer has used the old bucket");
+    Ok(())
 }
