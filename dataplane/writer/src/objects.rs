@@ -20,6 +20,7 @@ pub mod index;
 pub mod keks;
 pub(crate) mod key_objects;
 pub(crate) mod leader;
+pub(crate) mod log_listing;
 pub(crate) mod overdue;
 pub mod ownership;
 pub mod page_cache;

@@ -21,7 +21,7 @@ use pyramid_state::{State, StateChange, Stream};
 use pyramid_storage::archive_object;
 use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN};
 use pyramid_storage::object_names::SnapshotName;
-use pyramid_storage::object_store::{Condition, ListedObject};
+use pyramid_storage::object_store::Condition;
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_wal::{LogEntry, Wal};
 
@@ -31,7 +31,7 @@ use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::handle::ShipperHandle;
 use crate::objects::index::Section;
-use crate::objects::retry::ListPaginator;
+use crate::objects::log_listing::{self, END, LogPosition, START};
 
 /// The maximum bytes of entries that are read from the WAL at a time.
 const READ_BYTES_MAX: u64 = 1 << 20;
@@ -49,30 +49,32 @@ pub(super) async fn run(
 ) -> Result<Vec<ChunkCommitted>, Error> {
     let Some((first, last)) = lost.first().zip(lost.last()) else { return Ok(Vec::new()) };
     let chunks = &handle.parts.chunks;
-    let mut rebuilder = Rebuilder { handle, chunks, stream, archive: None };
+    let mut rebuilder = Rebuilder { handle, chunks, stream, needed: START..END, archive: None };
     // All records of a chunk or a page precede its intent.
     let intent = match section {
         Section::Page(page) => page.intent,
         Section::Chunks(chunks) => chunks.iter().map(|chunk| chunk.intent).max().unwrap_or(0),
     };
-    let listed = rebuilder.list(&chunks.names.snapshots_prefix()).await?;
-    let mut snapshots: Vec<_> = listed
-        .into_iter()
-        .filter_map(|object| Some((chunks.names.parse_snapshot(&object.key)?, object)))
-        .filter(|(name, _)| name.index < intent)
-        .collect();
+    // One page has all snapshots of the recovery window. Older ones are about to be deleted.
+    let listing = within_timeout(0, log_listing::snapshots_before(chunks, END));
+    let (mut snapshots, listed_from) = listing.await?.map_err(Error::Store)?;
+    let later = snapshots.split_off(snapshots.partition_point(|(name, _)| name.index < intent));
+    // A snapshot waits for the commits of all earlier records, which the next ones therefore follow.
+    let committed_by = later.get(2).map_or(END, |(name, _)| (name.epoch, name.index));
     let (mut rebuilt, mut end, mut has_older_start) = (Vec::new(), last.end, true);
     // Each start covers the chunks that no later one does. The oldest is the start of the log.
     while first.start < end && has_older_start {
         let snapshot = snapshots.pop();
         has_older_start = snapshot.is_some();
         let start = match snapshot {
-            Some((name, object)) => rebuilder.read_snapshot(name, object).await?,
-            None => Some(State::default()),
+            Some((name, len)) => rebuilder.read_snapshot(name, len).await?,
+            None => (listed_from == START).then(State::default),
         };
         let Some(start) = start else { continue };
         let from = start.stream(stream.id).map_or(0, |it| it.next.get());
         if from < end {
+            rebuilder.needed = (start.epoch(), start.next_index())..committed_by;
+            rebuilder.archive = None;
             let commits = rebuilder.find_commits(start.clone(), from..end, lost).await?;
             rebuilt.extend(rebuilder.store_chunks(start, commits).await?);
             end = from;
@@ -150,7 +152,9 @@ struct Rebuilder<'a> {
     handle: &'a ShipperHandle,
     chunks: &'a ChunkStore,
     stream: &'a Stream,
-    /// The objects of the archive, once an entry was needed that the WAL lacks.
+    /// The part of the log that the current replays may read.
+    needed: Range<LogPosition>,
+    /// The archive objects of that part, once an entry was needed that the WAL lacks.
     archive: Option<Vec<ListedArchive>>,
 }
 
@@ -265,12 +269,8 @@ impl Rebuilder<'_> {
             return reading.await.expect("reading the WAL does not panic");
         }
         if self.archive.is_none() {
-            let objects = self.list(&chunks.names.archive_prefix()).await?.into_iter();
-            let listed: Vec<_> = objects
-                .filter_map(|it| {
-                    Some(ListedArchive { name: chunks.names.parse_archive(&it.key)?, len: it.len })
-                })
-                .collect();
+            let listing = log_listing::archive_around(chunks, self.needed.clone());
+            let listed = within_timeout(0, listing).await?.map_err(Error::Store)?;
             self.archive = Some(archive::continuing(&listed, 0..epoch.saturating_add(1), 0));
         }
         let mut objects = Vec::new();
@@ -302,30 +302,18 @@ impl Rebuilder<'_> {
     }
 
     /// Returns the State of a snapshot with only this stream, unless it is gone or cannot be opened.
-    async fn read_snapshot(
-        &self,
-        name: SnapshotName,
-        object: ListedObject,
-    ) -> Result<Option<State>, Error> {
-        let bytes = self.chunks.get_bytes(&object.key, object.len).await?;
+    async fn read_snapshot(&self, name: SnapshotName, len: u64) -> Result<Option<State>, Error> {
+        let key = self.chunks.names.snapshot(name.epoch, name.index, name.term, name.r);
+        let bytes = self.chunks.get_bytes(&key, len).await?;
         let (cluster_id, keks) = (self.chunks.names.cluster_id(), self.chunks.keks.loaded());
         let (id, wanted) =
             (SnapshotId { index: name.index, term: name.term }, self.stream.id.get());
         let opening = self.chunks.threads.spawn_background(Priority::Normal, move || {
-            let image = snapshot_object::open(object.key.as_str(), &bytes, cluster_id, id, &keks);
+            let image = snapshot_object::open(key.as_str(), &bytes, cluster_id, id, &keks);
             drop(bytes);
             State::decode_streams(&image.ok()?, |stream_id| stream_id == wanted).ok()
         });
         Ok(opening.await.expect("opening a snapshot does not panic"))
-    }
-
-    async fn list(&self, prefix: &str) -> Result<Vec<ListedObject>, Error> {
-        let (mut objects, mut pages) =
-            (Vec::new(), ListPaginator::new(&*self.chunks.store, prefix));
-        while let Some(page) = within_timeout(0, pages.next()).await?.map_err(Error::Store)? {
-            objects.extend(page);
-        }
-        Ok(objects)
     }
 }
 

@@ -13,10 +13,11 @@ use pyramid_state::live_index::LiveBatch;
 use pyramid_state::{ApplyResult, State, WrittenBatch};
 
 use super::chain::Digest;
-use super::listing::{self, BucketListing, LogPosition};
+use super::listing::BucketListing;
 use super::scan::{ArchiveReader, BucketScanner};
 use super::types::{Error, RecoveryPhase};
 use crate::objects::archive::{self, ListedArchive, ReplayEntry};
+use crate::objects::log_listing::{self, LogPosition};
 
 /// The stream and the base offset of a chunk.
 pub(super) type ChunkId = (StreamId, u64);
@@ -75,7 +76,7 @@ pub(super) async fn find(
             None => Some(State::default()),
         };
         if let Some(start) = start {
-            let end = position(count + 3).unwrap_or(listing::END);
+            let end = position(count + 3).unwrap_or(log_listing::END);
             search.replay(scanner, start, end, state).await?;
         }
         search.pending.clear();
@@ -99,7 +100,9 @@ impl Search {
         recovered: &State,
     ) -> Result<(), Error> {
         let (epoch, next) = (state.epoch(), state.next_index());
-        let listed = listing::archive_around(&scanner.chunks, (epoch, next)..end).await?;
+        let listed = log_listing::archive_around(&scanner.chunks, (epoch, next)..end)
+            .await
+            .map_err(Error::Store)?;
         let objects = archive::continuing(&listed, epoch..u32::MAX, next);
         scanner.start(RecoveryPhase::Replaying, objects.len());
         let mut reader = ArchiveReader::new(scanner, objects);

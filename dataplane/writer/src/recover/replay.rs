@@ -20,11 +20,12 @@ use pyramid_storage::key_object::OpenError;
 
 use super::archived::{ArchivedChunk, ChunkId};
 use super::epoch::INDEX_GAP;
-use super::listing::{self, BucketListing};
+use super::listing::BucketListing;
 use super::report::{Loss, RecoveryReport, SkippedObject};
 use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
 use super::types::{Error, RecoveryPhase};
 use crate::objects::archive::{self, Archive, EntryDigest, ListedArchive, ReplayEntry};
+use crate::objects::log_listing;
 
 /// The number of unused archive objects that are read to name the streams in them.
 const INSPECTED_OBJECTS_MAX: usize = 32;
@@ -465,7 +466,8 @@ impl Replay {
         let (mut late, mut previous_epoch) = (Vec::new(), 0);
         for start in self.state.epoch_starts() {
             let range = (previous_epoch, start.previous_index.saturating_add(1))..(start.epoch, 0);
-            let listed = listing::archive_in(&scanner.chunks, range).await?;
+            let listed =
+                log_listing::archive_in(&scanner.chunks, range).await.map_err(Error::Store)?;
             late.extend(listed.into_iter().filter(|it| it.name.last > start.previous_index));
             previous_epoch = start.epoch;
         }

@@ -16,12 +16,13 @@ use tokio::sync::Semaphore;
 
 use super::Recovery;
 use super::audit::{CHECKED_MS_MIN, Window, chunk_count};
-use super::listing::{self, BucketListing};
+use super::listing::BucketListing;
 use super::replay::{self, Limit};
 use super::scan::{ArchiveReader, GETS_MAX};
 use super::types::{Error, RecoveryPhase};
 use crate::objects::gaps::is_intact;
 use crate::objects::index::{self, Section, sections};
+use crate::objects::log_listing;
 
 /// Of the chunks before the recovery window, at most this many are read by default.
 const SAMPLE_CHUNKS_MAX: u64 = 200;
@@ -187,8 +188,8 @@ impl Recovery {
                 break;
             }
         }
-        let mut objects =
-            listing::archive_around(&scanner.chunks, (epoch, from)..(epoch, end)).await?;
+        let listed = log_listing::archive_around(&scanner.chunks, (epoch, from)..(epoch, end));
+        let mut objects = listed.await.map_err(Error::Store)?;
         objects.retain(|it| it.name.epoch == epoch && it.name.last >= from);
         scanner.start(RecoveryPhase::Checking, objects.len());
         let mut reader = ArchiveReader::new(scanner, objects);
