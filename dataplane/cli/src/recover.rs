@@ -161,6 +161,14 @@ async fn export(
     let (report, time) = (recovery.report(), format_time(recovery.report().time_ms));
     if let Some(stream) = report.streams.iter().find(|stream| stream.name == name) {
         stream.losses().for_each(|loss| print_notice(&loss.to_string()));
+        let known = recovery.state().stream(stream.stream_id).into_iter().flat_map(|it| &it.losses);
+        for loss in known.filter(|loss| loss.accepted) {
+            let (from, to) = (loss.base_offset, loss.next_offset);
+            print_notice(&format!(
+                "{name}: the loss of offsets {from} to {to} (exclusive) is accepted, so the export \
+                 may lack them"
+            ));
+        }
         let (first, next) = (stream.first_offset, stream.next_offset);
         print_notice(&format!(
             "exported offsets {first} to {next} (exclusive) of {name}, as of {time}"
