@@ -173,6 +173,16 @@ tests:
           - exp_labels: {severity: critical, namespace: a, pod: bad}
   - interval: 1m
     input_series:
+      - {series: 'pyramid_writer_deletions_overdue{namespace="a",pod="bad",kind="garbage"}', values: 0x20}
+      - {series: 'pyramid_writer_deletions_overdue{namespace="a",pod="bad",kind="stream"}', values: 1x20}
+    alert_rule_test:
+      - {alertname: PyramidDeletionsOverdue, eval_time: 14m}
+      - alertname: PyramidDeletionsOverdue
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, pod: bad, kind: stream}
+  - interval: 1m
+    input_series:
       - {series: 'pyramid_writer_state_memory_bytes{namespace="a",pod="good"}', values: 80x20}
       - {series: 'pyramid_writer_state_memory_max_bytes{namespace="a",pod="good"}', values: 100x20}
       - {series: 'pyramid_writer_state_memory_bytes{namespace="a",pod="bad"}', values: 81x20}

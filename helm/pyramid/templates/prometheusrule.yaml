@@ -141,6 +141,14 @@ spec:
           annotations:
             summary: Chunks are missing from a Writer's bucket; their records cannot be read.
             runbook_url: {{ $runbooks }}#pyramidchunkslost
+        - alert: PyramidDeletionsOverdue
+          expr: max by (namespace, pod, kind) (pyramid_writer_deletions_overdue) > 0
+          for: 15m
+          labels:
+            severity: warning
+          annotations:
+            summary: A Writer's bucket still has records that should have been deleted.
+            runbook_url: {{ $runbooks }}#pyramiddeletionsoverdue
         - alert: PyramidStateLarge
           expr: >-
             max by (namespace, pod) (pyramid_writer_state_memory_bytes / pyramid_writer_state_memory_max_bytes) > 0.8
