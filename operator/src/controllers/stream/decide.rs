@@ -371,7 +371,7 @@ fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
             release("The Writer is purging the records in the background")
         }
         Some(left) => {
-            let text = format!("{left} objects remain in the bucket");
+            let text = format!("{left} objects remain in the bucket for the recovery window");
             purging(StreamAction::Requeue, Some(stream_id), text)
         }
         None => {
