@@ -51,7 +51,7 @@ pub(super) async fn choose(
     let (checked, found) = loop {
         let checked = audit::check_chunks(scanner, listing, &replay, entropy).await?;
         let found = archived::find(scanner, listing, &replay.state, &sealed(&checked)).await?;
-        let late = first_late(&checked.lost, &found, &replay.state, newest.running_ms());
+        let late = first_late(&checked.lost, &found, &replay.state, &newest);
         let Some((index, key)) = late else { break (checked, found) };
         limit.next_index = index;
         let earlier = replay::up_to(scanner, listing, &limit).await?;
@@ -83,12 +83,13 @@ fn sealed(checked: &CheckedChunks) -> BTreeMap<ChunkId, ChunkRef> {
 }
 
 /// Of the late objects that cannot be rebuilt, returns the one that the log needs first, and the
-/// index of the first entry that may refer to it.
+/// index of the first entry that may refer to it. An object whose loss the `newest` State knows is not
+/// late, because the Writer's own bucket lacked it.
 fn first_late(
     lost: &[LostObject],
     found: &BTreeMap<ChunkId, ArchivedChunk>,
     state: &State,
-    running_ms: u64,
+    newest: &State,
 ) -> Option<(u64, ObjectKey)> {
     // An earlier end must not undo a recovery.
     let epoch_index = state.epoch_starts().last().map_or(0, |start| start.index);
@@ -97,7 +98,8 @@ fn first_late(
         let archived = object.chunk_id().and_then(|id| found.get(&id));
         let index = archived.map_or(intent.saturating_add(1), |it| it.commit_index);
         let is_late = !archived.is_some_and(ArchivedChunk::is_complete)
-            && running_ms.saturating_sub(sealed_ms) <= LATE_MS_MAX
+            && newest.running_ms().saturating_sub(sealed_ms) <= LATE_MS_MAX
+            && !newest.stream(object.stream_id).is_some_and(|it| it.has_loss(&object.offsets))
             && intent >= epoch_index
             && index < state.next_index();
         is_late.then(|| (index, object.key.clone()))
@@ -198,26 +200,52 @@ fn grants(permissions: &StreamPermissions) -> BTreeSet<(usize, &String)> {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::LogId;
-    use pyramid_state::entry::Entry;
+    use pyramid_protocol::pb::stored::v1::command::Command;
+    use pyramid_protocol::pb::stored::v1::{LossesChecked, LostRange};
+    use pyramid_state::fixture::{ORDERS, TestLog, commit, id, key_stored, seal};
 
     use super::*;
 
+    /// Returns a log with one chunk, and that chunk as missing and sealed at the running time 1000.
+    fn with_missing_chunk() -> (TestLog, [LostObject; 1]) {
+        let mut log = TestLog::with_orders(20);
+        log.command(key_stored(ORDERS, 3));
+        let intent = log.next_id().index;
+        log.command(seal(ORDERS, 0, 20));
+        log.command(Command::ChunkCommitted(commit(intent, 0, 20, (0, 1))));
+        let lost = LostObject {
+            stream_id: id(ORDERS),
+            key: "chunk".parse().unwrap(),
+            offsets: 0..20,
+            chunk: None,
+            origin: Some((intent, 1_000)),
+        };
+        (log, [lost])
+    }
+
     #[test]
     fn missing_object_is_late_for_five_minutes() {
-        let mut state = State::default();
-        for index in 0..10 {
-            state.apply(LogId { term: 1, index }, &Entry::Blank);
-        }
-        let key: ObjectKey = "page".parse().unwrap();
-        let lost = [LostObject {
-            stream_id: StreamId::new(1).unwrap(),
-            key: key.clone(),
-            offsets: 0..1,
-            chunk: None,
-            origin: Some((4, 1_000)),
-        }];
-        let late = |running_ms| first_late(&lost, &BTreeMap::new(), &state, running_ms);
-        assert_eq!([late(301_000), late(301_001)], [Some((5, key)), None]);
+        let (log, lost) = with_missing_chunk();
+        let late = |running_ms| {
+            let mut image = log.state.to_image();
+            image.running_ms = running_ms;
+            first_late(&lost, &BTreeMap::new(), &log.state, &State::from_image(image).unwrap())
+        };
+        let expected = (log.next_id().index - 1, lost[0].key.clone());
+        assert_eq!([late(301_000), late(301_001)], [Some(expected), None]);
+    }
+
+    #[test]
+    fn known_loss_is_not_late_even_before_it_was_found() {
+        let (mut log, lost) = with_missing_chunk();
+        let earlier = log.state.clone();
+        assert!(first_late(&lost, &BTreeMap::new(), &earlier, &earlier).is_some());
+        log.command(Command::LossesChecked(LossesChecked {
+            stream_id: ORDERS,
+            base_offset: 0,
+            next_offset: 20,
+            lost: vec![LostRange { base_offset: 0, next_offset: 20, accepted: false }],
+        }));
+        assert_eq!(first_late(&lost, &BTreeMap::new(), &earlier, &log.state), None);
     }
 }
