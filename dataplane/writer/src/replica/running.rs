@@ -331,8 +331,7 @@ impl RunningMember {
             return Ok(running);
         }
         running.fence_keeper.spawn(monitor::keep_fence(Arc::clone(&running.member), data.fence));
-        let bucket_wait = data.opened.last.map_or(NEW_LOG_BUCKET_WAIT, |_| BUCKET_WAIT);
-        let served = running.serve(parts, bucket_wait).await;
+        let served = running.serve(parts, data.opened.last.is_none()).await;
         if let Err(error) = served.and_then(|()| running.check_keys(config)) {
             // The startup error takes precedence over any error from stopping.
             drop(running.stop().await);
@@ -405,7 +404,8 @@ impl RunningMember {
     /// Waits until a single replica is the leader, the cluster is bootstrapped in its log, and the
     /// bucket is claimed or has not responded within `bucket_wait`. A replica of a replicated Writer
     /// only looks for a fence in that time, and then serves as a follower.
-    async fn serve(&mut self, parts: &MemberParts, bucket_wait: Duration) -> Result<(), Error> {
+    async fn serve(&mut self, parts: &MemberParts, is_log_new: bool) -> Result<(), Error> {
+        let bucket_wait = if is_log_new { NEW_LOG_BUCKET_WAIT } else { BUCKET_WAIT };
         let member = Arc::clone(&self.member);
         self.spawn(Arc::clone(&member.shipper.parts).compare_at_startup());
         let is_replicated = member.consensus.is_replicated();
