@@ -163,7 +163,7 @@ impl Volume {
     /// Frees the space that [`Self::fill`] used, durably: a power cut does not fill the disk again.
     pub fn free_space(&self) -> anyhow::Result<()> {
         std::fs::remove_file(self.join(BALLAST_FILE)).context("remove the ballast file")?;
-        std::fs::File::open(self.join("."))?.sync_all().context("sync the removal")
+        File::open(self.join("."))?.sync_all().context("sync the removal")
     }
 
     async fn mount(&self) -> anyhow::Result<()> {
@@ -266,7 +266,7 @@ mod tests {
         volume.fill().unwrap();
         let write = || std::fs::write(volume.join("file"), "x");
         assert_eq!(write().unwrap_err().kind(), ErrorKind::StorageFull);
-        std::fs::File::open(volume.join(BALLAST_FILE)).unwrap().sync_all().unwrap();
+        File::open(volume.join(BALLAST_FILE)).unwrap().sync_all().unwrap();
         volume.free_space().unwrap();
         write().unwrap();
         volume.cut_power().await.unwrap();
