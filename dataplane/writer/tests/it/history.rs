@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,8 +13,10 @@ use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::{SystemEntropy, Threads};
 use pyramid_storage::object_names::ChunkName;
-use pyramid_storage::object_store::{Fault, StoreOperation};
-use pyramid_storage::{Keks, MemoryStore, ObjectKey};
+use pyramid_storage::object_store::{
+    Error as StoreError, Fault, StoreLayer, StoreOperation, StoreRequest,
+};
+use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::config::Config;
 use pyramid_writer::log::data_dir::DataDir;
@@ -575,6 +579,67 @@ async fn merge_keeps_the_records_and_then_deletes_the_sources() {
     assert_eq!(batches(&mut writer).await, before);
     assert_eq!(findings(&machine).await, []);
     writer.stop().await;
+}
+
+/// A store that counts the requests of one kind, and delays each by 5 s.
+#[derive(Debug)]
+struct WatchedStore {
+    store: Arc<MemoryStore>,
+    operation: StoreOperation,
+    /// The requests for keys and prefixes below this one are counted.
+    prefix: String,
+    count: AtomicU64,
+}
+
+impl WatchedStore {
+    fn new(machine: &Machine, operation: StoreOperation, prefix: String) -> Arc<Self> {
+        let (store, count) = (Arc::clone(&machine.store), AtomicU64::new(0));
+        Arc::new(Self { store, operation, prefix, count })
+    }
+}
+
+impl StoreLayer for WatchedStore {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, StoreError>> + Send>(
+        &self,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, StoreError> {
+        let is_below = request.key.strip_prefix(&self.prefix).is_some_and(|it| !it.is_empty());
+        if request.operation == self.operation && is_below {
+            self.count.fetch_add(1, Relaxed);
+            sleep(Duration::from_secs(5)).await;
+        }
+        forward().await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_or_trim_during_a_cleanup_keeps_the_merged_chunk() {
+    for is_deleted in [true, false] {
+        let machine = Machine::new(CLEANUP_TASKS);
+        let store = WatchedStore::new(&machine, StoreOperation::List, names().all_chunks_prefix());
+        let flags = [&SHORT_WAITS[..], &["--recovery-window-seconds", "20"]].concat();
+        let config = machine.dir.config(&flags);
+        let mut writer = machine.start_with(config, |it| it.store = Arc::clone(&store) as _).await;
+        writer.bootstrap(CLUSTER).await.unwrap();
+        writer.put_stream("a").await;
+        ship(&mut writer, "a", 0..16).await;
+        wait_for_metric(&writer, "chunks_merged_total", 16.0).await;
+        wait_until("listing the garbage", async || store.count.load(Relaxed) > 0).await;
+        if is_deleted {
+            writer.delete_stream("a").await;
+        } else {
+            assert_eq!(writer.trim("a", 16).await, Ok(16));
+        }
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(chunk_bases(&machine.store).len(), 17, "deleted: {is_deleted}");
+        wait_until("the erasure", async || chunk_bases(&machine.store).is_empty()).await;
+        writer.stop().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -184,7 +184,8 @@ impl ObjectDeleter {
 
     /// Deletes objects of this cluster, which need not exist. If the store refuses to delete one,
     /// the others are still deleted and the error is returned at the end. What has become garbage
-    /// after the log index `due_upto` is spared. Returns the number of deleted objects.
+    /// after the log index `due_upto` is spared, and so is a stream that was deleted since the
+    /// listing. Returns the number of deleted objects.
     pub(super) async fn delete_objects(
         &self,
         keys: Vec<ObjectKey>,
@@ -255,7 +256,7 @@ impl ObjectDeleter {
     ) -> Result<(), Error> {
         let mut pages = ListPaginator::new(&*self.chunks.store, prefix);
         while let Some(keys) = Self::next_keys(&mut pages).await? {
-            let keys = self.deletable(keys, 0).await?;
+            let keys = self.deletable(keys, deleting.index).await?;
             let done_before = deletions.done;
             let calls = keys.into_iter().map(|key| async move {
                 self.delete_object(key).await?;
@@ -283,6 +284,12 @@ struct ObjectUsage<'a> {
 }
 
 impl ObjectUsage<'_> {
+    /// Returns whether a stream is deleted, and the caller is not its erasure. State has lost the
+    /// stream's index, so it cannot tell garbage from what a recovery within the window needs.
+    fn awaits_erasure(&self, stream_id: StreamId) -> bool {
+        self.state.deleting(stream_id).is_some_and(|it| it.index != self.due_upto)
+    }
+
     /// Returns whether an object is part of a stream, may still be committed, may be needed by a
     /// snapshot, or may be the last copy of its records.
     async fn is_needed(&mut self, key: &ObjectKey) -> Result<bool, index::Error> {
@@ -290,12 +297,13 @@ impl ObjectUsage<'_> {
         let Some(StreamObject { stream_id, offset, intent, is_page }) =
             StreamObject::parse(names, key)
         else {
-            let stream = names.parse_key_object(key).and_then(|id| self.state.stream(id));
-            return Ok(stream.is_some_and(|stream| {
-                stream.key_object_r.is_none_or(|r| names.key_object(stream.id, r) == *key)
-            }));
+            let Some(id) = names.parse_key_object(key) else { return Ok(false) };
+            let Some(stream) = self.state.stream(id) else { return Ok(self.awaits_erasure(id)) };
+            return Ok(stream.key_object_r.is_none_or(|r| names.key_object(id, r) == *key));
         };
-        let Some(stream) = self.state.stream(stream_id) else { return Ok(false) };
+        let Some(stream) = self.state.stream(stream_id) else {
+            return Ok(self.awaits_erasure(stream_id));
+        };
         if stream.open_seal(intent).is_some() || stream.garbage_index(offset) > Some(self.due_upto)
         {
             return Ok(true);
