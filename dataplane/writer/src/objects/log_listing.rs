@@ -64,8 +64,25 @@ pub(crate) async fn archive_around(
     archive_in(chunks, from..range.end).await
 }
 
+/// Lists the objects after a key, or only about the last page of them if there are more.
+pub(crate) async fn newest(
+    chunks: &ChunkStore,
+    directory: Directory,
+    after: Option<ObjectKey>,
+) -> Result<Vec<ListedObject>, Error> {
+    let prefix = directory.prefix(&chunks.names);
+    let page = chunks.store.list(&prefix, after.as_ref()).await?;
+    if !page.more {
+        return Ok(page.objects);
+    }
+    let from = seek(chunks, directory, END).await?;
+    let mut listed = list(chunks, directory, from..END).await?;
+    listed.retain(|it| Some(&it.key) > after.as_ref());
+    Ok(listed)
+}
+
 #[derive(Clone, Copy)]
-enum Directory {
+pub(crate) enum Directory {
     Snapshots,
     Archive,
 }

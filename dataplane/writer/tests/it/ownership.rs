@@ -702,6 +702,28 @@ async fn start_lists_no_object_before_its_snapshot() {
     assert_eq!(calls[0], calls[1]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn start_without_a_snapshot_lists_only_the_newest_objects() {
+    let (mut machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
+    sleep(Duration::from_secs(5)).await;
+    let backup = machine.disk.copy(1);
+    writer.append("a", &["lost"]).await;
+    sleep(Duration::from_secs(5)).await;
+    machine.kill(writer).await;
+    // Thirty pages precede the object that shows the rollback.
+    for r in 0..30_000 {
+        let key = names().archive(&ArchiveName { epoch: 0, first: 0, last: 0, term: 0, r });
+        machine.store.tamper(&key, Bytes::new());
+    }
+
+    machine.disk = backup;
+    let before = machine.store.calls();
+    let (code, text) = failure(try_start(&machine).await);
+    assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+    let calls = machine.store.calls() - before;
+    assert!(calls < 30, "the start took {calls} requests");
+}
+
 async fn wait_for_error(writer: &Writer, of: &str) {
     wait_until(of, async || writer.get_info().await.shipping_error.contains(of)).await;
 }

@@ -14,7 +14,8 @@ use super::{BucketParts, Error, FILE_TIMEOUT, Ownership, StopReason, with_timeou
 use crate::log::appender::AppenderFailure;
 use crate::objects::archive::ListedArchive;
 use crate::objects::chunks::ChunkStore;
-use crate::objects::retry::{ListPaginator, call_timeout};
+use crate::objects::log_listing::{self, Directory};
+use crate::objects::retry::call_timeout;
 
 /// A snapshot or an archive object.
 pub(super) struct LogObject {
@@ -71,10 +72,13 @@ impl BucketParts {
     /// Lists the archive objects, and then the snapshots, after this replica's snapshot. That one
     /// waited for the archive, so an object that starts earlier ends before its publication.
     ///
+    /// Of more than a page, only the newest are returned: a log that has their entries has all earlier
+    /// ones too, and histories never join again after a fork.
+    ///
     /// The listings must not overlap: an archive object is deleted only after a snapshot covers it,
     /// so this order finds at least one of the two.
     pub(super) async fn objects_after_snapshot(&self) -> Result<Vec<LogObject>, Error> {
-        let ChunkStore { store, names, .. } = &self.chunks;
+        let names = &self.chunks.names;
         let starts = self.view.snapshot().map(|own| {
             let (epoch, first, max) = (own.epoch, own.index, u64::MAX);
             let archive = ArchiveName { epoch, first, last: max, term: max, r: max };
@@ -89,15 +93,11 @@ impl BucketParts {
             Some(LogObject { key, epoch, last: LogId { term, index }, archive })
         };
         let mut objects = Vec::new();
-        for (prefix, after) in
-            [(names.archive_prefix(), archive), (names.snapshots_prefix(), snapshot)]
+        for (directory, after) in [(Directory::Archive, archive), (Directory::Snapshots, snapshot)]
         {
-            let mut pages = ListPaginator::new(&**store, &prefix).starting_after(after);
-            while let Some(page) =
-                with_timeout(call_timeout(0), pages.next()).await?.map_err(Error::Compare)?
-            {
-                objects.extend(page.into_iter().filter_map(parse));
-            }
+            let listing = log_listing::newest(&self.chunks, directory, after);
+            let listed = with_timeout(call_timeout(0), listing).await?.map_err(Error::Compare)?;
+            objects.extend(listed.into_iter().filter_map(parse));
         }
         Ok(objects)
     }
