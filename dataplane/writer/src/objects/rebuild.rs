@@ -47,7 +47,9 @@ pub(super) async fn run(
     section: &Section,
     lost: &[Range<u64>],
 ) -> Result<Vec<ChunkCommitted>, Error> {
-    let Some((first, last)) = lost.first().zip(lost.last()) else { return Ok(Vec::new()) };
+    if lost.is_empty() {
+        return Ok(Vec::new());
+    }
     let chunks = &handle.parts.chunks;
     let mut rebuilder = Rebuilder { handle, chunks, stream, needed: START..END, archive: None };
     // All records of a chunk or a page precede its intent.
@@ -58,9 +60,22 @@ pub(super) async fn run(
     // One page has all snapshots of the recovery window. Older ones are about to be deleted.
     let listing = within_timeout(0, log_listing::snapshots_before(chunks, END));
     let (mut snapshots, listed_from) = listing.await?.map_err(Error::Store)?;
+    let has_log_start = listed_from == START && rebuilder.has_log_start().await?;
+    // Most losses are older than every snapshot, which the oldest one shows without the others.
+    let oldest = match snapshots.first() {
+        Some(&(name, len)) => rebuilder.read_snapshot(name, len).await?,
+        None => None,
+    };
+    let oldest_next = oldest.and_then(|it| Some(it.stream(stream.id)?.next.get())).unwrap_or(0);
+    let (_, recent) = lost.split_at(lost.partition_point(|it| it.end <= oldest_next));
+    let lost = if has_log_start { lost } else { recent };
+    let Some((first, last)) = lost.first().zip(lost.last()) else { return Ok(Vec::new()) };
     let later = snapshots.split_off(snapshots.partition_point(|(name, _)| name.index < intent));
     // A snapshot waits for the commits of all earlier records, which the next ones therefore follow.
     let committed_by = later.get(2).map_or(END, |(name, _)| (name.epoch, name.index));
+    if recent.is_empty() {
+        snapshots.clear();
+    }
     let (mut rebuilt, mut end, mut has_older_start) = (Vec::new(), last.end, true);
     // Each start covers the chunks that no later one does. The oldest is the start of the log.
     while first.start < end && has_older_start {
@@ -68,7 +83,7 @@ pub(super) async fn run(
         has_older_start = snapshot.is_some();
         let start = match snapshot {
             Some((name, len)) => rebuilder.read_snapshot(name, len).await?,
-            None => (listed_from == START).then(State::default),
+            None => has_log_start.then(State::default),
         };
         let Some(start) = start else { continue };
         let from = start.stream(stream.id).map_or(0, |it| it.next.get());
@@ -159,6 +174,15 @@ struct Rebuilder<'a> {
 }
 
 impl Rebuilder<'_> {
+    /// Returns whether the WAL or the archive still has the first entry of the log.
+    async fn has_log_start(&self) -> Result<bool, Error> {
+        if self.handle.parts.wal.log_state().first_index == Some(0) {
+            return Ok(true);
+        }
+        let listing = log_listing::archive_in(self.chunks, START..(0, 1));
+        Ok(!within_timeout(0, listing).await?.map_err(Error::Store)?.is_empty())
+    }
+
     /// Returns the commits of the chunks that start at `offsets` and have `lost` records.
     async fn find_commits(
         &mut self,
@@ -304,6 +328,9 @@ impl Rebuilder<'_> {
     /// Returns the State of a snapshot with only this stream, unless it is gone or cannot be opened.
     async fn read_snapshot(&self, name: SnapshotName, len: u64) -> Result<Option<State>, Error> {
         let key = self.chunks.names.snapshot(name.epoch, name.index, name.term, name.r);
+        // The image is about as large as the current State.
+        let image_bytes = self.handle.view.read(|state, _| state.memory_bytes()) as u64;
+        let _memory = self.handle.memory.acquire_bytes(len.saturating_add(image_bytes)).await;
         let bytes = self.chunks.get_bytes(&key, len).await?;
         let (cluster_id, keks) = (self.chunks.names.cluster_id(), self.chunks.keks.loaded());
         let (id, wanted) =

@@ -430,6 +430,30 @@ async fn rebuild_starts_at_a_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn loss_before_all_snapshots_reads_only_the_oldest() {
+    let mut machine = Machine::new(&[Shipper]);
+    without_log(&mut machine, &[]).await.stop().await;
+    machine.tasks = &[Archiver, Shipper, Checkpointer];
+    let mut writer = machine.start(&["--chunk-age-ms", "1000"]).await;
+    for offset in 10..16 {
+        writer.ship("a", &offset.to_string()).await;
+        sleep(Duration::from_secs(10)).await;
+    }
+    writer.stop().await;
+    let keys = machine.store.objects().into_iter().map(|(key, _)| key);
+    assert!(keys.filter(|key| names().parse_snapshot(key).is_some()).count() > 2);
+
+    machine.store.lose(&chunk(&machine.store, 3).0);
+    machine.tasks = &[Cleaner];
+    let store = WatchedStore::new(&machine, StoreOperation::Get, names().snapshots_prefix());
+    let config = machine.dir.config(&[]);
+    let writer = machine.start_with(config, |it| it.store = Arc::clone(&store) as _).await;
+    wait_for_metric(&writer, "chunks_lost", 1.0).await;
+    assert_eq!(store.count.load(Relaxed), 1);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn loss_is_known_across_restarts_until_it_is_restored() {
     let mut machine = Machine::new(&[Shipper, Cleaner]);
     let mut writer = without_log(&mut machine, &[]).await;
