@@ -12,7 +12,7 @@ use pyramid_protocol::pb::stored::v1::{RetainedSnapshot, SnapshotDescriptor};
 use pyramid_runtime::Backoff;
 use pyramid_runtime::text::error_chain;
 use pyramid_storage::object_names::SnapshotName;
-use pyramid_storage::{ObjectKey, ObjectNames};
+use pyramid_storage::{ObjectKey, ObjectNames, object_store};
 use tokio::time::{Instant, sleep};
 
 use crate::objects::handle::ShipperHandle;
@@ -144,14 +144,18 @@ async fn prune(period: &LeaderPeriod, plan: &PrunePlan) -> Result<(), Error> {
     let applied = view.read(|state, _| (state.epoch(), state.applied().map_or(0, |at| at.index)));
     let surplus = plan.surplus(&listed, applied).into_iter();
     let surplus = surplus.map(|it| names.snapshot(it.epoch, it.index, it.term, it.r)).collect();
-    delete(ownership, surplus).await?;
+    // A surplus snapshot blocks nothing until it is older than the base.
+    let thinned = match delete(ownership, surplus).await {
+        result @ (Ok(()) | Err(Error::Store(object_store::Error::Refused { .. }))) => result,
+        Err(error) => return Err(error),
+    };
     // The snapshots go first, so that none is left without its archive.
     let (base, mut oldest) = (plan.base(&listed).unwrap_or_default(), index);
     for prefix in [names.snapshots_prefix(), names.archive_prefix()] {
         oldest = oldest.min(delete_before(ownership, &prefix, base).await?);
     }
     period.snapshots.set_oldest(oldest, index);
-    Ok(())
+    thinned
 }
 
 /// Deletes the objects under `prefix` that end before `base`. Returns the newest index that none of

@@ -207,3 +207,19 @@ async fn old_archive_that_cannot_be_deleted_delays_nothing() {
     assert!(archive(&machine.store).len() < 10);
     writer.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn thinned_snapshot_that_cannot_be_deleted_delays_nothing() {
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("1000")).await;
+    keep_busy(&mut writer, "a", WINDOW + 20 * SECOND).await;
+    let newest = snapshots(&machine.store).pop().unwrap().1;
+    let locked = names().snapshot(newest.epoch, newest.index - 1, newest.term, 7);
+    machine.store.lock(&locked);
+    machine.store.tamper(&locked, Bytes::new());
+    keep_busy(&mut writer, "a", 10 * SECOND).await;
+    let oldest = archive(&machine.store).remove(0);
+    keep_busy(&mut writer, "a", 70 * SECOND).await;
+    let stored = keys(&machine.store);
+    assert_eq!([&locked, &oldest].map(|key| stored.contains(key)), [true, false]);
+    writer.stop().await;
+}
