@@ -593,6 +593,7 @@ impl State {
             retired.remove(&command.kek_id);
             self.kek_fingerprint = bytes::Bytes::copy_from_slice(&command.fingerprint);
             self.keys_changed_index = at.index;
+            self.record_rotation_time();
         }
         Ok(ControlOutcome::KekActivated)
     }

@@ -31,12 +31,21 @@ impl State {
     pub(super) fn continue_rotation(&mut self, index: u64) {
         self.extend_end(index);
         self.keys_changed_index = index;
+        self.record_rotation_time();
     }
 
     /// Records that the entry at `index` has made a key object obsolete.
     pub(super) fn replace_key_object(&mut self, index: u64) {
         self.extend_end(index);
         Arc::make_mut(&mut self.window).key_object_replaced_index = index;
+        self.record_rotation_time();
+    }
+
+    /// Records that the wait of the retired KEKs starts again.
+    pub(super) fn record_rotation_time(&mut self) {
+        if self.has_retired_keks() {
+            Arc::make_mut(&mut self.window).rotated_ms = self.running_ms;
+        }
     }
 
     /// An end of the window also covers the later steps of the rotation that was running.

@@ -1,7 +1,7 @@
 //! Counts the deletions that are later than `docs/configuration.md` promises.
 //!
-//! The counts come from State and not from the cleaner, so they also rise if the cleaner is stuck, or
-//! if no snapshot can be published.
+//! No count depends on a task reporting its failure, so they also rise if one is stuck, or if no
+//! snapshot can be published.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,6 +27,10 @@ pub(crate) struct OverdueDeletions {
     /// The objects of trimmed records and deleted streams that the sweep has found, although the log
     /// no longer knows them.
     pub(crate) orphans: u64,
+    /// Whether old snapshots and archive objects are not being deleted.
+    pub(crate) archive: bool,
+    /// Whether a retired KEK is still needed.
+    pub(crate) key: bool,
 }
 
 impl OverdueDeletions {
@@ -38,10 +42,18 @@ impl OverdueDeletions {
         }
         let state = handle.view.read(|state, _| state.clone());
         let orphans = period.expired_orphans.load(Ordering::Relaxed);
-        Some(Self { orphans, ..Self::of(&state, &handle.defaults, running_ms) })
+        let archive = period.pruning_since.lock().is_some_and(|since| since.elapsed() >= GRACE);
+        let overdue = Self::of(&state, &handle.defaults, period.snapshots.barrier(), running_ms);
+        Some(Self { orphans, archive, ..overdue })
     }
 
-    fn of(state: &State, settings: &ShipperSettings, running_ms: u64) -> Self {
+    /// `barrier` is the newest index that no snapshot predates, if it is known.
+    fn of(
+        state: &State,
+        settings: &ShipperSettings,
+        barrier: Option<u64>,
+        running_ms: u64,
+    ) -> Self {
         let ShipperSettings { chunk_age, recovery_window: window, delete_wait, .. } = *settings;
         // Every wait starts again when the hold after a recovery ends.
         let hold = state.epoch_starts().last();
@@ -55,11 +67,16 @@ impl OverdueDeletions {
         let expiries = state.streams().filter_map(|stream| expiry_ms(stream));
         let garbage = state.streams().filter_map(|it| Some(it.garbage.first()?.marked_ms));
         let deletions = state.all_deleting().map(|(_, it)| it.deleted_ms);
+        let recorded = state.recovery_window();
+        let rotated_index = state.keys_changed_index().max(recorded.key_object_replaced_index);
         Self {
             retention: expiries.filter(|ms| is_late(*ms, Duration::ZERO)).count() as u64,
             garbage: garbage.filter(|ms| is_late(*ms, garbage_bound)).count() as u64,
             streams: deletions.filter(|ms| is_late(*ms, stream_bound)).count() as u64,
-            orphans: 0,
+            key: state.has_retired_keks()
+                && is_late(recorded.rotated_ms, stream_bound)
+                && (barrier.is_some_and(|it| it < rotated_index) || state.needs_older_kek()),
+            ..Self::default()
         }
     }
 }
@@ -74,8 +91,8 @@ fn expiry_ms(stream: &Stream) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::pb::stored::v1::EpochStart;
     use pyramid_protocol::pb::stored::v1::command::Command;
+    use pyramid_protocol::pb::stored::v1::{EpochStart, UseKek};
     use pyramid_state::fixture::{ORDERS, TestLog, commit, create, delete, key_stored, seal, trim};
 
     use super::*;
@@ -106,7 +123,7 @@ mod tests {
     }
 
     fn counts(log: &TestLog, running_ms: u64) -> [u64; 3] {
-        let overdue = OverdueDeletions::of(&log.state, &SETTINGS, running_ms);
+        let overdue = OverdueDeletions::of(&log.state, &SETTINGS, None, running_ms);
         [overdue.retention, overdue.streams, overdue.garbage]
     }
 
@@ -120,6 +137,27 @@ mod tests {
         ] {
             let ms = minutes * 60_000;
             assert_eq!([counts(&log, ms - 1), counts(&log, ms)], [before, after]);
+        }
+    }
+
+    #[test]
+    fn key_is_overdue_while_a_stream_or_a_snapshot_needs_it() {
+        let rotated = |log: TestLog| {
+            let mut log = log.recovered(|image| image.running_ms = 1_000);
+            for kek_id in ["second", "third"].map(str::to_owned) {
+                log.command(Command::UseKek(UseKek { kek_id, ..Default::default() }));
+            }
+            log.state
+        };
+        let (empty, with_stream) =
+            (rotated(TestLog::bootstrapped()), rotated(TestLog::with_orders(2)));
+        for (state, lag, is_needed) in
+            [(&empty, 0, false), (&empty, 1, true), (&with_stream, 0, true)]
+        {
+            let barrier = Some(state.keys_changed_index() - lag);
+            let is_overdue = |ms| OverdueDeletions::of(state, &SETTINGS, barrier, ms).key;
+            let ms = state.running_ms() + (186 + 30) * 60_000;
+            assert_eq!([ms - 1, ms].map(is_overdue), [false, is_needed]);
         }
     }
 

@@ -35,6 +35,8 @@ pub(crate) struct LeaderPeriod {
     pub(super) remaining: RemainingObjects,
     /// The number of orphans of trimmed records and deleted streams in the sweep's latest pass.
     pub(super) expired_orphans: AtomicU64,
+    /// Since when the pruner has been trying to complete a round.
+    pub(super) pruning_since: Mutex<Option<Instant>>,
 }
 
 impl LeaderPeriod {
@@ -46,6 +48,7 @@ impl LeaderPeriod {
             errors: Mutex::default(),
             remaining: RemainingObjects::default(),
             expired_orphans: AtomicU64::new(0),
+            pruning_since: Mutex::default(),
         }
     }
 

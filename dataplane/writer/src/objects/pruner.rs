@@ -45,11 +45,14 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>) {
         if done.as_ref() == Some(&plan) && Instant::now() < list_at {
             continue;
         }
+        period.pruning_since.lock().get_or_insert_with(Instant::now);
         let Err(error) = prune(&period, &plan).await else {
+            *period.pruning_since.lock() = None;
             backoff.reset();
             (done, list_at) = (Some(plan), Instant::now() + handle.sweep_interval());
             continue;
         };
+        done = None;
         if !period.snapshots.record_loss(plan.newest.index, &error) && log_limiter.admit(()) {
             tracing::warn!(
                 error = error_chain(&error),

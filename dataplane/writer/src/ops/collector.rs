@@ -246,13 +246,15 @@ fn write_deletions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Res
             ("garbage", it.garbage),
             ("stream", it.streams),
             ("orphan", it.orphans),
+            ("archive", u64::from(it.archive)),
+            ("key", u64::from(it.key)),
         ]
     });
     scrape.gauges(
         "deletions_overdue",
         None,
-        "Number of deletions that are later than promised, by kind: retention, garbage, stream or \
-         orphan; reported by the leader only",
+        "Number of deletions that are later than promised, by kind: retention, garbage, stream, \
+         orphan, archive or key; reported by the leader only",
         kinds.map(|(kind, count)| ([("kind", kind)], count)),
     )
 }

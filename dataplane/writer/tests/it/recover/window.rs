@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use super::{TAKE_OVER, archive, assert_serves, recover, snapshot, snapshots, with_copy_of_store};
 use crate::harness::{CLUSTER, Writer, wait_until};
 use crate::machine::Machine;
+use crate::ops::{scrape, wait_for_metric};
 use crate::store::{chunk_bases, names};
 
 /// All tasks that delete objects, and those that a deletion waits for.
@@ -202,8 +203,13 @@ async fn old_archive_that_cannot_be_deleted_delays_nothing() {
     let newest = snapshots(&machine.store).pop().unwrap().1.index;
     let applied = writer.get_info().await.applied_index;
     assert!(applied - newest < 40, "the newest snapshot is at {newest} of {applied}");
+    let overdue = r#"deletions_overdue{kind="archive"}"#;
+    sleep(29 * 60 * SECOND).await;
+    assert_eq!(scrape(&writer).await[overdue], 0.0);
+    wait_for_metric(&writer, overdue, 1.0).await;
     machine.store.clear_faults();
     sleep(70 * SECOND).await;
+    assert_eq!(scrape(&writer).await[overdue], 0.0);
     assert!(archive(&machine.store).len() < 10);
     writer.stop().await;
 }
