@@ -134,6 +134,24 @@ async fn erasure_and_retirement_are_bounded_whatever_the_chunk_age() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deletion_during_a_retirement_starts_its_wait_again() {
+    for chunk_age_ms in ["1000", "86400000"] {
+        let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags(chunk_age_ms)).await;
+        writer.ship("a", "0").await;
+        rotate(&machine, &writer, "kek-2").await;
+        sleep(WINDOW - 10 * SECOND).await;
+        writer.delete_stream("a").await;
+        sleep(WINDOW - 10 * SECOND).await;
+        assert_eq!(needed_keks(&machine.store), ["kek-1", "kek-2"]);
+        assert!(!writer.get_info().await.keks[0].unused);
+        sleep(ERASURE_TIME_MAX - WINDOW + 10 * SECOND).await;
+        assert_eq!(needed_keks(&machine.store), ["kek-2"]);
+        assert!(writer.get_info().await.keks[0].unused);
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn trimmed_chunk_does_not_wait_for_a_slow_stream() {
     let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("50000")).await;
     let settings = pb::StreamSettings { chunk_age_ms: 86_400_000, ..Default::default() };
