@@ -525,7 +525,8 @@ async fn damage_that_the_compactor_meets_is_repaired() {
 async fn failed_request_is_never_a_loss() {
     let mut machine = Machine::new(&[Shipper, Cleaner]);
     let mut writer = without_log(&mut machine, &[]).await;
-    for fault in [Fault::Refuse, Fault::FailBefore] {
+    // Each of the four requests that hang times out after 300 s.
+    for (fault, step_seconds) in [(Fault::Refuse, 1), (Fault::FailBefore, 1), (Fault::Hang, 32)] {
         // The first requests may be for cluster.json.
         for offset in 0..3 {
             let passing = (0..offset).map(|_| Fault::Delay(Duration::ZERO));
@@ -533,7 +534,7 @@ async fn failed_request_is_never_a_loss() {
             faults.for_each(|fault| machine.store.fail_next(StoreOperation::Get, fault));
             report_failure(&mut writer, offset).await;
             for _ in 0..40 {
-                sleep(Duration::from_secs(1)).await;
+                sleep(Duration::from_secs(step_seconds)).await;
                 assert_eq!(scrape(&writer).await["chunks_lost"], 0.0);
             }
             machine.store.clear_faults();

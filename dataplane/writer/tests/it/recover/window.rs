@@ -96,6 +96,31 @@ async fn copy_that_gets_only_the_deletions_of_a_window_recovers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn longer_window_keeps_what_the_old_one_still_had() {
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("1000")).await;
+    writer.put_streams(&["busy".to_owned(), "trimmed".to_owned()]).await;
+    writer.ship("a", "0").await;
+    writer.ship("trimmed", "0").await;
+    let mut kept = keys(&machine.store);
+    kept.retain(|key| {
+        names().parse_key_object(key).is_some() || names().parse_chunk(key).is_some()
+    });
+    keep_busy(&mut writer, "busy", 40 * SECOND).await;
+    writer.delete_stream("a").await;
+    writer.trim("trimmed", 1).await.unwrap();
+    keep_busy(&mut writer, "busy", WINDOW - 20 * SECOND).await;
+    writer.stop().await;
+    kept.extend(archive(&machine.store));
+    kept.insert(snapshots(&machine.store).remove(0).0);
+
+    let longer = flags("1000").into_iter().map(|it| if it == "100" { "3600" } else { it });
+    let mut writer = machine.start(&longer.collect::<Vec<_>>()).await;
+    keep_busy(&mut writer, "busy", WINDOW).await;
+    assert_eq!(kept.difference(&keys(&machine.store)).next(), None);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn erasure_and_retirement_are_bounded_whatever_the_chunk_age() {
     for (chunk_age_ms, is_busy) in [("86400000", true), ("86400000", false), ("1000", true)] {
         let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags(chunk_age_ms)).await;

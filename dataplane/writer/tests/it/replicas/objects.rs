@@ -359,6 +359,16 @@ async fn absent_replica_catches_up_from_a_followers_log() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn long_recovery_window_delays_no_purge() {
+    let flags = [&SMALL_LOG[..], &["--recovery-window-seconds", "2592000"]].concat();
+    let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &flags).await;
+    cluster.fill(0, 24 * MIB).await;
+    for replica in ALL_REPLICAS {
+        assert!(cluster.wal_bytes(replica).await < 14 * MIB, "replica {replica}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_follower_is_left_behind_before_the_log_fills() {
     let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SMALL_LOG).await;
     let leader = cluster.leader().await;
