@@ -65,6 +65,8 @@ pub(in crate::object_store) struct ErrorResponse {
     pub(super) retry_after: Option<Duration>,
     /// Whether the message reports that the checksum of an upload did not match.
     pub(super) is_corrupted: bool,
+    /// Whether Google's JSON API has sent it, which has no code for a missing bucket.
+    pub(super) is_json_api: bool,
 }
 
 impl ErrorResponse {
@@ -88,6 +90,7 @@ impl ErrorResponse {
             code: code.map(str::to_owned),
             retry_after: retry_after.map(Duration::from_secs),
             is_corrupted: head.status == 400 && (text.contains("crc32c") || text.contains("md5")),
+            is_json_api: json.pointer("/error/code").is_some_and(serde_json::Value::is_u64),
         }
     }
 
@@ -191,6 +194,13 @@ fn classify_response(response: &ErrorResponse, context: &FailureContext<'_>) -> 
         let wait = response.retry_after.map(|wait| wait.min(RETRY_AFTER_MAX));
         Error::Unavailable { action, key: key.to_owned(), reason, wait }
     };
+    let missing_bucket = || {
+        format!(
+            "{}: the {} {bucket} does not exist at {server}; create it or change --object-store",
+            response.summary(server),
+            advice.bucket
+        )
+    };
     let reason = match (response.status, response.code.as_deref()) {
         (404, Some("NoSuchKey" | "BlobNotFound")) => {
             return Error::NotFound { key: key.to_owned() };
@@ -206,11 +216,9 @@ fn classify_response(response: &ErrorResponse, context: &FailureContext<'_>) -> 
         }
         _ if response.response_code().object_advice().is_some() => summary,
         _ if response.is_transient() => return transient(summary),
-        (404, None | Some("NoSuchBucket" | "ContainerNotFound")) => format!(
-            "{summary}: the {} {bucket} does not exist at {server}; create it or change \
-             --object-store",
-            advice.bucket
-        ),
+        (404, Some("NoSuchBucket" | "ContainerNotFound")) => missing_bucket(),
+        // Only an upload or a listing gets here, and neither needs an object to exist.
+        (404, None) if response.is_json_api => missing_bucket(),
         (401, _) | (403, Some("AuthenticationFailed" | "SignatureDoesNotMatch")) => {
             format!("{summary}: {credentials} were rejected; check them and the local clock")
         }

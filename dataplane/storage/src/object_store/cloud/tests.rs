@@ -120,9 +120,20 @@ async fn bare_404_does_not_prove_that_an_object_is_missing() {
         let server = TestServer::start(|_| CannedResponse::new(404, "Not Found")).await;
         let (store, _dir) = open(url, &server).await;
         let (got, deleted) = (store.get(&key("a"), 0..1).await, store.delete(&key("a")).await);
-        assert!(matches!(got, Err(Error::Refused { .. })), "{got:?}");
-        assert!(matches!(deleted, Err(Error::Refused { .. })), "{deleted:?}");
+        for result in [got.map(drop), deleted] {
+            let Err(Error::Refused { reason, .. }) = &result else { panic!("{result:?}") };
+            assert!(!reason.contains("does not exist"), "{reason}");
+        }
     }
+}
+
+#[tokio::test]
+async fn upload_that_google_cannot_place_names_the_bucket() {
+    let body = r#"{"error":{"code":404,"errors":[{"reason":"notFound"}]}}"#;
+    let server = TestServer::start(move |_| CannedResponse::new(404, body)).await;
+    let (store, _dir) = open(GCS, &server).await;
+    let error = store.put(&key("a"), Bytes::new(), Condition::None).await.unwrap_err();
+    assert!(error.to_string().contains("the bucket chunks does not exist"), "{error}");
 }
 
 #[tokio::test]
