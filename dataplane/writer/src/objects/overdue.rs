@@ -142,8 +142,8 @@ mod tests {
 
     #[test]
     fn key_is_overdue_while_a_stream_or_a_snapshot_needs_it() {
-        let rotated = |log: TestLog| {
-            let mut log = log.recovered(|image| image.running_ms = 1_000);
+        let rotated = |mut log: TestLog| {
+            log.running_ms = 1_000;
             for kek_id in ["second", "third"].map(str::to_owned) {
                 log.command(Command::UseKek(UseKek { kek_id, ..Default::default() }));
             }

@@ -444,7 +444,7 @@ async fn loss_before_all_snapshots_reads_only_the_oldest() {
     assert!(keys.filter(|key| names().parse_snapshot(key).is_some()).count() > 2);
 
     machine.store.lose(&chunk(&machine.store, 3).0);
-    machine.tasks = &[Cleaner];
+    machine.tasks = &[Shipper, Cleaner];
     let store = WatchedStore::new(&machine, StoreOperation::Get, names().snapshots_prefix());
     let config = machine.dir.config(&[]);
     let writer = machine.start_with(config, |it| it.store = Arc::clone(&store) as _).await;

@@ -250,6 +250,8 @@ async fn old_archive_that_cannot_be_deleted_delays_nothing() {
     sleep(29 * 60 * SECOND).await;
     assert_eq!(scrape(&writer).await[overdue], 0.0);
     wait_for_metric(&writer, overdue, 1.0).await;
+    // The base moves past the heartbeats of that time.
+    keep_busy(&mut writer, "a", 10 * SECOND).await;
     machine.store.clear_faults();
     sleep(70 * SECOND).await;
     assert_eq!(scrape(&writer).await[overdue], 0.0);
