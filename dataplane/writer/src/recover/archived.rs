@@ -14,6 +14,7 @@ use pyramid_state::{ApplyResult, State, WrittenBatch};
 
 use super::chain::Digest;
 use super::listing::BucketListing;
+use super::replay::Limit;
 use super::scan::{ArchiveReader, BucketScanner};
 use super::types::{Error, RecoveryPhase};
 use crate::objects::archive::{self, ListedArchive, ReplayEntry};
@@ -90,8 +91,9 @@ struct Search {
 }
 
 impl Search {
-    /// Applies the archive to `state` until the pending chunks are committed. An object under a key
-    /// that is retired in `recovered` may be forged, and is not used.
+    /// Applies the archive to `state` until the pending chunks are committed, or until the point
+    /// at which a recovery has ended that epoch. An object under a key that is retired in `recovered`
+    /// may be forged, and is not used.
     async fn replay(
         &mut self,
         scanner: &BucketScanner,
@@ -106,6 +108,7 @@ impl Search {
         let objects = archive::continuing(&listed, epoch..u32::MAX, next);
         scanner.start(RecoveryPhase::Replaying, objects.len());
         let mut reader = ArchiveReader::new(scanner, objects);
+        let limit = Limit::until(u64::MAX, recovered);
         while !self.pending.is_empty()
             && reader.peek().is_some_and(|it| it.name.first <= state.next_index())
             && let Some(read) = reader.next().await?
@@ -117,6 +120,9 @@ impl Search {
                     && state.applied().is_none_or(|last| last.term <= entry.id.term);
                 if follows {
                     let applied = state.apply(entry.id, &entry.entry);
+                    if !limit.allows_state(&state) {
+                        return Ok(());
+                    }
                     self.add_batches(entry, &applied, read.listed);
                     self.add_commit(entry, &applied);
                 }
@@ -154,7 +160,8 @@ impl Search {
             && applied.command_result().is_ok()
             && let (Some(id), Some(chunk)) = (StreamId::new(commit.stream_id), &commit.chunk)
             && let Some(pending) = self.pending.remove(&(id, chunk.base_offset))
-            && pending.chunk.next_offset == chunk.next_offset
+            // Only one history commits chunks of an epoch, but another may have the same offsets.
+            && (pending.chunk.epoch, pending.chunk.next_offset) == (chunk.epoch, chunk.next_offset)
         {
             let digests = [&commit.digest_before, &commit.digest_after]
                 .map(|digest| Digest::try_from(&**digest).unwrap_or_default());

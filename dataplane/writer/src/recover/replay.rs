@@ -63,7 +63,7 @@ impl Limit {
             && recovery.is_none_or(|start| running_ms <= start.running_ms)
     }
 
-    fn allows_state(&self, state: &State) -> bool {
+    pub(super) fn allows_state(&self, state: &State) -> bool {
         let position = (state.epoch(), state.next_index().saturating_sub(1));
         self.allows(position, state.time_ms(), state.running_ms())
     }

@@ -214,6 +214,32 @@ async fn until_never_replays_what_a_recovery_left_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn chunk_is_never_rebuilt_from_what_a_recovery_left_out() {
+    let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
+    let mut times = Vec::new();
+    for value in ["0", "left out"] {
+        times.push(archive_record(&lost, &mut writer, value).await);
+        writer.seal("a").await;
+        sleep(Duration::from_secs(10)).await;
+    }
+    lost.kill(writer).await;
+    let mut machine = replacement_machine(&lost);
+    recover(&machine, until(times[1] - 1)).await.unwrap();
+    let mut writer = machine.start(&[]).await;
+    writer.put_stream("b").await;
+    archived(&writer, &machine.store).await;
+    // This chunk has the same offsets, and the archive omits its record.
+    writer.ship("a", "new").await;
+    archived(&writer, &machine.store).await;
+    machine.kill(writer).await;
+    let key = all_chunks(&machine.store).pop().unwrap();
+    machine.store.lose(&key);
+    let report = plan(&machine, TAKE_OVER).await.unwrap();
+    assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![]), ("b", 0, 0, vec![])]);
+    assert_eq!((report.rebuilt_objects, report.tail), (vec![], vec![Loss::MissingObject { key }]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn objects_that_were_never_deleted_are_not_listed() {
     let machine = replacement_machine(&killed_after_snapshot().await);
     recover(&machine, TAKE_OVER).await.unwrap();
