@@ -96,8 +96,8 @@ pub(super) struct LostObject {
     pub(super) offsets: Range<u64>,
     /// The reference to the object, if it is a chunk.
     pub(super) chunk: Option<ChunkRef>,
-    /// The object's intent and the running time of its newest seal, or `None` for a placeholder.
-    pub(super) origin: Option<(u64, u64)>,
+    /// The object's intent, or `None` for a placeholder.
+    pub(super) intent: Option<u64>,
 }
 
 impl LostObject {
@@ -110,14 +110,14 @@ impl LostObject {
         let stream_id = repair.stream_id;
         let found = chunk_at(&repair.chunks, Offset::new(offsets.start));
         let found = found.filter(|it| !chunk::is_placeholder(it)).cloned();
-        let origin = if let Section::Page(page) = section
+        let intent = if let Section::Page(page) = section
             && names.page_of(stream_id, page) == key
         {
-            Some((page.intent, page.sealed_running_ms))
+            Some(page.intent)
         } else {
-            found.as_ref().map(|it| (it.intent, it.sealed_running_ms))
+            found.as_ref().map(|it| it.intent)
         };
-        Self { stream_id, key, offsets, chunk: found, origin }
+        Self { stream_id, key, offsets, chunk: found, intent }
     }
 
     pub(super) fn chunk_id(&self) -> Option<ChunkId> {

@@ -23,8 +23,20 @@ use super::report::{LEFT_OUT_MS_MAX, Loss, RecoveryReport};
 use super::scan::BucketScanner;
 use super::types::Error;
 
-/// A missing object counts as late for this long after its seal, in milliseconds of running time.
+/// A missing chunk counts as late for this many milliseconds after its seal. For a page or a merged
+/// chunk, they count from its commit.
 const LATE_MS_MAX: u64 = 5 * 60_000;
+
+/// A missing object that may still arrive, and that cannot be rebuilt.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct LateObject {
+    /// The index of the first entry that may refer to it.
+    index: u64,
+    key: ObjectKey,
+    /// Whether its seal shows that it is recent. A page or a merged chunk has the seal of a source,
+    /// so only a replay shows its age.
+    is_recent: bool,
+}
 
 /// Moves `replay`, which has gone as far as the archive does, back to the end of the recovery, and
 /// completes its report.
@@ -51,16 +63,11 @@ pub(super) async fn choose(
     let (checked, found) = loop {
         let checked = audit::check_chunks(scanner, listing, &replay, entropy).await?;
         let found = archived::find(scanner, listing, &replay.state, &sealed(&checked)).await?;
-        let late = first_late(&checked.lost, &found, &replay.state, &newest);
-        let Some((index, key)) = late else { break (checked, found) };
-        limit.next_index = index;
-        let earlier = replay::up_to(scanner, listing, &limit).await?;
-        let Some(earlier) = earlier.filter(|it| it.state.epoch() == replay.state.epoch()) else {
-            break (checked, found);
-        };
+        let late = late_objects(&checked.lost, &found, &replay.state, &newest);
+        let earlier = before_first(scanner, listing, &mut limit, &late, (&replay.state, &newest));
+        let Some((earlier, key)) = Box::pin(earlier).await? else { break (checked, found) };
         replay = earlier;
-        let next_ms = replay.next_object_ms.as_ref().map(|it| *it.start());
-        missing_from_ms = Some(next_ms.unwrap_or(replay.state.time_ms()));
+        missing_from_ms = Some(left_out_from_ms(&replay));
         report.tail.insert(0, Loss::MissingObject { key });
     };
     audit::remove_undecryptable(scanner, &mut replay, &mut report)?;
@@ -82,29 +89,67 @@ fn sealed(checked: &CheckedChunks) -> BTreeMap<ChunkId, ChunkRef> {
     chunks.filter(|(_, chunk)| chunk.generation == 0).collect()
 }
 
-/// Of the late objects that cannot be rebuilt, returns the one that the log needs first, and the
-/// index of the first entry that may refer to it. An object whose loss the `newest` State knows is not
-/// late, because the Writer's own bucket lacked it.
-fn first_late(
+/// Returns the objects that may be late, in the order in which the log needs them. An object whose
+/// loss the `newest` State knows is not late, because the Writer's own bucket lacked it.
+fn late_objects(
     lost: &[LostObject],
     found: &BTreeMap<ChunkId, ArchivedChunk>,
     state: &State,
     newest: &State,
-) -> Option<(u64, ObjectKey)> {
+) -> Vec<LateObject> {
     // An earlier end must not undo a recovery.
     let epoch_index = state.epoch_starts().last().map_or(0, |start| start.index);
+    let is_recent = |running_ms: u64| newest.running_ms().saturating_sub(running_ms) <= LATE_MS_MAX;
+    let old_snapshot =
+        newest.recovery_window().snapshots.iter().rfind(|it| !is_recent(it.running_ms));
     let late = lost.iter().filter_map(|object| {
-        let (intent, sealed_ms) = object.origin?;
+        let intent = object.intent?;
+        let sealed = object.chunk.as_ref().filter(|chunk| chunk.generation == 0);
+        let may_be_recent = match sealed {
+            Some(chunk) => is_recent(chunk.sealed_running_ms),
+            None => old_snapshot.is_none_or(|it| it.index <= intent),
+        };
         let archived = object.chunk_id().and_then(|id| found.get(&id));
         let index = archived.map_or(intent.saturating_add(1), |it| it.commit_index);
-        let is_late = !archived.is_some_and(ArchivedChunk::is_complete)
-            && newest.running_ms().saturating_sub(sealed_ms) <= LATE_MS_MAX
+        let is_late = may_be_recent
+            && !archived.is_some_and(ArchivedChunk::is_complete)
             && !newest.stream(object.stream_id).is_some_and(|it| it.has_loss(&object.offsets))
             && intent >= epoch_index
             && index < state.next_index();
-        is_late.then(|| (index, object.key.clone()))
+        is_late.then(|| LateObject { index, key: object.key.clone(), is_recent: sealed.is_some() })
     });
-    late.min()
+    let mut late: Vec<_> = late.collect();
+    late.sort_unstable();
+    late
+}
+
+/// Returns the replay that ends before the first of the `late` objects that is recent, and that
+/// object's key. The old ones come first, so a bisection finds it.
+async fn before_first(
+    scanner: &BucketScanner,
+    listing: &mut BucketListing,
+    limit: &mut Limit,
+    mut late: &[LateObject],
+    (state, newest): (&State, &State),
+) -> Result<Option<(Replay, ObjectKey)>, Error> {
+    // Usually it is the first of all.
+    let (mut first, mut at) = (None, 0);
+    while let Some((before, [object, after @ ..])) = late.split_at_checked(at) {
+        limit.next_index = object.index;
+        let earlier = replay::up_to(scanner, listing, limit).await?.filter(|it| {
+            let age_ms = newest.time_ms().saturating_sub(left_out_from_ms(it));
+            it.state.epoch() == state.epoch() && (object.is_recent || age_ms <= LATE_MS_MAX)
+        });
+        late = if earlier.is_some() { before } else { after };
+        first = earlier.map(|it| (it, object.key.clone())).or(first);
+        at = late.len() / 2;
+    }
+    Ok(first)
+}
+
+/// Returns the log time of the first change that a limit has kept out of `replay`.
+fn left_out_from_ms(replay: &Replay) -> u64 {
+    replay.next_object_ms.as_ref().map_or(replay.state.time_ms(), |it| *it.start())
 }
 
 /// Records what the recovery rebuilds, and reports what stays missing.
@@ -217,8 +262,8 @@ mod tests {
             stream_id: id(ORDERS),
             key: "chunk".parse().unwrap(),
             offsets: 0..20,
-            chunk: None,
-            origin: Some((intent, 1_000)),
+            chunk: Some(ChunkRef { sealed_running_ms: 1_000, ..ChunkRef::default() }),
+            intent: Some(intent),
         };
         (log, [lost])
     }
@@ -229,23 +274,24 @@ mod tests {
         let late = |running_ms| {
             let mut image = log.state.to_image();
             image.running_ms = running_ms;
-            first_late(&lost, &BTreeMap::new(), &log.state, &State::from_image(image).unwrap())
+            late_objects(&lost, &BTreeMap::new(), &log.state, &State::from_image(image).unwrap())
         };
-        let expected = (log.next_id().index - 1, lost[0].key.clone());
-        assert_eq!([late(301_000), late(301_001)], [Some(expected), None]);
+        let (index, key) = (log.next_id().index - 1, lost[0].key.clone());
+        let expected = LateObject { index, key, is_recent: true };
+        assert_eq!([late(301_000), late(301_001)], [vec![expected], vec![]]);
     }
 
     #[test]
     fn known_loss_is_not_late_even_before_it_was_found() {
         let (mut log, lost) = with_missing_chunk();
         let earlier = log.state.clone();
-        assert!(first_late(&lost, &BTreeMap::new(), &earlier, &earlier).is_some());
+        assert_eq!(late_objects(&lost, &BTreeMap::new(), &earlier, &earlier).len(), 1);
         log.command(Command::LossesChecked(LossesChecked {
             stream_id: ORDERS,
             base_offset: 0,
             next_offset: 20,
             lost: vec![LostRange { base_offset: 0, next_offset: 20, accepted: false }],
         }));
-        assert_eq!(first_late(&lost, &BTreeMap::new(), &earlier, &log.state), None);
+        assert_eq!(late_objects(&lost, &BTreeMap::new(), &earlier, &log.state), []);
     }
 }

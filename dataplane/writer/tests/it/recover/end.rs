@@ -10,7 +10,7 @@ use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
 use pyramid_storage::object_names::{ArchiveName, ChunkName};
 use pyramid_writer::recover::{Error, Loss, Options, RecoveryReport};
-use pyramid_writer::task::Task::{Archiver, KeyRotation, Shipper};
+use pyramid_writer::task::Task::{Archiver, Compactor, KeyRotation, Shipper};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::losses::{damage, refused};
@@ -21,7 +21,8 @@ use super::{
 };
 use crate::harness::{Writer, wait_until};
 use crate::machine::Machine;
-use crate::store::names;
+use crate::ops::wait_for_metric;
+use crate::store::{chunk_bases, names};
 
 fn until(time_ms: u64) -> Options {
     Options { until_ms: Some(time_ms), ..TAKE_OVER }
@@ -110,6 +111,33 @@ async fn late_chunk_ends_the_recovery_before_it() {
         let again = replacement_machine(&machine);
         recover(&again, TAKE_OVER).await.unwrap();
         assert_serves(&again, &["0"]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rewritten_chunk_is_late_however_old_its_records_are() {
+    for (seconds, is_late) in [(280, true), (310, false)] {
+        let (mut machine, mut writer) =
+            Machine::with_stream_a(&[Archiver, Shipper, Compactor], &[]).await;
+        for _ in 0..16 {
+            writer.ship("a", "old").await;
+        }
+        wait_for_metric(&writer, "chunks_merged_total", 16.0).await;
+        sleep(Duration::from_secs(400)).await;
+        let mut sources = all_chunks(&machine.store);
+        sources.sort_by_key(|key| names().parse_chunk(key).unwrap().intent);
+        sources[..16].iter().for_each(|key| machine.store.lose(key));
+        writer.trim("a", 5).await.unwrap();
+        wait_until("the rewrite", async || chunk_bases(&machine.store) == [0, 5]).await;
+        sleep(Duration::from_secs(seconds)).await;
+        writer.put_stream("b").await;
+        archived(&writer, &machine.store).await;
+        machine.kill(writer).await;
+        let key = all_chunks(&machine.store).remove(1);
+        machine.store.lose(&key);
+        let report = plan(&machine, TAKE_OVER).await.unwrap();
+        assert_eq!(report.streams[0].missing.is_empty(), is_late, "{report:?}");
+        assert_eq!(report.tail, Vec::from_iter(is_late.then_some(Loss::MissingObject { key })));
     }
 }
 
