@@ -465,6 +465,7 @@ impl State {
             index: at.index,
             running_ms: self.running_ms,
             history_id: super::history_id(incarnation.current),
+            dropped_streams: false,
         });
         let ids: Vec<StreamId> = self.streams.iter().map(|stream| stream.id).collect();
         for id in ids {

@@ -196,7 +196,13 @@ impl Recovery {
         if options.from_chunks && replay.state.unpaged_chunk_count() > PAGE_CHUNKS_MAX {
             store_pages(scanner, &mut replay.state, epoch.at, &**entropy).await?;
         }
-        let state = epoch.start(&replay.state, shipped.streams, chunks, options.release_streams)?;
+        let state = epoch.start(
+            &replay.state,
+            shipped.streams,
+            chunks,
+            &report,
+            options.release_streams,
+        )?;
         scanner.start(RecoveryPhase::Writing, 0);
         fencer.check(&fence).await?;
         let (identity, checkpoint) = (epoch.identity, store(chunks, entropy, state).await?);

@@ -16,6 +16,7 @@ use stored::{ChunkRef, GarbageRange, SafeOffset};
 
 use super::fence::RecoveryFence;
 use super::listing::BucketListing;
+use super::report::{Loss, RecoveryReport};
 use super::types::Error;
 use crate::objects::chunks::ChunkStore;
 
@@ -67,6 +68,7 @@ impl NewEpoch {
         lost: &State,
         mut shipped: BTreeMap<StreamId, ShippedStream>,
         chunks: &ChunkStore,
+        report: &RecoveryReport,
         release_streams: bool,
     ) -> Result<State, Error> {
         let (mut image, epoch, running_ms) = (lost.to_image(), self.fence.epoch, lost.running_ms());
@@ -95,6 +97,7 @@ impl NewEpoch {
             index: index.saturating_add(1),
             running_ms,
             history_id: history_id(self.fence.incarnation),
+            dropped_streams: report.losses.iter().any(|it| matches!(it, Loss::LostStream { .. })),
         });
         (image.entry_term, image.entry_number) = (term, 0);
         (image.applied_term, image.applied_index) = (term, index);

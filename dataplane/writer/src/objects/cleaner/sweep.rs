@@ -19,7 +19,7 @@ use std::time::Duration;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{LossesChecked, LostRange, SweepAdvanced};
 use pyramid_protocol::{Canary, StreamId};
-use pyramid_state::{State, Stream};
+use pyramid_state::{State, Stream, id_in_epoch};
 use pyramid_storage::{ObjectKey, ObjectNames};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -534,7 +534,13 @@ impl ObjectCleaner {
     }
 }
 
-/// Returns whether a stream is deleted, and the log has recorded that its objects are gone.
+/// Returns whether a stream is deleted and the log has recorded that its objects are gone, or whether
+/// a recovery has left out its creation. An id has its epoch, so no later entry can create it.
 fn is_gone(state: &State, id: StreamId) -> bool {
-    state.stream(id).is_none() && state.is_id_used(id) && state.deleting(id).is_none()
+    if state.is_id_used(id) {
+        return state.stream(id).is_none() && state.deleting(id).is_none();
+    }
+    let predates = |epoch| id.get() < id_in_epoch(epoch, 1);
+    predates(state.epoch())
+        && !state.epoch_starts().iter().any(|start| start.dropped_streams && predates(start.epoch))
 }

@@ -322,3 +322,39 @@ async fn recovered_writer_trims_and_deletes_nothing_for_the_orphan_age() {
     wait_until("the end of the hold", async || remaining() == 2).await;
     writer.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn left_out_stream_is_deleted_unless_a_key_is_missing() {
+    let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
+    writer.ship("a", "0").await;
+    archived(&writer, &lost.store).await;
+    let before = lost.store.objects();
+    writer.put_stream("b").await;
+    writer.ship("b", "0").await;
+    lost.kill(writer).await;
+    let mut later = lost.store.objects();
+    later.retain(|it| !before.contains(it));
+    let is_key_object = |key: &ObjectKey| names().parse_key_object(key).is_some();
+    later.retain(|(key, _)| is_key_object(key) || names().parse_chunk(key).is_some());
+    assert_eq!(later.len(), 2);
+    for is_key_missing in [false, true] {
+        let mut machine = with_copy_of_store(&lost);
+        machine.store = Arc::default();
+        before.iter().for_each(|(key, bytes)| machine.store.tamper(key, bytes.clone()));
+        // The chunk of `b` is there without its key object, or both arrive after the recovery.
+        for (key, bytes) in later.iter().filter(|it| is_key_missing && !is_key_object(&it.0)) {
+            machine.store.tamper(key, bytes.clone());
+        }
+        recover(&machine, Options { from_chunks: is_key_missing, ..ALLOW_LOSS }).await.unwrap();
+        later.iter().for_each(|(key, bytes)| machine.store.tamper(key, bytes.clone()));
+        machine.tasks = Task::ALL;
+        let mut writer = machine.start(&SHORT_HOLD).await;
+        writer.append("a", &["1"]).await;
+        let remaining = || machine.store.objects().iter().filter(|it| later.contains(it)).count();
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!(remaining(), 2);
+        sleep(Duration::from_secs(100)).await;
+        assert_eq!(remaining(), if is_key_missing { 2 } else { 0 });
+        writer.stop().await;
+    }
+}
