@@ -106,6 +106,10 @@ impl NewEpoch {
         // The snapshot descriptor belongs to the lost log.
         (image.snapshot, image.drained_index) = (None, None);
         image.wal_budgets.clear();
+        // A copy may still have the objects that an end of the window has deleted, which would repeat it.
+        if let Some(window) = &mut image.recovery_window {
+            window.ended_index = None;
+        }
         image.incarnation = self.fence.incarnation.to_vec().into();
         image.incarnation_before.clear();
         image.keys_changed_index = index;

@@ -214,6 +214,10 @@ async fn ending_the_window_retires_a_key_at_once_and_only_once() {
     assert_eq!(needed_keks(&machine.store), ["kek-2", "kek-3"]);
     assert!(!writer.get_info().await.keks[1].unused);
     writer.stop().await;
+
+    let copy = with_copy_of_store(&machine);
+    recover(&copy, TAKE_OVER).await.unwrap();
+    assert_eq!(super::state(&copy).recovery_window().ended_index, None);
 }
 
 #[tokio::test(start_paused = true)]
