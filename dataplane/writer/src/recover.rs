@@ -37,6 +37,7 @@ mod ship;
 pub(crate) mod survivor;
 mod types;
 mod verify;
+mod window_log;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -30,9 +30,17 @@ pub(crate) async fn snapshots_before(
     end: LogPosition,
 ) -> Result<(Vec<(SnapshotName, u64)>, LogPosition), Error> {
     let from = seek(chunks, Directory::Snapshots, end).await?;
-    let listed = list(chunks, Directory::Snapshots, from..end).await?;
+    Ok((snapshots_in(chunks, from..end).await?, from))
+}
+
+/// Lists the snapshots in `range`, oldest first and with their lengths.
+pub(crate) async fn snapshots_in(
+    chunks: &ChunkStore,
+    range: Range<LogPosition>,
+) -> Result<Vec<(SnapshotName, u64)>, Error> {
+    let listed = list(chunks, Directory::Snapshots, range).await?;
     let parse = |it: &ListedObject| Some((chunks.names.parse_snapshot(&it.key)?, it.len));
-    Ok((listed.iter().filter_map(parse).collect(), from))
+    Ok(listed.iter().filter_map(parse).collect())
 }
 
 /// Returns a position from which a listing of the archive has the entry at `position`.

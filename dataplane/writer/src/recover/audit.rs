@@ -30,7 +30,7 @@ use crate::objects::index::{Section, chunk_at, sections};
 use crate::objects::retry::ListPaginator;
 
 /// The default recovery window, in milliseconds of running time. At least this much is checked.
-pub(super) const CHECKED_MS_MIN: u64 = 3_600_000;
+const CHECKED_MS_MIN: u64 = 3_600_000;
 
 /// The maximum number of streams whose ends are listed concurrently.
 const LISTINGS_MAX: usize = 256;
@@ -39,7 +39,8 @@ const LISTINGS_MAX: usize = 256;
 /// a stream only shows that the archive ends early, for which a sample is enough.
 const KEY_OBJECT_PAGES_MAX: usize = 20;
 
-/// The recent part of a history: all that is newer than the oldest snapshot, and the last hour.
+/// The recent part of a history: all that is newer than the oldest retained snapshot, and the last
+/// hour. A copy that gets no deletions also lists snapshots that the log has released.
 #[derive(Clone, Copy)]
 pub(super) struct Window {
     index: u64,
@@ -48,10 +49,13 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn new(listing: &BucketListing, state: &State) -> Self {
-        Self {
-            index: listing.snapshots.first().map_or(0, |(oldest, _)| oldest.index),
-            running_ms: state.running_ms().saturating_sub(CHECKED_MS_MIN),
-        }
+        let retained = state.recovery_window().snapshots.first();
+        let oldest = retained.map_or((state.epoch(), 0), |it| (it.epoch, it.index));
+        // The pruner deletes a snapshot before the next publication releases it.
+        let mut listed = listing.snapshots.iter().map(|(it, _)| (it.epoch, it.index));
+        let stored = listed.find(|it| *it >= oldest).filter(|_| listing.has_snapshots_from(oldest));
+        let running_ms = state.running_ms().saturating_sub(CHECKED_MS_MIN);
+        Self { index: stored.unwrap_or(oldest).1, running_ms }
     }
 
     pub(super) fn has_chunk(self, chunk: &ChunkRef) -> bool {

@@ -43,7 +43,11 @@ impl BucketListing {
     }
 
     pub(super) fn has_all_snapshots(&self) -> bool {
-        self.snapshots_from == START
+        self.has_snapshots_from(START)
+    }
+
+    pub(super) fn has_snapshots_from(&self, position: LogPosition) -> bool {
+        self.snapshots_from <= position
     }
 
     /// Extends the list of snapshots backwards by up to one page.

@@ -13,16 +13,17 @@ use pyramid_state::{State, Stream};
 use pyramid_storage::ObjectKey;
 use pyramid_storage::key_object::OpenError;
 use tokio::sync::Semaphore;
+use tokio::time::sleep;
 
-use super::Recovery;
-use super::audit::{CHECKED_MS_MIN, Window, chunk_count};
+use super::audit::{Window, chunk_count};
 use super::listing::BucketListing;
 use super::replay::{self, Limit};
 use super::scan::{ArchiveReader, GETS_MAX};
 use super::types::{Error, RecoveryPhase};
+use super::window_log::{MissingLog, WindowLog};
+use super::{Recovery, SURVEY_RETRY_DELAY, SURVEYS_MAX};
 use crate::objects::gaps::is_intact;
 use crate::objects::index::{self, Section, sections};
-use crate::objects::log_listing;
 
 /// Of the chunks before the recovery window, at most this many are read by default.
 const SAMPLE_CHUNKS_MAX: u64 = 200;
@@ -83,6 +84,13 @@ struct Sample {
 }
 
 impl Sample {
+    const ALL: Self = Self { stride: 1, number: 0 };
+
+    fn new(chunk_count: u64, random: u64) -> Self {
+        let stride = chunk_count.div_ceil(SAMPLE_CHUNKS_MAX).max(1);
+        Self { stride, number: random % stride }
+    }
+
     /// Returns whether one of the next `count` chunks is in the sample, and moves past them.
     fn advance(&mut self, count: u64) -> bool {
         let first = self.number;
@@ -136,8 +144,12 @@ impl Recovery {
         let problem = "is missing or damaged, but a recovery can still rebuild it";
         late.extend(report.rebuilt_objects.iter().map(|key| Finding::of(key, problem)));
         late.extend(self.verify_key_objects().await?);
+        let log = WindowLog::list(&self.scanner.chunks, &self.survey.listing, self.state()).await?;
+        let (missing, is_confirmed) = Box::pin(self.confirm_missing(log.missing.clone())).await?;
+        let list = if is_confirmed { &mut late } else { &mut result.notes };
+        list.extend(missing.iter().map(|it| Finding::general(it.to_string())));
         if options.end_ms_min.is_some() {
-            result.notes = late;
+            result.notes.extend(late);
         } else {
             result.findings.extend(late);
         }
@@ -145,7 +157,7 @@ impl Recovery {
             let problem = format!("is ignored: {}", ignored.reason);
             result.notes.push(Finding::of(&ignored.key, &problem));
         }
-        result.findings.extend(Box::pin(self.verify_log()).await?);
+        result.findings.extend(Box::pin(self.verify_log(log)).await?);
         let failed = Box::pin(self.verify_chunks(options.reads_all, &mut result)).await?;
         result.findings.extend(Box::pin(self.confirm(failed)).await?);
         Ok(result)
@@ -167,30 +179,44 @@ impl Recovery {
         Ok(lost.iter().flatten().map(|key| Finding::of(key, problem)).collect())
     }
 
-    /// Reads the snapshots and archive objects of the last hour that the recovery did not need. A copy
-    /// may still have older ones, and those that only a retired key opens.
-    async fn verify_log(&self) -> Result<Vec<Finding>, Error> {
-        let (scanner, state, mut failed) = (&self.scanner, self.state(), Vec::new());
-        let (listing, epoch) = (&self.survey.listing, state.epoch());
-        let end = self.survey.replay.first_index;
-        let mut from = if listing.has_all_snapshots() { 0 } else { end };
-        let mut snapshots = listing.snapshots.clone();
-        snapshots.retain(|(it, _)| it.epoch == epoch && it.index < state.next_index());
-        while let Some((name, len)) = snapshots.pop() {
-            let opened = scanner.snapshot(&name, len).await?;
-            let is_oldest = match &opened {
-                Ok(older) => older.running_ms() + CHECKED_MS_MIN < state.running_ms(),
-                Err(error) => needs_retired_key(error, state),
-            };
-            failed.extend(opened.err().map(|error| (scanner.snapshot_key(&name), error)));
-            from = if is_oldest { name.index } else { from.min(name.index) };
-            if is_oldest {
+    /// Lists the window again until the same objects are missing twice, because the pruner may be at
+    /// work. Also returns whether that has happened.
+    async fn confirm_missing(
+        &self,
+        mut missing: Vec<MissingLog>,
+    ) -> Result<(Vec<MissingLog>, bool), Error> {
+        let scanner = &self.scanner;
+        for _ in 1..SURVEYS_MAX {
+            if missing.is_empty() {
                 break;
             }
+            sleep(SURVEY_RETRY_DELAY).await;
+            let mut listing = BucketListing::new(&scanner.chunks).await?;
+            let newest = replay::up_to(scanner, &mut listing, &Limit::NONE).await?;
+            let state = newest.as_ref().map_or(self.state(), |replay| &replay.state);
+            let again = WindowLog::list(&scanner.chunks, &listing, state).await?.missing;
+            if again == missing {
+                return Ok((missing, true));
+            }
+            missing = again;
         }
-        let listed = log_listing::archive_around(&scanner.chunks, (epoch, from)..(epoch, end));
-        let mut objects = listed.await.map_err(Error::Store)?;
-        objects.retain(|it| it.name.epoch == epoch && it.name.last >= from);
+        Ok((missing, false))
+    }
+
+    /// Reads the snapshots and archive objects of the window that the recovery did not need. A copy
+    /// may still have some that only a retired key opens.
+    async fn verify_log(&self, log: WindowLog) -> Result<Vec<Finding>, Error> {
+        let (scanner, state, mut failed) = (&self.scanner, self.state(), Vec::new());
+        let WindowLog { mut snapshots, archive: mut objects, .. } = log;
+        objects.retain(|it| it.name.first < self.survey.replay.first_index);
+        while let Some((name, len)) = snapshots.pop() {
+            let Err(error) = scanner.snapshot(&name, len).await? else { continue };
+            if needs_retired_key(&error, state) {
+                objects.retain(|it| it.name.last >= name.index);
+                break;
+            }
+            failed.push((scanner.snapshot_key(&name), error));
+        }
         scanner.start(RecoveryPhase::Checking, objects.len());
         let mut reader = ArchiveReader::new(scanner, objects);
         while let Some(read) = reader.next().await? {
@@ -215,8 +241,8 @@ impl Recovery {
     ) -> Result<Vec<FailedObject>, Error> {
         let window = Window::new(&self.survey.listing, self.state());
         let total: u64 = self.state().streams().map(|it| it.chunk_count()).sum();
-        let stride = if reads_all { 1 } else { total.div_ceil(SAMPLE_CHUNKS_MAX).max(1) };
-        let mut sample = Sample { stride, number: self.fencer.entropy.u64() % stride };
+        let mut sample =
+            if reads_all { Sample::ALL } else { Sample::new(total, self.fencer.entropy.u64()) };
         let mut selected = Vec::new();
         for stream in self.state().streams() {
             for section in sections(stream, 0..u64::MAX) {
@@ -332,6 +358,15 @@ fn needs_retired_key(error: &OpenError, state: &State) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sample_has_at_most_200_chunks() {
+        let len = |(count, random): (u64, u64)| {
+            let mut sample = Sample::new(count, random);
+            (0..count).filter(|_| sample.advance(1)).count()
+        };
+        assert_eq!([(200, 1), (201, 0), (201, 1), (400, 1)].map(len), [200, 101, 100, 200]);
+    }
 
     #[test]
     fn sample_has_every_chunk_for_exactly_one_start() {

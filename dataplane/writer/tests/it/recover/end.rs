@@ -293,6 +293,23 @@ async fn objects_that_were_never_deleted_are_not_listed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn copy_without_deletions_has_no_longer_window() {
+    let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+    snapshot(&writer, &machine.store).await;
+    let copy = with_copy_of_store(&machine);
+    writer.ship("a", "0").await;
+    sleep(Duration::from_secs(3_700)).await;
+    for stream in ["b", "c", "d", "e"] {
+        writer.put_stream(stream).await;
+        snapshot(&writer, &machine.store).await;
+        sleep(Duration::from_secs(5)).await;
+    }
+    machine.kill(writer).await;
+    super::copy_objects(&machine.store, &copy.store);
+    assert_eq!(plan(&copy, TAKE_OVER).await.unwrap().unchecked_chunks, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn chunks_before_the_window_are_not_checked() {
     for (seconds, unchecked_chunks) in [(3_500, 0), (3_700, 1)] {
         let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;

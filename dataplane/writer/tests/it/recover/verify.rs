@@ -10,15 +10,15 @@ use tokio::time::sleep;
 
 use super::losses::damage;
 use super::{
-    FLAGS, LONG_WINDOW_FLAGS, TAKE_OVER, TASKS, all_chunks, archive, archived,
-    keep_only_newest_snapshot, open, snapshot, snapshots, with_copy_of_store,
+    FLAGS, LONG_WINDOW_FLAGS, TAKE_OVER, TASKS, all_chunks, archive, archived, copy_objects, open,
+    snapshot, snapshots, with_copy_of_store,
 };
 use crate::machine::Machine;
 use crate::store::names;
 
-const SAMPLE: VerifyOptions = VerifyOptions { reads_all: false, end_ms_min: None };
+pub(super) const SAMPLE: VerifyOptions = VerifyOptions { reads_all: false, end_ms_min: None };
 
-async fn verify(machine: &Machine, options: VerifyOptions) -> Verification {
+pub(super) async fn verify(machine: &Machine, options: VerifyOptions) -> Verification {
     let recovery = open(machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
     recovery.verify(options).await.unwrap()
 }
@@ -30,7 +30,7 @@ fn objects(verified: Verification) -> Vec<Option<ObjectKey>> {
 #[tokio::test(start_paused = true)]
 async fn damage_to_each_kind_of_object_is_a_finding() {
     let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &LONG_WINDOW_FLAGS).await;
-    for value in ["0", "1"] {
+    for value in ["0", "1", "2"] {
         writer.ship("a", value).await;
         snapshot(&writer, &lost.store).await;
     }
@@ -42,6 +42,18 @@ async fn damage_to_each_kind_of_object_is_a_finding() {
     let older_snapshot = snapshots(&lost.store).remove(0).0;
     let (chunk, older_archive) =
         (all_chunks(&lost.store).remove(0), archive(&lost.store).remove(0));
+    let base = names().parse_snapshot(&older_snapshot).unwrap().index;
+    let mut later = archive(&lost.store).into_iter();
+    let after_base = later.find(|key| names().parse_archive(key).unwrap().first > base).unwrap();
+    for (key, text) in [(&older_snapshot, "the snapshot of"), (&after_base, "the archive lacks")] {
+        let machine = with_copy_of_store(&lost);
+        machine.store.lose(key);
+        let findings = verify(&machine, SAMPLE).await.findings;
+        assert!(matches!(&findings[..], [it] if it.message.starts_with(text)), "{findings:?}");
+        // A lagging copy may still get the object, or the rest of a deletion.
+        let lagging = verify(&machine, VerifyOptions { end_ms_min: Some(0), ..SAMPLE }).await;
+        assert_eq!((lagging.findings, lagging.notes), (vec![], findings));
+    }
     for key in [key_object, older_snapshot, chunk, older_archive] {
         let machine = with_copy_of_store(&lost);
         damage(&machine, &key, -1);
@@ -49,6 +61,30 @@ async fn damage_to_each_kind_of_object_is_a_finding() {
     }
     lost.store.lose(&names().cluster_file());
     assert_eq!(objects(verify(&lost, SAMPLE).await), [Some(names().cluster_file())]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn window_is_what_the_log_retains() {
+    for (seconds, is_retained) in [("86400", true), ("100", false)] {
+        let flags = [FLAGS[0], FLAGS[1], "--recovery-window-seconds", seconds];
+        let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
+        // This copy gets no deletions.
+        let copy = with_copy_of_store(&machine);
+        for pause_seconds in [0, 0, 200, 3_700, 0, 0] {
+            writer.ship("a", "x").await;
+            snapshot(&writer, &machine.store).await;
+            copy_objects(&machine.store, &copy.store);
+            sleep(Duration::from_secs(pause_seconds)).await;
+        }
+        machine.kill(writer).await;
+        let recovery = open(&copy, Arc::clone(&copy.store) as _, TAKE_OVER).await.unwrap();
+        let retained = &recovery.state().recovery_window().snapshots;
+        let first = snapshots(&copy.store).remove(0);
+        assert_eq!(retained[0].index == first.1.index, is_retained);
+        damage(&copy, &first.0, -1);
+        let expected = Vec::from_iter(is_retained.then_some(Some(first.0)));
+        assert_eq!(objects(verify(&copy, SAMPLE).await), expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -78,11 +114,14 @@ async fn older_chunks_are_sampled_unless_all_are_requested() {
     for _ in 0..202 {
         writer.ship("a", "old").await;
     }
+    for stream in ["b", "c"] {
+        writer.put_stream(stream).await;
+        snapshot(&writer, &machine.store).await;
+    }
     sleep(Duration::from_secs(3_700)).await;
-    writer.put_stream("b").await;
-    snapshot(&writer, &machine.store).await;
+    writer.put_stream("d").await;
+    archived(&writer, &machine.store).await;
     machine.kill(writer).await;
-    keep_only_newest_snapshot(&machine.store);
     let sampled = verify(&machine, SAMPLE).await;
     assert_eq!((sampled.chunks_read, sampled.chunks_skipped, sampled.findings), (101, 101, vec![]));
     let key = all_chunks(&machine.store).remove(7);

@@ -1,0 +1,163 @@
+//! Finds the snapshots and archive objects that are missing from the recovery window.
+//!
+//! A replay can start at each snapshot that the log retains, and at the start of the epoch. The log
+//! does not record how far the pruner has got, but the pruner deletes all that precedes a start, and
+//! keeps the newest two. The window therefore begins at the oldest start of which any object is left.
+//!
+//! Earlier epochs are not checked, because the recovery that ended them has accepted their gaps.
+
+use std::ops::Range;
+
+use pyramid_state::State;
+use pyramid_storage::object_names::SnapshotName;
+
+use super::epoch::INDEX_GAP;
+use super::listing::BucketListing;
+use super::types::Error;
+use crate::objects::archive::ListedArchive;
+use crate::objects::chunks::ChunkStore;
+use crate::objects::log_listing;
+
+/// An object that a recovery to an earlier time would need.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum MissingLog {
+    #[error(
+        "the snapshot of log entry {0} is missing, so --until may fail for a part of the recovery \
+         window: restore it"
+    )]
+    Snapshot(u64),
+    #[error(
+        "the archive lacks the log entries {} to {} (exclusive), so --until fails for a part of \
+         the recovery window: restore them",
+        .0.start,
+        .0.end
+    )]
+    Entries(Range<u64>),
+}
+
+/// What the store has of the log in the window.
+pub(super) struct WindowLog {
+    /// The snapshots and their lengths, oldest first.
+    pub(super) snapshots: Vec<(SnapshotName, u64)>,
+    pub(super) archive: Vec<ListedArchive>,
+    pub(super) missing: Vec<MissingLog>,
+}
+
+impl WindowLog {
+    /// Lists the window of `state`, which was replayed from `listing`.
+    pub(super) async fn list(
+        chunks: &ChunkStore,
+        listing: &BucketListing,
+        state: &State,
+    ) -> Result<Self, Error> {
+        let (epoch, starts) = (state.epoch(), ReplayStarts::new(listing, state));
+        let from = starts.indexes.first().map_or(state.next_index(), |it| it.saturating_sub(1));
+        let range = (epoch, from)..(epoch, state.next_index());
+        let mut snapshots =
+            log_listing::snapshots_in(chunks, range.clone()).await.map_err(Error::Store)?;
+        snapshots.retain(|(it, _)| starts.indexes.contains(&it.index.saturating_add(1)));
+        let mut archive = log_listing::archive_around(chunks, range).await.map_err(Error::Store)?;
+        archive.retain(|it| it.name.epoch == epoch && it.name.last >= from);
+        let stored: Vec<_> = snapshots.iter().map(|(it, _)| it.index.saturating_add(1)).collect();
+        let archived = archive.iter().map(|it| it.name.first..it.name.last.saturating_add(1));
+        let missing = starts.missing(&stored, &archived.collect::<Vec<_>>());
+        Ok(Self { snapshots, archive, missing })
+    }
+}
+
+/// The points from which a replay can start.
+struct ReplayStarts {
+    /// The index of the first entry after each, in ascending order. Only 0 needs no snapshot.
+    indexes: Vec<u64>,
+    /// The one that a publication which is not archived yet may have thinned out.
+    thinned: Option<u64>,
+}
+
+impl ReplayStarts {
+    fn new(listing: &BucketListing, state: &State) -> Self {
+        let epoch = state.epoch();
+        let retained = state.recovery_window().snapshots.iter().filter(|it| it.epoch == epoch);
+        let mut indexes: Vec<u64> = retained.map(|it| it.index.saturating_add(1)).collect();
+        let listed = listing.snapshots.iter().filter(|(it, _)| it.epoch == epoch);
+        let listed: Vec<u64> = listed.map(|(it, _)| it.index.saturating_add(1)).collect();
+        // A recovery starts its epoch with a snapshot, but a survivor does not.
+        let origin = state.epoch_starts().last().map_or(Some(0), |start| {
+            (start.index.saturating_sub(start.previous_index) > INDEX_GAP).then_some(start.index)
+        });
+        // The log has released the origin if it has released a later snapshot.
+        let origin = origin.filter(|origin| {
+            indexes.first().is_none_or(|oldest| {
+                listing.has_snapshots_from((epoch, *origin))
+                    && !listed.iter().any(|it| origin < it && it < oldest)
+            })
+        });
+        indexes.splice(..0, origin);
+        let newest = listed.into_iter().rfind(|it| *it <= state.next_index());
+        let unpublished = newest.filter(|it| Some(it) > indexes.last());
+        indexes.extend(unpublished);
+        let thinned = match state.recovery_window().snapshots.as_slice() {
+            [.., _, middle, _] if unpublished.is_some() => Some(middle.index.saturating_add(1)),
+            _ => None,
+        };
+        Self { indexes, thinned }
+    }
+
+    /// `stored` has the starts whose snapshots are listed, and `archived` the entries of each archive
+    /// object, sorted by the first.
+    fn missing(&self, stored: &[u64], archived: &[Range<u64>]) -> Vec<MissingLog> {
+        let indexes = &self.indexes;
+        let first = indexes.iter().zip(indexes.iter().skip(1)).position(|(start, next)| {
+            stored.contains(start) || archived.iter().any(|it| (*start..*next).contains(&it.end))
+        });
+        let first = first.unwrap_or(indexes.len().saturating_sub(2));
+        let mut missing = Vec::new();
+        for start in indexes.iter().skip(first) {
+            if *start > 0 && !stored.contains(start) && Some(*start) != self.thinned {
+                missing.push(MissingLog::Snapshot(start - 1));
+            }
+        }
+        // A snapshot is stored only once the archive has reached it. The replay checks the rest.
+        let Some((&(mut next), &end)) = indexes.get(first).zip(indexes.last()) else {
+            return missing;
+        };
+        for entries in archived {
+            let gap = next..entries.start.min(end);
+            missing.extend((!gap.is_empty()).then_some(MissingLog::Entries(gap)));
+            next = next.max(entries.end);
+        }
+        missing.extend((next < end).then_some(MissingLog::Entries(next..end)));
+        missing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::MissingLog::{Entries, Snapshot};
+    use super::*;
+
+    /// Each archive object has five entries.
+    fn missing(thinned: Option<u64>, stored: &[u64], firsts: &[u64]) -> Vec<MissingLog> {
+        let archived: Vec<_> = firsts.iter().map(|first| *first..first + 5).collect();
+        ReplayStarts { indexes: vec![0, 10, 20, 30, 40], thinned }.missing(stored, &archived)
+    }
+
+    #[test]
+    fn pruned_objects_are_not_missing() {
+        assert_eq!(missing(None, &[10, 20, 30, 40], &[0, 5, 10, 15, 20, 25, 30, 35]), []);
+        assert_eq!(missing(None, &[20, 30, 40], &[15, 20, 25, 30, 35]), []);
+        assert_eq!(missing(None, &[30, 40], &[25, 30, 35]), []);
+        assert_eq!(missing(None, &[40], &[35]), [Snapshot(29), Entries(30..35)]);
+    }
+
+    #[test]
+    fn base_is_missing_if_a_part_of_it_is_left() {
+        assert_eq!(missing(None, &[30, 40], &[15, 20, 25, 30, 35]), [Snapshot(19)]);
+        assert_eq!(missing(None, &[20, 30, 40], &[25, 30]), [Entries(20..25), Entries(35..40)]);
+    }
+
+    #[test]
+    fn publication_that_is_not_archived_may_thin_out_a_snapshot() {
+        let thinned = |it| missing(it, &[10, 30, 40], &[5, 10, 15, 20, 25, 30, 35]);
+        assert_eq!([thinned(Some(20)), thinned(None)], [vec![], vec![Snapshot(19)]]);
+    }
+}
