@@ -436,3 +436,21 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         "next_command": next,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use pyramid_storage::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn unchecked_history_is_mentioned() {
+        let names = ObjectNames::new("", ClusterId::new([7; 16])).unwrap();
+        let line = |unchecked_chunks| {
+            let report = RecoveryReport { unchecked_chunks, ..RecoveryReport::default() };
+            to_text(&report, &names, None).into_iter().find(|it| it.starts_with("Older history"))
+        };
+        let expected = "Older history was not checked: 1 chunk. `pyramid verify --all` reads it.";
+        assert_eq!([line(0), line(1)], [None, Some(expected.to_owned())]);
+    }
+}

@@ -110,3 +110,17 @@ fn to_json(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
         "notes": list(&verified.notes),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_line_mentions_the_sample() {
+        let verified = Verification { chunks_skipped: 3, ..Verification::default() };
+        let lines = to_text(&RecoveryReport::default(), &verified, ClusterId::new([7; 16]));
+        let expected = "clean in the recovery window and in a sample of older chunks; --all also \
+                        reads the other 3";
+        assert_eq!(lines.last().unwrap(), expected);
+    }
+}

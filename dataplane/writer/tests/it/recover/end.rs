@@ -183,6 +183,23 @@ async fn until_starts_from_a_snapshot_before_that_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn until_reaches_back_exactly_to_the_oldest_snapshot() {
+    let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
+    writer.ship("a", "0").await;
+    snapshot(&writer, &machine.store).await;
+    machine.kill(writer).await;
+    super::keep_only_newest_snapshot(&machine.store);
+    let later = archive(&machine.store);
+    let base = with_copy_of_store(&machine);
+    later.iter().for_each(|key| base.store.lose(key));
+    let base_ms = plan(&base, TAKE_OVER).await.unwrap().time_ms;
+    let report = plan(&machine, until(base_ms)).await.unwrap();
+    assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![])]);
+    let refusal = plan(&base, until(base_ms - 1)).await;
+    assert!(matches!(refusal, Err(Error::BeforeWindow)), "{refusal:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn export_has_the_retained_records_of_a_deleted_stream() {
     let (machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
     writer.append("a", &["trimmed", "1"]).await;

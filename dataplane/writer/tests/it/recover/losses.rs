@@ -291,6 +291,22 @@ async fn epoch_without_objects_is_a_loss() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn newer_epoch_after_a_gap_is_a_loss_however_short() {
+    let machine = replacement_machine(&killed_after_snapshot().await);
+    let behind = with_copy_of_store(&machine);
+    recover(&machine, TAKE_OVER).await.unwrap();
+    let mut writer = machine.start(&[]).await;
+    writer.append("a", &["new"]).await;
+    writer.stop().await;
+    // Only the archive of the new epoch has arrived.
+    let mut objects = machine.store.objects();
+    objects.retain(|(key, _)| names().parse_archive(key).is_some());
+    objects.into_iter().for_each(|(key, bytes)| behind.store.tamper(&key, bytes));
+    let losses = refused(&behind, TAKE_OVER).await;
+    assert!(matches!(losses[0], Loss::ArchiveGap { .. }), "{losses:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn recovered_writer_trims_and_deletes_nothing_for_the_orphan_age() {
     let waits = ["--url-lifetime-seconds", "1", "--orphan-age-seconds", "100"];
     let flags = [&FLAGS[..], &waits].concat();

@@ -13,6 +13,7 @@ use pyramid_storage::{Keks, MemoryStore, ObjectKey};
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper};
 use tokio::time::sleep;
 
+use super::verify::{SAMPLE, verify};
 use super::{TAKE_OVER, archive, assert_serves, recover, snapshot, snapshots, with_copy_of_store};
 use crate::harness::{CLUSTER, Writer, wait_until};
 use crate::machine::Machine;
@@ -218,6 +219,25 @@ async fn ending_the_window_retires_a_key_at_once_and_only_once() {
     let copy = with_copy_of_store(&machine);
     recover(&copy, TAKE_OVER).await.unwrap();
     assert_eq!(super::state(&copy).recovery_window().ended_index, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_without_deletions_is_clean_without_the_old_key() {
+    let flags = ["--chunk-age-ms", "10000", "--recovery-window-seconds", "3600"];
+    let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
+    let path = machine.dir.path().join("kek");
+    let old = fs::read_to_string(&path).unwrap();
+    writer.ship("a", "0").await;
+    snapshot(&writer, &machine.store).await;
+    rotate(&machine, &writer, "kek-2").await;
+    for value in ["1", "2"] {
+        writer.ship("a", value).await;
+        snapshot(&writer, &machine.store).await;
+    }
+    machine.kill(writer).await;
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace(&old, "")).unwrap();
+    assert_eq!(needed_keks(&machine.store), ["kek-1", "kek-2"]);
+    assert_eq!(verify(&machine, SAMPLE).await.findings, []);
 }
 
 #[tokio::test(start_paused = true)]
