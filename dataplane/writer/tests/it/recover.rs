@@ -1,6 +1,7 @@
 //! Tests of recovering a Writer from its bucket.
 
 mod archive;
+mod duration;
 mod end;
 mod keys;
 mod losses;
