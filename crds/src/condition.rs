@@ -177,10 +177,9 @@ pub mod reasons {
     /// `Programmed`: one of the Subscription's Streams is not programmed yet.
     pub const STREAM_NOT_READY: &str = "StreamNotReady";
 
-    /// `Progressing`, `Deleting`: the Writer's replicas and volumes are being deleted.
+    /// `Progressing`, `Deleting`: the Writer's replicas and volumes, or the Stream's records, are
+    /// being deleted.
     pub const DELETING: &str = "Deleting";
-    /// `Deleting`: objects of the Stream remain in the bucket.
-    pub const PURGE_PENDING: &str = "PurgePending";
     /// `Deleting`: the Stream cannot be purged because its Writer is unreachable.
     pub const WRITER_UNREACHABLE: &str = "WriterUnreachable";
     /// `Deleting`: Streams are still bound to the Writer.

@@ -1,8 +1,7 @@
 //! The operator's finalizers. Only objects whose deletion destroys data have one, so by default no
 //! namespace can get stuck terminating.
 
-/// Holds a Stream with `deletionPolicy: Delete` until its records are purged from the Writer and
-/// the bucket.
+/// Holds a Stream with `deletionPolicy: Delete` until its Writer has committed the deletion.
 pub const PURGE_STREAM: &str = "pyramid.dev/purge-stream";
 /// Holds a Writer with `storage.whenDeleted: Delete` until no Stream is bound to it.
 pub const PROTECT_VOLUMES: &str = "pyramid.dev/protect-volumes";

@@ -358,19 +358,17 @@ impl ReplicaClient {
         Ok(results.collect())
     }
 
-    /// Deletes a stream permanently and returns the number of its objects that remain in the
-    /// bucket. Callers repeat the call until that number is zero.
+    /// Deletes a stream permanently. Its objects stay in the bucket for the recovery window. The
+    /// call is idempotent.
     pub(crate) async fn delete_stream(
         &self,
         cluster_id: [u8; 16],
         name: &str,
         stream_id: u64,
-    ) -> Result<u64, AdminError> {
+    ) -> Result<(), AdminError> {
         let cluster_id = cluster_id.to_vec().into();
         let request = pb::DeleteStreamRequest { cluster_id, name: name.to_owned(), stream_id };
-        let response =
-            self.call(AdminCall::DeleteStream, self.rpc().delete_stream(request)).await?;
-        Ok(response.objects_left)
+        self.call(AdminCall::DeleteStream, self.rpc().delete_stream(request)).await.map(drop)
     }
 
     /// Closes a stream for appends, or reopens it.

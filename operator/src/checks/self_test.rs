@@ -16,7 +16,7 @@ use futures::stream;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::api::{DeleteParams, PostParams};
 use kube::{Api, Client};
-use pyramid_crds::condition::{reasons, types};
+use pyramid_crds::condition::types;
 use pyramid_crds::{Stream, dry_run};
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap, CONFIG_MAP, TRUST_BUNDLE_KEY};
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
@@ -226,11 +226,6 @@ async fn check_stream(
                 created => drop(created.map_err(failed("create"))?),
             },
         }
-    }
-    // The Stream is from an earlier run and has records in the bucket, which are purged after the
-    // recovery window.
-    if was_ready && state.contains(reasons::PURGE_PENDING) {
-        return Ok(());
     }
     let namespace = namespace.to_owned();
     if was_ready {

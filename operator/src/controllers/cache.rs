@@ -185,11 +185,6 @@ impl Cache {
         })
     }
 
-    pub(crate) fn is_terminating(&self, namespace: &str) -> bool {
-        let found = self.stores.namespaces.get(&ObjectRef::new(namespace));
-        found.is_some_and(|found| found.metadata.deletion_timestamp.is_some())
-    }
-
     /// Returns the UID of a namespace, or an empty string if it is not cached yet. When the
     /// namespace arrives, all objects in it are reconciled again.
     pub(crate) fn namespace_uid(&self, namespace: &str) -> String {

@@ -231,7 +231,7 @@ async fn clean_up_if_orphaned(
     let (done, reason, note) = match name.kind {
         ObjectKind::Stream if is_purged => {
             let id = declared.stream_id;
-            let done = replica.delete_stream(writer.cluster_id, &full_name, id).await.map(drop);
+            let done = replica.delete_stream(writer.cluster_id, &full_name, id).await;
             let note = format!("Purged stream {full_name} ({id}) as requested by annotation");
             (done, "StreamPurged", note)
         }

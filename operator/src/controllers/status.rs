@@ -196,7 +196,7 @@ status:
   conditions:
   - {type: Ready, status: 'True', reason: Ready, message: '', observedGeneration: 3,
      lastTransitionTime: '2030-01-01T00:00:00Z'}
-  - {type: Deleting, status: 'True', reason: PurgePending, message: '', observedGeneration: 3,
+  - {type: Deleting, status: 'True', reason: Deleting, message: '', observedGeneration: 3,
      lastTransitionTime: '2030-01-01T00:00:00Z'}",
         )
         .unwrap()

@@ -21,7 +21,7 @@ use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Map, Value, json};
 use tokio_util::sync::CancellationToken;
 
-use self::decide::{StreamAction, StreamDecision, StreamObservation, decide, known_stream_id};
+use self::decide::{StreamAction, StreamDecision, StreamObservation, decide};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{
     DesiredState, FAILURE_CACHE_TTL, ObjectKey, StreamStats,
@@ -85,7 +85,7 @@ struct StreamReconciliation<'a> {
     availability: WriterAvailability,
     lookup: DeclarationLookup,
     namespace_uid: Option<String>,
-    objects_left: Option<u64>,
+    is_purged: bool,
 }
 
 impl<'a> StreamReconciliation<'a> {
@@ -101,7 +101,7 @@ impl<'a> StreamReconciliation<'a> {
             name,
             lookup: DeclarationLookup::Pending,
             namespace_uid: None,
-            objects_left: None,
+            is_purged: false,
         }
     }
 
@@ -140,12 +140,6 @@ impl<'a> StreamReconciliation<'a> {
                     self.refresh_lookup(writer, done).await;
                 }
                 StreamAction::Purge { writer, stream_id } => {
-                    // Persist the stream id first, because it is the only reference to the objects
-                    // that remain in the bucket. Writing the status on every attempt would hide the
-                    // last error and trigger another reconciliation immediately.
-                    if known_stream_id(self.stream) != Some(*stream_id) {
-                        self.write(&decision).await?;
-                    }
                     let done = self.purge(writer, *stream_id).await;
                     self.refresh_lookup(writer, done).await;
                 }
@@ -185,7 +179,6 @@ impl<'a> StreamReconciliation<'a> {
         let named = bootstrap.as_ref().and_then(|bootstrap| bootstrap.writer_of(&full_name));
         decide(&StreamObservation {
             stream,
-            is_terminating: cache.is_terminating(namespace),
             namespace_uid: self.namespace_uid.as_deref(),
             writers: &writers,
             availability: &self.availability,
@@ -193,7 +186,7 @@ impl<'a> StreamReconciliation<'a> {
             default_writer: &cache.context.settings.default_writer,
             trust_domain: &cache.trust_domain(),
             lookup: &self.lookup,
-            objects_left: self.objects_left,
+            is_purged: self.is_purged,
             is_reattached: cache
                 .declarations
                 .is_reattached(&self.name, stream.metadata.uid.as_deref()),
@@ -259,13 +252,11 @@ impl<'a> StreamReconciliation<'a> {
     async fn purge(&mut self, writer: &WriterTarget, stream_id: u64) -> Result<(), AdminError> {
         let name = self.name.to_string();
         let replica = self.cache.leader(writer)?;
-        let left = replica.delete_stream(writer.cluster_id, &name, stream_id).await?;
+        replica.delete_stream(writer.cluster_id, &name, stream_id).await?;
         self.cache.declarations.record_removal(writer, &self.name);
-        self.objects_left = Some(left);
-        if left == 0 {
-            let note = "Purged the records from the Writer and the bucket";
-            self.cache.publish_event(self.stream, EventType::Normal, "StreamPurged", note).await;
-        }
+        self.is_purged = true;
+        let note = "Deleted the stream; its objects leave the bucket after the recovery window";
+        self.cache.publish_event(self.stream, EventType::Normal, "StreamPurged", note).await;
         Ok(())
     }
 

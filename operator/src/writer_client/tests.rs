@@ -561,7 +561,7 @@ async fn refusals_map_to_error_variants() {
     let message = "wrong cluster id".to_owned();
     assert_eq!(replica.bootstrap([8; 16]).await, Err(AdminError::OtherCluster { message }));
 
-    assert_eq!(replica.delete_stream(CLUSTER_ID, "shop/orders", 9).await, Ok(9));
+    assert_eq!(replica.delete_stream(CLUSTER_ID, "shop/orders", 9).await, Ok(()));
     assert_eq!(replica.set_closed(CLUSTER_ID, "shop/orders", 9, true).await, Ok(()));
     let message = "wrong stream id".to_owned();
     assert_eq!(

@@ -313,8 +313,8 @@ impl Cluster {
             ),
             DeletionPolicy::Delete => (
                 "Delete",
-                "the records are deleted from the Writer and the bucket. A versioned bucket keeps \
-                 old versions until a lifecycle rule deletes them",
+                "the records are deleted, and leave the bucket after the recovery window. A \
+                 versioned bucket keeps old versions until a lifecycle rule deletes them",
             ),
         };
         let json =

@@ -56,8 +56,8 @@ pub(crate) async fn recreated_retained_stream_is_the_same(cluster: &Cluster) -> 
     shop.delete().await
 }
 
-/// With `deletionPolicy: Delete`, the bucket is cleaned before `kubectl delete` returns, and a new
-/// Stream of the same name starts at offset 0.
+/// With `deletionPolicy: Delete`, a new Stream of the same name starts at offset 0 at once, and the
+/// old objects leave the bucket later.
 pub(crate) async fn deleted_stream_loses_its_records(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "purged").await?;
     let stream = format!("{}spec: {{deletionPolicy: Delete}}\n", example("stream")?);
@@ -69,14 +69,8 @@ pub(crate) async fn deleted_stream_loses_its_records(cluster: &Cluster) -> anyho
     let (id, objects) = (shop.stream_id().await?, shop.objects("").await?);
     ensure!(objects.len() >= 3, "expected two chunks and a key: {objects:?}");
     let uid = shop.uid(object).await?;
-    let delete = async || shop.kubectl(&["delete", object, "--wait=false"]).await.map(drop);
-    let left = "objects remain in the bucket";
-    shop.expect_condition_after(delete, object, "Deleting", "True/PurgePending", left).await?;
-    shop.wait(&["--for=delete", object]).await?;
-    shop.wait_event(&uid, "StreamPurged", "Purged the records from the Writer and the bucket")
-        .await?;
-    let left = objects_of(cluster, id, "").await?;
-    ensure!(left.is_empty(), "{left:?} remain of {objects:?}");
+    shop.kubectl(&["delete", TIMEOUT_FLAG, object]).await?;
+    shop.wait_event(&uid, "StreamPurged", "leave the bucket after the recovery window").await?;
 
     shop.apply(&stream).await?;
     shop.wait_ready(&[object]).await?;
@@ -86,6 +80,8 @@ pub(crate) async fn deleted_stream_loses_its_records(cluster: &Cluster) -> anyho
     shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
     let appended = shop.next_offset().await?;
     ensure!(appended == 2, "expected 2 records, got {appended}");
+    let is_empty = async || Ok(objects_of(cluster, id, "").await?.is_empty());
+    cluster.wait_for("the old stream's objects are deleted", DEADLINE, is_empty).await?;
     shop.delete().await
 }
 

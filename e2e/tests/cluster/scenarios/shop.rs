@@ -5,7 +5,6 @@ use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::{BUCKET, Cluster, ENDPOINT};
 use pyramid_e2e::process::{CommandOutput, DEADLINE};
 use serde_json::Value;
-use tokio::sync::Notify;
 
 use super::SYSTEM_NAMESPACE;
 use super::metrics::PodMetrics;
@@ -376,18 +375,6 @@ impl<'a> Shop<'a> {
         state: &str,
         words: &str,
     ) -> anyhow::Result<()> {
-        self.expect_condition_after(async || anyhow::Ok(()), object, condition, state, words).await
-    }
-
-    /// Waits for a condition that may be short-lived. `change` runs once the watch is established.
-    pub(crate) async fn expect_condition_after(
-        &self,
-        change: impl AsyncFnOnce() -> anyhow::Result<()>,
-        object: &str,
-        condition: &str,
-        state: &str,
-        words: &str,
-    ) -> anyhow::Result<()> {
         let (kind, name) =
             object.split_once('/').with_context(|| format!("{object} has no kind"))?;
         let selector = format!("--field-selector=metadata.name={name}");
@@ -396,19 +383,12 @@ impl<'a> Shop<'a> {
         let column = format!("jsonpath={status}/{reason} {message}{{'\\n'}}");
         let get = ["--namespace", self.namespace, kind, &selector, "-o", &column];
 
-        let watched = Notify::new();
         let is_match = |line: &str| {
-            watched.notify_one();
             let (is, message) = line.split_once(' ').unwrap_or((line, ""));
             is == state && message.contains(words)
         };
         let what = format!("{object} reports {condition}={state}, {words:?}");
-        let wait_condition = self.cluster.wait_for_line(&what, DEADLINE, &get, is_match);
-        let changes = async {
-            watched.notified().await;
-            change().await
-        };
-        tokio::try_join!(wait_condition, changes).map(drop)
+        self.cluster.wait_for_line(&what, DEADLINE, &get, is_match).await
     }
 
     /// Waits for an event about the object with this uid that has this reason and contains `words`.

@@ -27,8 +27,6 @@ use crate::settings::DefaultWriter;
 /// The inputs of [`decide`].
 pub(super) struct StreamObservation<'a> {
     pub(super) stream: &'a Stream,
-    /// Whether the Stream's namespace is being deleted.
-    pub(super) is_terminating: bool,
     /// The UID of the Stream's namespace, if this reconciliation has read it.
     pub(super) namespace_uid: Option<&'a str>,
     pub(super) writers: &'a [Arc<Writer>],
@@ -38,8 +36,8 @@ pub(super) struct StreamObservation<'a> {
     pub(super) default_writer: &'a DefaultWriter,
     pub(super) trust_domain: &'a str,
     pub(super) lookup: &'a DeclarationLookup,
-    /// The number of objects that remained in the bucket after the last `DeleteStream` call.
-    pub(super) objects_left: Option<u64>,
+    /// Whether a `DeleteStream` call of this reconciliation has succeeded.
+    pub(super) is_purged: bool,
     /// Whether this process has found the records of a previous Stream with this name.
     pub(super) is_reattached: bool,
     /// Whether the namespace's `pyramid-bootstrap` maps the Stream to its Writer.
@@ -319,8 +317,7 @@ fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
         StreamDecision { step, stream_id, desired }
     };
     let known_id = known_stream_id(stream);
-    let purging =
-        |step, stream_id, text: String| outcome(step, stream_id, reasons::PURGE_PENDING, text);
+    let purging = |step, stream_id, text: String| outcome(step, stream_id, reasons::DELETING, text);
     let unreachable = |step, text| outcome(step, known_id, reasons::WRITER_UNREACHABLE, text);
     let release = |text: &str| purging(StreamAction::RemoveFinalizer, known_id, text.to_owned());
     if !has_finalizer(stream) {
@@ -329,6 +326,10 @@ fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
     let forced = stream.annotations().get(annotation::FORCE_DELETE);
     if forced.is_some_and(|value| value == annotation::TRUE) || !requires_purge(stream) {
         return release("Deleting the Stream without purging its records");
+    }
+    if state.is_purged {
+        // The deletion is in the Writer's log, so the Writer finishes it without the Stream.
+        return release("The Writer deletes the objects after the recovery window");
     }
     let Some(name) = WriterName::from_stream(stream) else {
         return release("The Stream was never bound to a Writer");
@@ -365,21 +366,8 @@ fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
         None => known_id,
     };
     let Some(stream_id) = stream_id else { return release("The Stream has no records to purge") };
-    match state.objects_left {
-        Some(0) => release("The records have been purged"),
-        Some(_) if state.is_terminating => {
-            release("The Writer is purging the records in the background")
-        }
-        Some(left) => {
-            let text = format!("{left} objects remain in the bucket for the recovery window");
-            purging(StreamAction::Requeue, Some(stream_id), text)
-        }
-        None => {
-            let text = format!("Writer {name} is purging the records");
-            let step = StreamAction::Purge { writer: bootstrapped, stream_id };
-            purging(step, Some(stream_id), text)
-        }
-    }
+    let step = StreamAction::Purge { writer: bootstrapped, stream_id };
+    purging(step, Some(stream_id), format!("Writer {name} is purging the records"))
 }
 
 /// Builds the request that declares the stream.
@@ -448,7 +436,7 @@ fn has_finalizer(stream: &Stream) -> bool {
     stream.finalizers().iter().any(|name| name == finalizer::PURGE_STREAM)
 }
 
-pub(super) fn known_stream_id(stream: &Stream) -> Option<u64> {
+fn known_stream_id(stream: &Stream) -> Option<u64> {
     stream.status.as_ref()?.stream_id.as_deref()?.parse().ok()
 }
 

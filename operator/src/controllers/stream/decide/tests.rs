@@ -36,11 +36,10 @@ struct Fixture {
     availability: WriterAvailability,
     settings: DefaultWriter,
     lookup: DeclarationLookup,
-    objects_left: Option<u64>,
+    is_purged: bool,
     is_reattached: bool,
     is_in_bootstrap: bool,
     is_bootstrap_full: bool,
-    is_terminating: bool,
     namespace_uid: Option<&'static str>,
 }
 
@@ -51,11 +50,10 @@ impl Fixture {
             availability: WriterAvailability::Up,
             settings: DefaultWriter::default(),
             lookup,
-            objects_left: None,
+            is_purged: false,
             is_reattached: false,
             is_in_bootstrap: true,
             is_bootstrap_full: false,
-            is_terminating: false,
             namespace_uid: Some("namespace"),
         }
     }
@@ -63,7 +61,6 @@ impl Fixture {
     fn decide(&self, stream: &Stream) -> StreamDecision {
         decide(&StreamObservation {
             stream,
-            is_terminating: self.is_terminating,
             namespace_uid: self.namespace_uid,
             writers: &self.writers,
             availability: &self.availability,
@@ -71,7 +68,7 @@ impl Fixture {
             default_writer: &self.settings,
             trust_domain: "td",
             lookup: &self.lookup,
-            objects_left: self.objects_left,
+            is_purged: self.is_purged,
             is_reattached: self.is_reattached,
             is_in_bootstrap: self.is_in_bootstrap,
             is_bootstrap_full: self.is_bootstrap_full,
@@ -390,9 +387,6 @@ fn finalizer_follows_the_deletion_policy() {
     );
     let both = stream(finalizer, &format!("{delete}, {BOUND_SPEC}"), "");
     assert!(matches!(fixture.decide(&both).step, StreamAction::Put { .. }));
-    let mut terminating = Fixture::new(empty_lookup());
-    terminating.is_terminating = true;
-    assert_eq!(terminating.decide(&stream("", delete, "")).step, StreamAction::AddFinalizer);
 }
 
 const DELETION_METADATA: &str =
@@ -407,28 +401,26 @@ fn terminating_stream(more: &str, status: &str) -> Stream {
 }
 
 #[test]
-fn deleted_stream_is_purged_until_empty() {
+fn deleted_stream_is_released_once_it_is_purged() {
     let mut fixture = Fixture::new(DeclarationLookup::Pending);
     let stream = terminating_stream("", "streamID: '7'");
     assert_eq!(fixture.decide(&stream).step, StreamAction::LookUp(writer_target()));
     fixture.lookup = declared_lookup("mine", 1, false);
     let purge = fixture.decide(&stream);
     assert_eq!(purge.step, StreamAction::Purge { writer: writer_target(), stream_id: 7 });
-    assert!(summary(&purge).contains(&("Deleting", "True", "PurgePending")));
-    // The Writer has dropped the stream, but its objects are still in the bucket.
+    assert!(summary(&purge).contains(&("Deleting", "True", "Deleting")));
+    // The Writer has dropped the stream, but the response was lost.
     fixture.lookup = empty_lookup();
     assert_eq!(
         fixture.decide(&stream).step,
         StreamAction::Purge { writer: writer_target(), stream_id: 7 }
     );
-    fixture.objects_left = Some(1);
-    assert_eq!(fixture.decide(&stream).step, StreamAction::Requeue);
-    fixture.objects_left = Some(0);
-    assert_eq!(fixture.decide(&stream).step, StreamAction::RemoveFinalizer);
     fixture.lookup = failed_lookup();
     let no_response = fixture.decide(&stream);
     assert_eq!(no_response.step, StreamAction::Retry);
     assert!(summary(&no_response).contains(&("Deleting", "True", "WriterUnreachable")));
+    fixture.is_purged = true;
+    assert_eq!(fixture.decide(&stream).step, StreamAction::RemoveFinalizer);
 }
 
 #[test]
@@ -458,22 +450,6 @@ fn deletion_skips_an_impossible_or_forced_purge() {
     );
     let no_finalizer = ", deletionTimestamp: '2030-01-01T00:00:00Z'";
     assert_eq!(step(&keep, &stream(no_finalizer, BOUND_SPEC, "")), StreamAction::Idle);
-}
-
-#[test]
-fn terminating_namespace_waits_only_for_the_call() {
-    let stream = terminating_stream("", "streamID: '7'");
-    let mut fixture = Fixture::new(declared_lookup("mine", 2, false));
-    fixture.is_terminating = true;
-    assert_eq!(
-        fixture.decide(&stream).step,
-        StreamAction::Purge { writer: writer_target(), stream_id: 7 }
-    );
-    fixture.lookup = failed_lookup();
-    assert_eq!(fixture.decide(&stream).step, StreamAction::Retry);
-    fixture.lookup = empty_lookup();
-    fixture.objects_left = Some(9);
-    assert_eq!(fixture.decide(&stream).step, StreamAction::RemoveFinalizer);
 }
 
 #[test]
@@ -578,9 +554,8 @@ mod any_state {
             wants_purge in any::<bool>(),
             is_bound in any::<bool>(),
             has_id in any::<bool>(),
-            objects_left in proptest::option::of(0..3_u64),
+            is_purged in any::<bool>(),
             is_in_bootstrap in any::<bool>(),
-            is_terminating in any::<bool>(),
         ) {
             let deletion = if is_deleting { ", deletionTimestamp: '2030-01-01T00:00:00Z'" } else { "" };
             let finalizer =
@@ -593,9 +568,8 @@ mod any_state {
                 if has_id { "streamID: '7'" } else { "" },
             );
             let mut fixture = Fixture::new(lookup.clone());
-            fixture.objects_left = objects_left;
+            fixture.is_purged = is_purged;
             fixture.is_in_bootstrap = is_in_bootstrap;
-            fixture.is_terminating = is_terminating;
             let decision = fixture.decide(&stream);
             let is_ours = match &lookup {
                 DeclarationLookup::Done(DeclarationState { declared: Some(declared), .. }) => {
