@@ -151,7 +151,10 @@ impl AdminConnection {
 
     /// Has the objects deleted that only a recovery to an earlier time needs.
     pub(crate) async fn end_recovery_window(&mut self) -> anyhow::Result<()> {
-        let request = pb::EndRecoveryWindowRequest { cluster_id: self.cluster_id.clone() };
+        let request = pb::EndRecoveryWindowRequest {
+            cluster_id: self.cluster_id.clone(),
+            expected_ended_index: None,
+        };
         let end =
             self.call(request, |mut rpc, it| async move { rpc.end_recovery_window(it).await });
         end.await?.map(drop).map_err(status_error)

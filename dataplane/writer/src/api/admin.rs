@@ -193,9 +193,13 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::EndRecoveryWindowRequest>,
     ) -> Result<Response<pb::EndRecoveryWindowResponse>, Status> {
-        let pb::EndRecoveryWindowRequest { cluster_id } = request.into_inner();
-        let command = Command::EndRecoveryWindow(stored::EndRecoveryWindow {});
-        self.leader(&cluster_id).await?.command(command).await?;
+        let pb::EndRecoveryWindowRequest { cluster_id, expected_ended_index } =
+            request.into_inner();
+        let member = self.leader(&cluster_id).await?;
+        let ended = member.view.read(|state, _| state.recovery_window().ended_index.unwrap_or(0));
+        if expected_ended_index.is_none_or(|expected| expected == ended) {
+            member.command(Command::EndRecoveryWindow(stored::EndRecoveryWindow {})).await?;
+        }
         Ok(Response::new(pb::EndRecoveryWindowResponse {}))
     }
 

@@ -88,6 +88,7 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
         open_seals: u64::try_from(state.open_seal_count()).unwrap_or(u64::MAX),
         shipping_error: member.shipper.last_error(),
         keks: kek_infos(member, &state),
+        window_ended_index: state.recovery_window().ended_index.unwrap_or(0),
         drain_state: drain_state.into(),
         drain_error: drain_error.unwrap_or_default(),
         ..Default::default()

@@ -202,13 +202,18 @@ async fn ending_the_window_retires_a_key_at_once_and_only_once() {
     writer.ship("a", "0").await;
     writer.append("a", &["1"]).await;
     rotate(&machine, &writer, "kek-2").await;
-    let request = pb::EndRecoveryWindowRequest { cluster_id: CLUSTER.to_vec().into() };
-    writer.admin.end_recovery_window(request).await.unwrap();
+    let request = pb::EndRecoveryWindowRequest {
+        cluster_id: CLUSTER.to_vec().into(),
+        expected_ended_index: Some(0),
+    };
+    writer.admin.end_recovery_window(request.clone()).await.unwrap();
+    assert_ne!(writer.get_info().await.window_ended_index, 0);
     sleep(15 * SECOND).await;
     assert!(writer.get_info().await.keks[0].unused);
     assert_eq!(needed_keks(&machine.store), ["kek-2"]);
 
     rotate(&machine, &writer, "kek-3").await;
+    writer.admin.end_recovery_window(request).await.unwrap();
     writer.stop().await;
     let writer = machine.start(&flags).await;
     sleep(60 * SECOND).await;
