@@ -43,6 +43,9 @@ pub const FROM_CHUNKS: &str = "from-chunks";
 pub const TAKE_OVER: &str = "take-over";
 /// Writer annotation that stops all appends while its value is [`TRUE`], for a planned move.
 pub const DRAIN: &str = "pyramid.dev/drain";
+/// Writer annotation that ends the recovery window. The value is `status.windowToken`, so it works
+/// once.
+pub const END_WINDOW: &str = "pyramid.dev/end-window";
 /// Writer annotation that approves continuing from one surviving replica after the quorum was lost.
 /// The value is `POD@TOKEN`, with the token of [`RECOVER`]. For a single replica that was refused,
 /// [`ALLOW_LOSS`] may follow it after a comma.

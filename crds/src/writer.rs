@@ -607,6 +607,13 @@ pub struct WriterStatus {
     /// The result of the most recent recovery, from the bucket or from a surviving replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<RecoverySummary>,
+    /// The 16 newest keys, oldest first. Empty without a leader.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "atomic"))]
+    pub keys: Vec<KeyStatus>,
+    /// The value for the annotation pyramid.dev/end-window. It works once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub window_token: Option<String>,
     /// The current conditions of the Writer. Known types are Ready, Degraded, Progressing,
     /// StorageReady, ObjectStorageReady, ReplicasSpread, Drained, Paused, ChartValuesApplied,
     /// Deleting and Stalled.
@@ -616,6 +623,26 @@ pub struct WriterStatus {
         extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"])
     )]
     pub conditions: Vec<Condition>,
+}
+
+/// A key-encryption key.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct KeyStatus {
+    /// The number of the key in the Secret.
+    pub id: String,
+    /// Whether the key protects new records.
+    pub active: bool,
+    /// Whether the key is retired, and no object in the bucket needs it.
+    pub unused: bool,
+    /// The number of streams whose key it wraps.
+    pub stream_count: i64,
+    /// Why the newest key is not active yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting: Option<String>,
+    /// When a retired key should be unused, to within five minutes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub needed_until: Option<Time>,
 }
 
 /// The result of a recovery.

@@ -359,7 +359,7 @@ pub(crate) fn strip_writer(guarded: &mut DeserializeGuard<Writer>) {
         writer.spec = spec;
     }
     let Some(status) = &mut writer.status else { return };
-    status.recovery = None;
+    (status.recovery, status.keys) = (None, Vec::new());
     for member in &mut status.members {
         (member.image, member.node, member.problem) = (None, None, None);
     }

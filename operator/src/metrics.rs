@@ -91,6 +91,7 @@ label_enum! {
         Bootstrap => "Bootstrap",
         Recover => "Recover",
         SetDrained => "SetDrained",
+        EndRecoveryWindow => "EndRecoveryWindow",
         PutStreams => "PutStreams",
         DeleteStream => "DeleteStream",
         SetClosed => "SetClosed",

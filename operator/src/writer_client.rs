@@ -291,6 +291,20 @@ impl ReplicaClient {
         self.call(AdminCall::SetDrained, self.rpc().set_drained(request)).await.map(drop)
     }
 
+    /// Ends the recovery window, unless it has ended again since `ended_index`.
+    pub(crate) async fn end_recovery_window(
+        &self,
+        cluster_id: [u8; 16],
+        ended_index: u64,
+    ) -> Result<(), AdminError> {
+        let request = pb::EndRecoveryWindowRequest {
+            cluster_id: cluster_id.to_vec().into(),
+            expected_ended_index: Some(ended_index),
+        };
+        let mut rpc = self.rpc();
+        self.call(AdminCall::EndRecoveryWindow, rpc.end_recovery_window(request)).await.map(drop)
+    }
+
     /// Raises the feature level. The call is idempotent.
     pub(crate) async fn set_feature_level(
         &self,

@@ -79,6 +79,18 @@ impl BackendArgs {
         }
     }
 
+    /// Fails if the flags select a cluster, for commands that need direct access to a Writer.
+    /// `alternative` explains what to do on a cluster instead.
+    pub(crate) fn require_writer(self, alternative: &str) -> anyhow::Result<Args> {
+        if self.selects_cluster()? {
+            bail!(
+                "not supported on a Kubernetes cluster: {alternative} (to use another Writer, pass \
+                 --writer or --data-dir)"
+            );
+        }
+        Ok(self.writer)
+    }
+
     /// Connects to the Admin service. This fails on a cluster, where only the operator may use it.
     pub(crate) async fn admin(self) -> anyhow::Result<AdminConnection> {
         match self.resolve()? {
@@ -89,18 +101,11 @@ impl BackendArgs {
 }
 
 impl Args {
-    /// Fails if the flags select a cluster, for commands that need direct access to a Writer.
-    /// `alternative` explains what to do on a cluster instead.
+    /// Like [`BackendArgs::require_writer`], for a command without cluster flags.
     pub(crate) fn require_writer(self, alternative: &str) -> anyhow::Result<Self> {
         let cluster = cluster::Args::default();
         let backend = BackendArgs { writer: self, cluster, is_plugin: is_called_by_kubectl() };
-        if backend.selects_cluster()? {
-            bail!(
-                "not supported on a Kubernetes cluster: {alternative} (to use another Writer, pass \
-                 --writer or --data-dir)"
-            );
-        }
-        Ok(backend.writer)
+        backend.require_writer(alternative)
     }
 }
 

@@ -18,7 +18,10 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::admin::{AdminConnection, CallerIdentity};
+use crate::backend::{Backend, BackendArgs};
+use crate::cluster::Cluster;
 use crate::output::{Output, confirm, format_table, format_time, pluralize, print_notice};
+use crate::replica::ObjectArgs;
 use crate::{connection, dev_dir};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +32,7 @@ const NOTICE_DELAY: Duration = Duration::from_secs(8);
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    connection: connection::Args,
+    backend: BackendArgs,
 
     #[command(subcommand)]
     command: Command,
@@ -60,7 +63,10 @@ cannot decrypt any record that is appended from then on.
 A retiring key is needed until the recovery window has passed. It is unused when nothing in the
 object store is encrypted with it. Remove it from the key file once no backup depends on it, or at
 once if it has leaked.")]
-struct StatusArgs {}
+struct StatusArgs {
+    #[command(flatten)]
+    object: ObjectArgs,
+}
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -109,8 +115,10 @@ struct InstallArgs {
 Examples:
   pyramid keys end-window --yes
 
-Install the new key first. The command waits until the older keys are unused. It also hastens the
-erasure of deleted streams and trimmed records.
+Run it once `pyramid keys status` shows the new key as active. The command waits until the older keys
+are unused, and hastens the erasure of deleted streams and trimmed records. Those still stay for
+twice the URL lifetime, 10 minutes by default. After a recovery, everything waits for the end of the
+hold, a day by default.
 
 No recovery can end at an earlier time afterwards, and a copy of the bucket may be unusable until it
 has caught up. A new window starts at once.")]
@@ -118,17 +126,55 @@ struct EndWindowArgs {
     /// Do not ask for confirmation. Required if standard input is not a terminal.
     #[arg(long)]
     yes: bool,
+
+    #[command(flatten)]
+    object: ObjectArgs,
+}
+
+/// The Writer whose keys a command reads.
+enum KeySource {
+    Writer(Box<AdminConnection>),
+    Cluster { cluster: Box<Cluster>, name: Option<String> },
+}
+
+impl KeySource {
+    async fn open(backend: BackendArgs, object: ObjectArgs) -> anyhow::Result<Self> {
+        match (backend.resolve()?, object.name) {
+            (Backend::Cluster(cluster), name) => {
+                Ok(Self::Cluster { cluster: cluster.open().await.map(Box::new)?, name })
+            }
+            (Backend::Writer(_), Some(name)) => bail!(
+                "{name:?} names a Writer on Kubernetes, but no cluster is selected; pass --namespace or --context"
+            ),
+            (Backend::Writer(target), None) => Ok(Self::Writer(Box::new(target.admin().await?))),
+        }
+    }
+
+    async fn keys(&mut self) -> anyhow::Result<Vec<pb::KekInfo>> {
+        match self {
+            Self::Writer(admin) => fetch_keys(admin).await,
+            Self::Cluster { cluster, name } => cluster.keys(name.as_deref()).await,
+        }
+    }
+
+    async fn end_window(&mut self) -> anyhow::Result<()> {
+        match self {
+            Self::Writer(admin) => admin.end_recovery_window().await,
+            Self::Cluster { cluster, name } => cluster.end_window(name.as_deref()).await,
+        }
+    }
 }
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let Args { connection, command } = args;
-    let connection = connection.require_writer(
-        "the Writer's keys are stored in a Secret; to rotate them, create a key, back it up, and add \
-         it under the next unused number with `kubectl patch secret`",
-    )?;
+    let Args { backend, command } = args;
+    let alternative = "the Writer's keys are stored in a Secret; to rotate them, create a key, back \
+                       it up, and add it under the next unused number with `kubectl patch secret`";
     match command {
-        Command::Status(StatusArgs {}) => status(connection, output).await,
+        Command::Status(StatusArgs { object }) => {
+            status(KeySource::open(backend, object).await?, output).await
+        }
         Command::Create(CreateArgs { new_file, kek_file }) => {
+            let connection = backend.require_writer(alternative)?;
             let kek_file = kek_file.unwrap_or_else(|| connection.data_dir().join("kek"));
             let (id, path) = (create_file(&kek_file, &new_file)?, new_file.display());
             output.print(
@@ -139,13 +185,15 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
                 &json!({ "key": id, "file": path.to_string() }),
             )
         }
-        Command::Install(args) => install(args, connection, output).await,
-        Command::EndWindow(EndWindowArgs { yes }) => end_window(yes, connection, output).await,
+        Command::Install(args) => install(args, backend.require_writer(alternative)?, output).await,
+        Command::EndWindow(EndWindowArgs { yes, object }) => {
+            end_window(yes, KeySource::open(backend, object).await?, output).await
+        }
     }
 }
 
-async fn status(connection: connection::Args, output: &mut Output) -> anyhow::Result<()> {
-    let keys = fetch_keys(&mut connection.target()?.admin().await?).await?;
+async fn status(mut source: KeySource, output: &mut Output) -> anyhow::Result<()> {
+    let keys = source.keys().await?;
     let row = |key: &pb::KekInfo| {
         vec![key.id.clone(), key.stream_count.to_string(), key_state(key).to_owned()]
     };
@@ -187,19 +235,15 @@ async fn install(
         let text = format!("{installed}; track the rotation with `pyramid keys status`");
         return output.print(&text, &json);
     }
-    let keys = wait(&mut admin, &installed, |keys| pending_step(&id, keys)).await?;
+    let mut source = KeySource::Writer(Box::new(admin));
+    let keys = wait(&mut source, &installed, |keys| pending_step(&id, keys)).await?;
     let mut parts = vec![installed, "it protects all new records".to_owned()];
     parts.extend(keys.iter().filter_map(needed_until));
     output.print(&parts.join("; "), &json)
 }
 
-async fn end_window(
-    yes: bool,
-    connection: connection::Args,
-    output: &mut Output,
-) -> anyhow::Result<()> {
-    let mut admin = connection.target()?.admin().await?;
-    let keys = fetch_keys(&mut admin).await?;
+async fn end_window(yes: bool, mut source: KeySource, output: &mut Output) -> anyhow::Result<()> {
+    let keys = source.keys().await?;
     // The end would not cover a rotation that starts after it.
     if let Some(key) = keys.iter().find(|key| keys.len() > 1 && key_state(key) == "waiting") {
         bail!("key {} is not in use yet: {}", key.id, key.waiting);
@@ -208,9 +252,9 @@ async fn end_window(
         confirm("End the recovery window? No recovery can end at an earlier time afterwards.")
             .await?;
     }
-    admin.end_recovery_window().await?;
+    source.end_window().await?;
     let ended = "ended the recovery window";
-    let keys = wait(&mut admin, ended, |keys| {
+    let keys = wait(&mut source, ended, |keys| {
         let key = keys.iter().find(|key| key_state(key) == "retiring")?;
         needed_until(key).or_else(|| Some(format!("key {} is still needed", key.id)))
     });
@@ -218,19 +262,24 @@ async fn end_window(
     let unused: Vec<_> = keys.iter().filter(|key| key.unused).map(|key| key.id.as_str()).collect();
     let mut parts = vec![ended.to_owned()];
     parts.extend(unused.iter().map(|id| format!("key {id} is unused")));
+    if let [only] = &keys[..] {
+        // A Secret takes a while to reach the Writer, so a new key may have missed this end.
+        parts.push(format!("key {} is the only key, and stays in use", only.id));
+    }
     output.print(&parts.join("; "), &json!({ "unused": unused }))
 }
 
 /// Polls the keys until nothing is `pending`, and returns them. `done` describes what the command has
 /// already changed.
 async fn wait(
-    admin: &mut AdminConnection,
+    source: &mut KeySource,
     done: &str,
     pending: impl Fn(&[pb::KekInfo]) -> Option<String>,
 ) -> anyhow::Result<Vec<pb::KekInfo>> {
     let (mut notice_at, mut last_notice) = (Instant::now() + NOTICE_DELAY, String::new());
     loop {
-        let keys = fetch_keys(admin)
+        let keys = source
+            .keys()
             .await
             .with_context(|| format!("{done}; track the rotation with `pyramid keys status`"))?;
         let Some(step) = pending(&keys) else { return Ok(keys) };

@@ -115,6 +115,14 @@ impl Cluster {
         match *self {}
     }
 
+    pub(crate) async fn keys(&self, _: Option<&str>) -> anyhow::Result<Vec<pb::KekInfo>> {
+        match *self {}
+    }
+
+    pub(crate) async fn end_window(&self, _: Option<&str>) -> anyhow::Result<()> {
+        match *self {}
+    }
+
     pub(crate) async fn remove_stream(&self, _: &StreamName, _: &mut Output) -> anyhow::Result<()> {
         match *self {}
     }

@@ -75,11 +75,11 @@ struct TransferArgs {
 
 /// Selects a Writer on Kubernetes.
 #[derive(Debug, clap::Args)]
-struct ObjectArgs {
+pub(crate) struct ObjectArgs {
     /// On Kubernetes, the Writer as NAME or NAMESPACE/NAME. Default: the one that the namespace has
     /// or uses, or else the default Writer.
     #[arg(value_name = "WRITER")]
-    name: Option<String>,
+    pub(crate) name: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]

@@ -1,4 +1,4 @@
-//! `pyramid replica` and `pyramid drain` on Kubernetes, where only the operator may call the Admin
+//! `pyramid replica`, `drain` and `keys` on Kubernetes, where only the operator may call the Admin
 //! service. The commands read the status of the Writer object, and leave requests in its annotations.
 
 use std::time::Duration;
@@ -7,8 +7,9 @@ use anyhow::{Context, bail, ensure};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use pyramid_crds::condition::{find, reasons, types};
-use pyramid_crds::writer::{DEFAULT_NAME, Member, Role, WriterStatus};
+use pyramid_crds::writer::{DEFAULT_NAME, KeyStatus, Member, Role, WriterStatus};
 use pyramid_crds::{Writer, annotation};
+use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -24,6 +25,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the status may lag behind the removal of the request.
 const STATUS_DELAY_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const NO_LEADER: &str = "the Writer has no leader; see `pyramid replica list`";
 
 impl Cluster {
     pub(super) async fn list_replicas(
@@ -134,6 +136,37 @@ impl Cluster {
         }
     }
 
+    /// Returns the keys of a Writer as last seen by the operator.
+    pub(crate) async fn keys(&self, name: Option<&str>) -> anyhow::Result<Vec<pb::KekInfo>> {
+        let keys = self.select_writer(name).await?.status.unwrap_or_default().keys;
+        ensure!(!keys.is_empty(), NO_LEADER);
+        Ok(keys.into_iter().map(kek_info).collect())
+    }
+
+    /// Asks the operator to end the recovery window, and waits until it has ended.
+    pub(crate) async fn end_window(&self, name: Option<&str>) -> anyhow::Result<()> {
+        let writer = self.select_writer(name).await?;
+        let before = writer.status.clone().unwrap_or_default();
+        let token = before.window_token.context(NO_LEADER)?;
+        self.annotate(&writer, annotation::END_WINDOW, Some(&token)).await?;
+        let (namespace, mut notices) =
+            (writer.namespace().unwrap_or_default(), DelayNotices::new());
+        loop {
+            let current = self.read_writer(&namespace, &writer.name_any()).await?;
+            let is_same_object = current.uid() == writer.uid();
+            let status = current.status.unwrap_or_default();
+            ensure!(
+                is_same_object && status.epoch == before.epoch,
+                "the Writer was recovered or replaced, which cancels the request"
+            );
+            if status.window_token.is_some_and(|it| it != token) {
+                return Ok(());
+            }
+            notices.print("the operator has not reacted yet; Ctrl-C does not cancel the request");
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Sets an annotation of a Writer, or removes it.
     async fn annotate(
         &self,
@@ -203,6 +236,17 @@ fn problems(status: &WriterStatus) -> Vec<String> {
     notes
 }
 
+fn kek_info(key: KeyStatus) -> pb::KekInfo {
+    pb::KekInfo {
+        id: key.id,
+        stream_count: u64::try_from(key.stream_count).unwrap_or_default(),
+        unused: key.unused,
+        active: key.active,
+        waiting: key.waiting.unwrap_or_default(),
+        needed_until_ms: key.needed_until.and_then(|it| u64::try_from(it.0.as_millisecond()).ok()),
+    }
+}
+
 fn member_json(member: &Member) -> Value {
     json!({
         "id": node_id(member), "pod": member.name, "role": role(member), "lag": member.lag,
@@ -231,7 +275,7 @@ fn role(member: &Member) -> &'static str {
 /// Returns the leader, and the member with the id `to` or else a healthy follower.
 fn choose_successor(members: &[Member], to: Option<u64>) -> anyhow::Result<(&Member, &Member)> {
     let leader = members.iter().find(|member| member.role == Role::Leader);
-    let leader = leader.context("the Writer has no leader; see `pyramid replica list`")?;
+    let leader = leader.context(NO_LEADER)?;
     ensure!(members.len() > 1, "this Writer has a single replica");
     let Some(id) = to else {
         let followers = members.iter().filter(|member| role(member) == "follower");

@@ -14,8 +14,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ServiceAccount};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Api, Client, Config};
-use pyramid_crds::{Stream, Subscription, definition};
+use kube::{Api, Client, Config, ResourceExt};
+use pyramid_crds::{Stream, Subscription, Writer, annotation, definition};
 use pyramid_e2e::cluster::ApiServer;
 use pyramid_e2e::process::wait_until;
 use serde_json::{Value, json};
@@ -156,6 +156,7 @@ async fn streams_are_managed_as_kubernetes_objects() {
     install_check(&cluster);
     check_data_path(&cluster).await;
     remove_stream(&cluster);
+    check_keys(&cluster).await;
 }
 
 async fn check_stream_commands(cluster: &TestCluster) {
@@ -256,6 +257,47 @@ fn remove_stream(cluster: &TestCluster) {
     assert!(printed.starts_with("removed stream shop/orders (deletionPolicy Retain): the Writer "));
     let error = cluster.run(&["stream", "rm", "orders", "--yes"]).expect_failure(1);
     assert!(error.starts_with("error: stream orders not found in namespace shop; "), "{error}");
+}
+
+/// The keys come from the Writer's status, and the window is ended through an annotation.
+async fn check_keys(cluster: &TestCluster) {
+    let object = json!({"metadata": {"name": "own"}, "spec": {"objectStorage": {"bucket": "abc"}}});
+    data_path::create::<Writer>(cluster, cluster.namespace, object).await;
+    let error = cluster.run(&["keys", "status"]).expect_failure(1);
+    assert_eq!(error, "error: the Writer has no leader; see `pyramid replica list`\n");
+
+    let writers: Api<Writer> = Api::namespaced(cluster.client.clone(), cluster.namespace);
+    let report = async |token: &str, epoch: u32, until: Option<&str>| {
+        let keys = json!([
+            {"id": "1", "active": false, "unused": until.is_none(), "streamCount": 0, "neededUntil": until},
+            {"id": "2", "active": true, "unused": false, "streamCount": 3},
+        ]);
+        let status = json!({"status": {"epoch": epoch, "windowToken": token, "keys": keys}});
+        writers.patch_status("own", &PatchParams::default(), &Patch::Merge(status)).await.unwrap();
+    };
+    report("first", 0, Some("2030-01-01T00:00:00Z")).await;
+    let printed = cluster.run(&["keys", "status"]).ok();
+    let note = "key 1 is needed until about 2030-01-01T00:00:00.000Z\n";
+    assert!(printed.contains("retiring") && printed.ends_with(note), "{printed}");
+
+    // Runs the command, and changes the status as the operator would once `token` is requested.
+    let end_window = async |token: &str, next_token: &str, epoch: u32| {
+        let mut command = cluster.command(&["keys", "end-window", "shop/own", "--yes"]);
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let is_requested = async || {
+            let writer = writers.get("own").await?;
+            Ok(writer.annotations().get(annotation::END_WINDOW).is_some_and(|it| it == token))
+        };
+        wait_until("the end is requested", TIMEOUT, is_requested).await.unwrap();
+        report(next_token, epoch, None).await;
+        CommandOutput::from(child.wait_with_output().unwrap())
+    };
+    let ended = end_window("first", "second", 0).await;
+    let expected = "ended the recovery window; key 1 is unused\n";
+    assert_eq!((ended.code, &*ended.stdout), (Some(0), expected), "{ended:?}");
+    let cancelled = end_window("second", "third", 1).await;
+    assert_eq!(cancelled.code, Some(1));
+    assert!(cancelled.stderr.ends_with("which cancels the request\n"), "{cancelled:?}");
 }
 
 /// Covers the whole data path: token, certificate and port forwarding.

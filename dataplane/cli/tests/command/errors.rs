@@ -75,8 +75,8 @@ fn writer_only_commands_fail_on_a_cluster() {
     let kubeconfig = dir.path().join("kubeconfig");
     std::fs::write(&kubeconfig, "current-context: here\n").unwrap();
     for (arguments, expected) in [
-        (["keys", "status"], "`kubectl patch secret`"),
-        (["bench", "append"], "which a benchmark would overload"),
+        (&["keys", "create", "kek.new"][..], "`kubectl patch secret`"),
+        (&["bench", "append"][..], "which a benchmark would overload"),
     ] {
         let mut command = command();
         command.args(arguments).env("KUBECONFIG", &kubeconfig).current_dir(dir.path());

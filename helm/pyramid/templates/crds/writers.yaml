@@ -1417,6 +1417,40 @@ spec:
                   restored until then. Unset if the replicas support no higher level.
                 format: date-time
                 type: string
+              keys:
+                description: The 16 newest keys, oldest first. Empty without a leader.
+                items:
+                  description: A key-encryption key.
+                  properties:
+                    active:
+                      description: Whether the key protects new records.
+                      type: boolean
+                    id:
+                      description: The number of the key in the Secret.
+                      type: string
+                    neededUntil:
+                      description: When a retired key should be unused, to within five minutes.
+                      format: date-time
+                      type: string
+                    streamCount:
+                      description: The number of streams whose key it wraps.
+                      format: int64
+                      type: integer
+                    unused:
+                      description: Whether the key is retired, and no object in the bucket needs it.
+                      type: boolean
+                    waiting:
+                      description: Why the newest key is not active yet.
+                      type: string
+                  required:
+                  - active
+                  - id
+                  - streamCount
+                  - unused
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-type: atomic
               leader:
                 description: The name of the Pod that currently accepts appends.
                 type: string
@@ -1564,6 +1598,9 @@ spec:
                 description: The number of Streams bound to the Writer.
                 format: int32
                 type: integer
+              windowToken:
+                description: The value for the annotation pyramid.dev/end-window. It works once.
+                type: string
             type: object
         required:
         - spec

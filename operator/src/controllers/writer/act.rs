@@ -95,6 +95,9 @@ impl ActionExecutor<'_> {
                 let Some(leader) = self.observed.leader() else { return Ok(()) };
                 Ok(self.replica(leader.slot.ordinal)?.set_drained(cluster_id.0, *drained).await?)
             }
+            WriterAction::EndWindow { cluster_id, ended_index } => {
+                self.end_window(*cluster_id, *ended_index).await
+            }
             WriterAction::SetFeatureLevel { cluster_id, level } => {
                 self.set_feature_level(*cluster_id, *level).await
             }
@@ -379,6 +382,14 @@ impl ActionExecutor<'_> {
             self.publish_event(EventType::Warning, "TransferRefused", &note).await;
         }
         self.patch_writer("annotations", &json!({ annotation::TRANSFER_LEADERSHIP: null })).await
+    }
+
+    async fn end_window(&self, cluster_id: ClusterId, ended_index: u64) -> Result<(), Error> {
+        let Some(leader) = self.observed.leader() else { return Ok(()) };
+        self.replica(leader.slot.ordinal)?.end_recovery_window(cluster_id.0, ended_index).await?;
+        let note = "Ended the recovery window; no recovery can end at an earlier time";
+        self.publish_event(EventType::Normal, "WindowEnded", note).await;
+        Ok(())
     }
 
     async fn set_feature_level(&self, cluster_id: ClusterId, level: u32) -> Result<(), Error> {

@@ -403,6 +403,7 @@ impl LiveObjects {
         let rises_at = status.and_then(|status| status.feature_level_rises_at.as_ref());
         let set = self.stateful_set.as_ref();
         Ok(ObservedState {
+            uid: writer.uid().unwrap_or_default(),
             replicas: wanted_replicas(writer),
             when_deleted: writer.spec.storage.when_deleted,
             deletion,
@@ -420,6 +421,7 @@ impl LiveObjects {
             recover_from: recover_from.map(parse_cluster_id).transpose()?,
             has_outage: outage.is_some(),
             wants_drain: annotated(annotation::DRAIN) == Some(annotation::TRUE),
+            window_request: annotated(annotation::END_WINDOW).map(str::to_owned),
             is_outage_long: outage
                 .is_some_and(|it| elapsed(&it.since, self.read_at) >= QUORUM_LOSS_DELAY),
             approval: outage.and_then(|outage| approval(writer, &outage.token)),

@@ -72,6 +72,8 @@ pub(crate) enum WriterAction {
     TransferOnRequest { node_id: Option<u64> },
     /// Stop or resume all appends.
     SetDrained { cluster_id: ClusterId, drained: bool },
+    /// End the recovery window that started at `ended_index`.
+    EndWindow { cluster_id: ClusterId, ended_index: u64 },
     /// Raise the feature level.
     SetFeatureLevel { cluster_id: ClusterId, level: u32 },
     /// Evict a Pod, so that the `StatefulSet` replaces it.

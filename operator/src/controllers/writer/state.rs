@@ -15,6 +15,8 @@ pub(crate) const SLOTS: usize = 6;
 /// The inputs of the planner.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ObservedState {
+    /// The UID of the Writer object.
+    pub(crate) uid: String,
     /// The desired number of replicas.
     pub(crate) replicas: usize,
     pub(crate) when_deleted: DeletionPolicy,
@@ -42,6 +44,8 @@ pub(crate) struct ObservedState {
     pub(crate) has_outage: bool,
     /// Whether an annotation asks the Writer to stop all appends.
     pub(crate) wants_drain: bool,
+    /// The token with which an annotation asks to end the recovery window.
+    pub(crate) window_request: Option<String>,
     /// Whether the Writer has had no leader for longer than a restart takes.
     pub(crate) is_outage_long: bool,
     /// The way out of the current outage that an annotation approves.
@@ -327,6 +331,12 @@ impl ObservedState {
         let period = |it: &pb::GetInfoResponse| (it.epoch, it.term, it.leader_id);
         let confirms = |it: &Member<'_>| it.info().map(period) == Some(period(leader.info));
         leader.is_majority(confirms).then_some(leader)
+    }
+
+    /// Returns the token that ends the current recovery window. The end itself changes it, and so
+    /// does a recovery or a new Writer object, so an old annotation never matches.
+    pub(crate) fn window_token(&self, leader: &Leader<'_>) -> String {
+        format!("{}.{}.{}", self.uid, leader.info.epoch, leader.info.window_ended_index)
     }
 
     /// Returns whether the Writer accepts appends.

@@ -10,7 +10,9 @@ use kube::ResourceExt;
 use pyramid_crds::annotation;
 use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{ConditionContext, find, reasons, types};
-use pyramid_crds::writer::{Member, Outage, RecoveredStream, RecoverySummary, Role, WriterStatus};
+use pyramid_crds::writer::{
+    KeyStatus, Member, Outage, RecoveredStream, RecoverySummary, Role, WriterStatus,
+};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::text::truncate;
 
@@ -29,6 +31,12 @@ pub(crate) const UNKNOWN_ID: &str = "0";
 
 /// The maximum length of external text that is quoted in a condition message.
 const DETAIL_BYTES_MAX: usize = 512;
+
+/// The maximum number of keys in the status.
+const KEYS_MAX: usize = 16;
+/// How far the estimate of a key's retirement may move before the status follows it. The estimate
+/// differs in every response, and each new status triggers a reconciliation.
+const ESTIMATE_DRIFT_MAX: SignedDuration = SignedDuration::from_mins(5);
 
 /// The inputs from which the status is computed.
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +83,8 @@ impl StatusInputs<'_> {
             selector: Some(children::selector_text(self.parent.name)),
             leader: leader.as_ref().map(|leader| leader.slot.pod_name.clone()),
             streams: Some(count(self.live.streams)),
+            keys: leader.as_ref().map(|it| keys(&it.info.keks, &previous.keys)).unwrap_or_default(),
+            window_token: leader.as_ref().map(|leader| self.observed.window_token(leader)),
             conditions: self.conditions(&context, &members, token),
             feature_level_rises_at: self.feature_level_rises_at(&previous, now),
             feature_level: leader
@@ -452,6 +462,27 @@ impl StatusInputs<'_> {
     fn describe_missing_inputs(&self) -> String {
         self.observed.missing_inputs.join(", and ")
     }
+}
+
+/// Returns the status of the newest keys.
+fn keys(keks: &[pb::KekInfo], previous: &[KeyStatus]) -> Vec<KeyStatus> {
+    let status = |key: &pb::KekInfo| {
+        let id = truncate_detail(&key.id).to_owned();
+        let shown = previous.iter().find(|it| it.id == id).and_then(|it| it.needed_until.clone());
+        let needed_until = key.needed_until_ms.and_then(log_time).map(|estimate| {
+            let is_close = |it: &Time| it.0.duration_since(estimate.0).abs() <= ESTIMATE_DRIFT_MAX;
+            shown.filter(is_close).unwrap_or(estimate)
+        });
+        KeyStatus {
+            id,
+            active: key.active,
+            unused: key.unused,
+            stream_count: i64::try_from(key.stream_count).unwrap_or(i64::MAX),
+            waiting: Some(truncate_detail(&key.waiting).to_owned()).filter(|it| !it.is_empty()),
+            needed_until,
+        }
+    };
+    keks.iter().skip(keks.len().saturating_sub(KEYS_MAX)).map(status).collect()
 }
 
 fn is_adopting(members: &[Member]) -> bool {

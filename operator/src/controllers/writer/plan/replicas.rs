@@ -56,6 +56,9 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
     if state.wants_drain == (leader.info.drain_state() == pb::DrainState::Unspecified) {
         return WriterAction::SetDrained { cluster_id, drained: state.wants_drain };
     }
+    if state.window_request == Some(state.window_token(&leader)) {
+        return WriterAction::EndWindow { cluster_id, ended_index: leader.info.window_ended_index };
+    }
     // The only replica is never replaced, so its volume has to be replaced before the others leave.
     let is_replacement_due = state.wanted_slots().iter().any(Slot::is_marked_for_replacement);
     if state.replicas == 1 && is_replacement_due && leader.voters().count() > 2 {

@@ -365,6 +365,41 @@ fn drain_is_reported_until_it_is_undone() {
 }
 
 #[test]
+fn retirement_of_a_key_is_reported_without_churn() {
+    const UNTIL_MS: u64 = 1_893_456_000_000;
+    let mut one = Deployment::new(1);
+    let key = |id: &str| pb::KekInfo { id: id.to_owned(), ..Default::default() };
+    one.info(0).keks = vec![
+        pb::KekInfo { needed_until_ms: Some(UNTIL_MS), ..key("1") },
+        pb::KekInfo { active: true, stream_count: 2, ..key("2") },
+        pb::KekInfo { waiting: "why".to_owned(), ..key("3") },
+    ];
+    one.reconcile();
+    let first = one.status();
+    let expected = json!([
+        {"id": "1", "active": false, "unused": false, "streamCount": 0, "neededUntil": "2030-01-01T00:00:00Z"},
+        {"id": "2", "active": true, "unused": false, "streamCount": 2},
+        {"id": "3", "active": false, "unused": false, "streamCount": 0, "waiting": "why"},
+    ]);
+    assert_eq!((json!(first.keys), first.window_token.as_deref()), (expected, Some("w1.0.0")));
+    for (until_ms, is_same) in [
+        (Some(UNTIL_MS + 300_000), true),
+        (Some(UNTIL_MS + 301_000), false),
+        (Some(UNTIL_MS - 301_000), false),
+        (None, false),
+    ] {
+        one.info(0).keks[0].needed_until_ms = until_ms;
+        assert_eq!(one.status() == first, is_same, "{until_ms:?}");
+    }
+
+    one.info(0).keks = (1..=17).map(|id: u32| key(&id.to_string())).collect();
+    let newest = one.status().keys;
+    assert_eq!((newest.len(), &*newest[0].id), (16, "2"));
+    one.crash(0, 1);
+    assert_eq!((one.status().keys, one.status().window_token), (Vec::new(), None));
+}
+
+#[test]
 fn recover_from_on_a_founded_writer_is_reported() {
     let mut one = Deployment::new(1);
     one.reconcile();

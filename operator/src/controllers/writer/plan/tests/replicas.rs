@@ -270,6 +270,24 @@ fn drain_follows_the_annotation() {
 }
 
 #[test]
+fn window_ends_once_per_token() {
+    let mut asked = Deployment::new(3);
+    asked.info(0).window_ended_index = 7;
+    assert_eq!(next(&asked), WriterAction::Stable);
+    asked.annotate(annotation::END_WINDOW, "w1.0.7");
+    assert_eq!(next(&asked), WriterAction::EndWindow { cluster_id: CLUSTER_ID, ended_index: 7 });
+
+    let (mut ended, mut recovered, mut rebuilt) = (asked.clone(), asked.clone(), asked.observe());
+    ended.info(0).window_ended_index = 8;
+    recovered.writer.status.as_mut().unwrap().epoch = Some(1);
+    (0..3).for_each(|ordinal| recovered.info(ordinal).epoch = 1);
+    rebuilt.uid = "w2".to_owned();
+    for state in [ended.observe(), recovered.observe(), rebuilt] {
+        assert_eq!(plan_applied(state), WriterAction::Stable);
+    }
+}
+
+#[test]
 fn requested_leader_must_be_a_voter() {
     for (pod, node_id) in [("billing-writer-2", Some(3)), ("billing-writer-3", None)] {
         let mut three = Deployment::new(3);
