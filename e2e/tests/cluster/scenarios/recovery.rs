@@ -10,6 +10,7 @@ use pyramid_e2e::process::{DEADLINE, TestDir, program};
 use pyramid_storage::object_store::{self, Condition};
 use pyramid_storage::{ObjectKey, ObjectStore};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::metrics::PodMetrics;
 use super::remote::bootstrap;
@@ -18,6 +19,7 @@ use super::shop::{CONSUMER_DEPLOYMENT, Shop, example, is_complete, orders};
 use crate::quickstart::shell_blocks;
 
 const RECOVERY_DOC: &str = include_str!("../../../../docs/disaster-recovery.md");
+const CONFIGURATION_DOC: &str = include_str!("../../../../docs/configuration.md");
 
 const STREAM: &str = "streams.pyramid.dev/orders";
 
@@ -89,6 +91,24 @@ fn guide() -> anyhow::Result<[String; 3]> {
     <[String; 3]>::try_from(blocks).map_err(|found| anyhow!("expected three blocks, got {found:?}"))
 }
 
+/// Rotates the key by the guide and ends the recovery window, so that a recovery needs the new key.
+async fn rotate_key(user: &ShellUser<'_>) -> anyhow::Result<()> {
+    for block in shell_blocks(CONFIGURATION_DOC) {
+        if block.heading == "Rotating keys" {
+            user.shell(&block.lines).await?;
+        }
+    }
+    let is_retiring = async || {
+        let status = user.shell("pyramid keys status --namespace pyramid-system").await?;
+        Ok(status.contains("key 1 is needed until about "))
+    };
+    user.cluster.wait_for("the old key is retiring", DEADLINE, is_retiring).await?;
+    let end_window = user.shell("pyramid keys end-window --yes --namespace pyramid-system");
+    let ended = timeout(DEADLINE, end_window).await.context("the old key is still needed")??;
+    ensure!(ended.trim_end() == "ended the recovery window; key 1 is unused", "{ended}");
+    Ok(())
+}
+
 /// Parses the `status.recovery` that the guide's last command prints.
 fn recovery_status(output: &str) -> anyhow::Result<Value> {
     serde_json::from_str(output.lines().last().unwrap_or_default())
@@ -123,6 +143,7 @@ async fn recover_from_lost_cluster(user: &ShellUser<'_>) -> anyhow::Result<()> {
     user.append_and_ship(&shop, "tea", 1).await?;
     user.append_and_ship(&shop, "coffee", 2).await?;
     user.shell(keep).await?;
+    Box::pin(rotate_key(user)).await?;
     let (stream_id, before) = (shop.stream_id().await?, bootstrap(&shop).await?);
     let volume = ["get", "pvc", "projector", "-o", "jsonpath={.spec.volumeName}"];
     let volume = shop.kubectl(&volume).await?;
