@@ -260,4 +260,14 @@ fn gap_of_a_recovery_fails_a_drain() {
     dev.restart();
     let error = dev.run(["drain"]).expect_failure(1);
     assert!(error.contains("offsets 0 to 1 (exclusive) of orders"), "{error}");
+
+    let error = dev.run(["stream", "accept-loss", "orders"]).expect_failure(1);
+    assert!(error.contains("nothing was changed; pass --yes"), "{error}");
+    let accept = ["stream", "accept-loss", "orders", "--yes"];
+    assert_eq!(
+        dev.run(accept).ok(),
+        "accepted that orders has lost 1 record, starting at offset 0\n"
+    );
+    assert_eq!(dev.run(accept).ok(), "orders has no known loss to accept\n");
+    assert!(dev.run(["drain"]).ok().starts_with("drained: "));
 }
