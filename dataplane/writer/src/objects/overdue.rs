@@ -93,7 +93,9 @@ fn expiry_ms(stream: &Stream) -> Option<u64> {
 mod tests {
     use pyramid_protocol::pb::stored::v1::command::Command;
     use pyramid_protocol::pb::stored::v1::{EpochStart, UseKek};
-    use pyramid_state::fixture::{ORDERS, TestLog, commit, create, delete, key_stored, seal, trim};
+    use pyramid_state::fixture::{
+        ORDERS, TestLog, commit, create, delete, key_stored, op, seal, trim,
+    };
 
     use super::*;
     use crate::objects::settings::TEST_SETTINGS;
@@ -107,7 +109,8 @@ mod tests {
     /// Returns a log in which, at the running time 0, one chunk was trimmed, another one was sealed
     /// with a retention age of a minute, and a stream was deleted.
     fn log_with_deletions() -> TestLog {
-        let mut log = TestLog::with_orders(2);
+        let mut log = TestLog::with_orders(1);
+        log.appended(op(ORDERS, 1));
         log.command(key_stored(ORDERS, 1));
         for (base, digests) in [(0, (0, 1)), (1, (1, 2))] {
             let intent = log.next_id().index;

@@ -249,19 +249,12 @@ async fn trims_and_retention_delete_exactly_their_chunks_in_pages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn trim_seals_no_other_stream() {
+async fn trim_seals_no_other_stream_before_the_chunk_age() {
     let machine = Machine::new(CLEANUP_TASKS);
-    let mut writer = with_two_pages(&machine, &SHORT_WAITS).await;
-    writer
-        .put_stream_with(
-            "slow",
-            pb::StreamSettings {
-                chunk_bytes: 1 << 20,
-                chunk_age_ms: 100_000,
-                ..Default::default()
-            },
-        )
-        .await;
+    let flags = ["--url-lifetime-seconds", "2", "--chunk-age-ms", "100000"];
+    let mut writer = with_two_pages(&machine, &flags).await;
+    let settings = pb::StreamSettings { chunk_bytes: 1 << 20, ..Default::default() };
+    writer.put_stream_with("slow", settings).await;
     writer.append("slow", &["x"]).await;
     assert_eq!(writer.trim("a", 10).await, Ok(10));
     sleep(Duration::from_secs(90)).await;

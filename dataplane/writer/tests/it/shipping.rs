@@ -460,7 +460,7 @@ async fn orphaned_key_object_is_kept_while_current_one_is_lost() {
 async fn last_readable_key_object_is_never_deleted() {
     let damaged = Bytes::from_static(b"damaged");
     for is_lost in [true, false] {
-        let machine = Machine::new(&[Shipper, KeyRotation, Cleaner]);
+        let machine = Machine::new(&[Archiver, Shipper, Checkpointer, KeyRotation, Cleaner]);
         let store = &*machine.store;
         let directory = machine.dir.path().join("kek");
         fs::remove_file(&directory).unwrap();
@@ -470,7 +470,7 @@ async fn last_readable_key_object_is_never_deleted() {
         let stream_id = create_stream_with_chunk(&mut writer).await;
         let (first, _) = key_objects(store).remove(0);
 
-        // A new KEK causes a new key object to replace this one a second later.
+        // A new KEK causes a new key object to replace this one after the recovery window.
         fs::write(directory.join("2"), [2; 32]).unwrap();
         // The store loses or damages the new object after each read-back.
         for _ in 0..3 {

@@ -18,7 +18,7 @@ use pyramid_runtime::millis;
 use pyramid_state::State;
 use pyramid_storage::{MemoryStore, ObjectKey};
 use pyramid_wal::disk::sim::SimDisk;
-use pyramid_writer::recover::{Options, Recovery, RecoveryReport};
+use pyramid_writer::recover::{Loss, Options, Recovery, RecoveryReport};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};
@@ -258,7 +258,12 @@ impl FailoverSimulation {
         let index_min = ends.iter().rfind(|(end_ms, _)| *end_ms <= until_ms).map(|it| it.1);
         let is_exact = report.index >= index_min && report.time_ms <= until_ms;
         ensure!(is_exact, "{index_min:?} was archived by {until_ms}: {report:?}");
-        let is_whole = report.tail.is_empty() && report.rebuilt_objects.is_empty();
+        let is_created_later = |loss: &Loss| {
+            matches!(loss, Loss::LeftOut { stream, .. }
+                if report.streams.iter().all(|it| it.name != *stream))
+        };
+        let is_whole =
+            report.tail.iter().all(is_created_later) && report.rebuilt_objects.is_empty();
         ensure!(is_whole, "objects for {until_ms} were deleted early: {report:?}");
         Ok(())
     }
