@@ -23,9 +23,10 @@ const EXAMPLE_FILES: [(&str, &str); 8] = [
 
 const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscription.yaml");
 
-/// The examples whose arguments are valid, but that need a cluster, other machines or another
-/// version, and a part of their errors. The test of the replication guide runs most of them.
-const EXPECTED_ERRORS: [(&str, &str); 14] = [
+/// The examples whose arguments are valid, but that need a cluster, other machines, another version or
+/// an older Writer, and a part of their errors. The tests of the guides run most of them.
+const EXPECTED_ERRORS: [(&str, &str); 15] = [
+    ("recover --until 15m", "before the recovery window"),
     ("dev --object-store s3://", "a new cluster is founded only once the object store has shown"),
     ("test-app", "cannot be reached"),
     ("sub status billing -n", "no kubeconfig found: "),

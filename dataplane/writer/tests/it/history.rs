@@ -259,6 +259,8 @@ async fn trim_seals_no_other_stream_before_the_chunk_age() {
     assert_eq!(writer.trim("a", 10).await, Ok(10));
     sleep(Duration::from_secs(90)).await;
     assert_eq!(writer.info("slow").await.chunk_count, 0);
+    // The deletions wait for up to four snapshots, which are a chunk age apart.
+    sleep(Duration::from_secs(300)).await;
     wait_until("the deletions", async || chunk_bases(&machine.store) == [0]).await;
     writer.stop().await;
 }

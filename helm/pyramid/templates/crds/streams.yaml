@@ -102,8 +102,7 @@ spec:
                 description: >-
                   Determines what happens to the records when the Stream is deleted. Retain keeps
                   them and closes the stream for appends; a new Stream with the same name adopts
-                  them. Delete purges them from the Writer and the bucket after the recovery
-                  window.
+                  them. Delete purges them from the Writer and the bucket after the recovery window.
                 enum:
                 - Retain
                 - Delete

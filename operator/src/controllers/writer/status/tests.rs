@@ -84,6 +84,7 @@ fn serving_writer_has_a_complete_status() {
         "streams": 2,
         "clusterID": CLUSTER_ID,
         "epoch": 0,
+        "windowToken": "w1.0.0",
         "featureLevel": 1,
         "settingsHash": rollout::settings_hash(&settings()),
         "members": [member(0, "Leader"), member(1, "Follower"), member(2, "Follower")],
