@@ -58,7 +58,8 @@ impl Recovery {
         self.read_archived(replay.live_objects(), live, &mut visit_retained).await
     }
 
-    /// Returns the chunks of a section with the repairs that a recovery would make.
+    /// Returns the chunks of a section with the repairs that a recovery would make. A repair may
+    /// leave a gap at trimmed offsets, so only the chunks with retained records are returned.
     pub(super) async fn chunks_of(
         &self,
         stream: &Stream,
@@ -68,15 +69,17 @@ impl Recovery {
         let repair = replay.repairs.iter().find(|it| {
             it.stream_id == stream.id && it.chunks.last().map(|last| last.next_offset) == end
         });
-        if let Some(repair) = repair {
-            return Ok(repair.chunks.clone());
-        }
-        match self.scanner.chunks.read_section(stream, section).await {
-            Err(index::Error::LostPage { key, .. }) if replay.absent.contains(&key) => {
-                Ok(Vec::new())
-            }
-            read => read,
-        }
+        let mut chunks = match repair {
+            Some(repair) => repair.chunks.clone(),
+            None => match self.scanner.chunks.read_section(stream, section).await {
+                Err(index::Error::LostPage { key, .. }) if replay.absent.contains(&key) => {
+                    Vec::new()
+                }
+                read => read?,
+            },
+        };
+        chunks.retain(|chunk| chunk.next_offset > stream.first.get());
+        Ok(chunks)
     }
 
     async fn read_chunks<E: From<Error>>(
