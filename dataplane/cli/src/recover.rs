@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
 use pyramid_protocol::Batch;
-use pyramid_runtime::create_directory;
+use pyramid_runtime::{Clock, SystemClock, create_directory};
 use pyramid_storage::object_store::{Error as StoreError, Occasion, ProbeError};
 use pyramid_storage::{Keks, ObjectNames};
 use pyramid_wal::disk::RealDisk;
@@ -78,7 +78,7 @@ pub(crate) struct Args {
 
     /// Last resort: ignore the snapshots and the archive, and rebuild the streams from their chunks.
     /// Permissions, subscriptions, producers, retention limits and unshipped records are lost, and
-    /// trimmed or deleted records may return.
+    /// records may return that were trimmed, deleted, or left out by an earlier recovery.
     #[arg(long)]
     from_chunks: bool,
 
@@ -116,20 +116,31 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     }
     if args.dry_run {
         let recovery = with_progress(|progress| bucket.plan(options, progress)).await?;
-        ignore_closed(print_report(recovery.report(), &bucket.names, None, output))?;
-        return recovery.check().map(|()| 0).map_err(|_| refusal());
+        let report = recovery.report();
+        ignore_closed(print_report(report, &bucket.names, None, output))?;
+        recovery.check().map_err(|_| refusal(report))?;
+        if report.lacks_late_objects() {
+            print_remark(&format!("To recover more, {}.", report.advice()), output)?;
+        }
+        return Ok(0);
     }
     bucket.store = bucket.settings.open().await.context(StoreUnwritableError)?;
     if let Some(probe) = bucket.settings.probe(&bucket.store, &bucket.prefix)? {
         with_progress(|_| async { probe.run(Occasion::Write).await.map_err(explain_probe_error) })
             .await?;
     }
-    let report = match build(&bucket, options, &args).await {
+    let key_path = args.data_dir.join("kek");
+    let lacked_key = !key_path.exists();
+    let built = build(&bucket, options, &args).await;
+    if lacked_key && key_path.exists() {
+        print_remark(&format!("copied the key file to {}", key_path.display()), output)?;
+    }
+    let report = match built {
         Ok(report) => report,
         Err(error) => {
             let Some(Error::Loss(report)) = error.downcast_ref() else { return Err(error) };
             ignore_closed(print_report(report, &bucket.names, None, output))?;
-            return Err(refusal());
+            return Err(refusal(report));
         }
     };
     ignore_closed(print_report(&report, &bucket.names, Some(&next_command(&args)), output))?;
@@ -211,11 +222,16 @@ async fn build(bucket: &Bucket, options: Options, args: &Args) -> anyhow::Result
 }
 
 /// Returns the error that follows a report with losses.
-fn refusal() -> anyhow::Error {
+fn refusal(report: &RecoveryReport) -> anyhow::Error {
     anyhow!(
-        "a recovery would lose data, as listed above; restore the missing objects or keys, or \
-         accept the loss with --allow-loss"
+        "a recovery would lose data, as listed above; {}. To accept the loss, use --allow-loss",
+        report.advice()
     )
+}
+
+/// Prints a line beside the report, unless the output is JSON.
+fn print_remark(line: &str, output: &mut Output) -> anyhow::Result<()> {
+    ignore_closed(output.print_all([line], None::<Value>))
 }
 
 fn explain_probe_error(error: ProbeError) -> anyhow::Error {
@@ -319,7 +335,8 @@ pub(crate) fn stream_table(report: &RecoveryReport) -> Vec<String> {
 
 fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> Vec<String> {
     let mut lines = stream_table(report);
-    lines.extend(report.losses.iter().map(ToString::to_string));
+    let losses = report.losses.iter().chain(&report.tail).filter(|it| !report.is_in_notes(it));
+    lines.extend(losses.map(ToString::to_string));
     lines.extend(note_lines(report));
     let streams = pluralize(u64::try_from(report.streams.len()).unwrap_or(u64::MAX), "stream");
     let cluster_id = names.cluster_id();
@@ -359,16 +376,28 @@ pub(crate) fn end_line(report: &RecoveryReport) -> String {
     let (time, index) = (format_time(report.time_ms), report.index.unwrap_or(0));
     let later = match report.newest_ms.saturating_sub(report.time_ms).div_ceil(1_000) {
         0 => String::new(),
-        seconds => format!(" The store shows {seconds} s of them."),
+        seconds => format!(" The newest change in the store is {seconds} s later."),
     };
+    let age = format_age(SystemClock.wall_ms().saturating_sub(report.time_ms) / 1_000);
     format!(
-        "The recovery ends at {time}, with log entry {index}. Later changes are left out.{later}"
+        "The recovery ends at {time} ({age} ago), with log entry {index}. Later changes are left \
+         out.{later}"
     )
+}
+
+/// Formats an age in the largest unit of which it has at least two.
+fn format_age(seconds: u64) -> String {
+    match seconds {
+        ..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} min", seconds / 60),
+        7_200..172_800 => format!("{} h", seconds / 3_600),
+        _ => format!("{} d", seconds / 86_400),
+    }
 }
 
 /// Describes what is worth knowing, but needs no decision.
 fn note_lines(report: &RecoveryReport) -> Vec<String> {
-    let mut lines: Vec<String> = report.tail.iter().map(ToString::to_string).collect();
+    let mut lines: Vec<String> = Vec::new();
     for stream in &report.streams {
         lines.extend(stream.notes().map(|note| format!("{}: {note}", stream.name)));
     }
@@ -439,9 +468,48 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
 
 #[cfg(test)]
 mod tests {
+    use pyramid_protocol::{Offset, StreamId};
     use pyramid_storage::ClusterId;
+    use pyramid_writer::recover::{Loss, RecoveredStream};
 
     use super::*;
+
+    #[test]
+    fn end_of_a_recovery_has_its_age() {
+        let ages = [119, 120, 7_199, 7_200, 172_799, 172_800].map(format_age);
+        assert_eq!(ages, ["119 s", "2 min", "119 min", "2 h", "47 h", "2 d"]);
+        let time_ms = SystemClock.wall_ms() - 80 * 3_600_000;
+        let line = end_line(&RecoveryReport { time_ms, ..RecoveryReport::default() });
+        assert!(line.contains("Z (3 d ago), with log entry"), "{line}");
+    }
+
+    #[test]
+    fn report_names_left_out_records_once_and_gives_no_advice() {
+        let stream = RecoveredStream {
+            stream_id: StreamId::new(1).unwrap(),
+            name: "a".to_owned(),
+            former_name: None,
+            first_offset: Offset::START,
+            next_offset: Offset::new(55),
+            newest_ms: None,
+            missing: Vec::new(),
+            known_offset: Offset::new(85),
+        };
+        let left_out = |name: &str| Loss::LeftOut { stream: name.into(), from: Offset::new(55) };
+        let gap = Loss::ArchiveGap { entries: 7..9, next: "next".parse().unwrap() };
+        let (streams, tail) = (vec![stream], vec![gap, left_out("a"), left_out("b")]);
+        let report = RecoveryReport { streams, tail, ..RecoveryReport::default() };
+        let names = ObjectNames::new("", ClusterId::new([7; 16])).unwrap();
+        assert_eq!(
+            to_text(&report, &names, Some("pyramid dev"))[3..6],
+            [
+                "the archive lacks the log entries 7 to 9 (exclusive) before next",
+                "b: intact records from offset 55 on are left out",
+                "a: the records from offset 55 on are left out; the stream had reached at least \
+                 offset 85",
+            ]
+        );
+    }
 
     #[test]
     fn unchecked_history_is_mentioned() {

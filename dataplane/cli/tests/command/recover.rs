@@ -92,6 +92,7 @@ fn recovery_into_a_new_directory_copies_the_key() {
     assert!(!other.data_dir().join("kek").exists());
     let output = recover(&key);
     assert_eq!(output.code, Some(0), "{output:?}");
+    assert!(output.stdout.starts_with("copied the key file to "), "{output:?}");
     assert!(output.stdout.contains("local Writer: pyramid dev --data-dir "), "{output:?}");
 
     // The object store is recorded, and the new dev user can read the streams.
@@ -214,10 +215,13 @@ fn missing_chunk_leaves_no_hole() {
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     delete_log(&dev.data_dir());
     std::fs::remove_file(dev.objects("pyc").remove(0)).unwrap();
+    let advice = "wait until the copy of the bucket is complete";
+    assert!(dev.run(["recover", "--dry-run"]).ok().contains(advice));
     let output = dev.run(["recover"]).ok();
+    assert!(!output.contains(advice), "{output}");
     for expected in [
         ".pyc is missing or damaged, so the recovery ends before it\n",
-        "\norders: offsets 0 to 1 (exclusive) are after the end of the recovery",
+        "\norders: the records from offset 0 on are left out; the stream had reached at least offset 1",
         "\nThe recovery ends at ",
     ] {
         assert!(output.contains(expected), "{output}");

@@ -205,14 +205,22 @@ fn add_left_out(
     }
 }
 
-/// Describes the rotations and revocations that `newest` has and `state` lacks.
+/// Describes the rotations, revocations and deletions that `newest` has and `state` lacks.
 fn undone(state: &State, newest: &State) -> Vec<String> {
     let (mut warnings, mut is_rotated) = (Vec::new(), newest.is_kek_retired(state.kek_id()));
     for stream in state.streams_by_name("", None) {
-        let Some(later) = newest.stream(stream.id) else { continue };
+        let name = &stream.name;
+        let Some(later) = newest.stream(stream.id) else {
+            // No State shows how far the stream got before its deletion.
+            let next = stream.next;
+            warnings.push(format!(
+                "the deletion of stream {name} is undone, and any records from offset {next} on are \
+                 left out"
+            ));
+            continue;
+        };
         is_rotated |= later.key_generation() > stream.key_generation();
         if !grants(&stream.permissions).is_subset(&grants(&later.permissions)) {
-            let name = &stream.name;
             warnings.push(format!("a revocation on stream {name} is undone: repeat it"));
         }
     }

@@ -398,6 +398,9 @@ impl Replay {
         let newest =
             listing.snapshots.last().filter(|(it, _)| (it.epoch, it.index) >= (epoch, next));
         let mut newest = newest.map(|(name, _)| (name.index + 1, scanner.snapshot_key(name)));
+        // The entries up to here are in objects that are present, but cannot be used.
+        let ends = unreadable.iter().map(|it| it.0).filter(|end| end.0 >= epoch);
+        let present_end = ends.map(|end| end.1.saturating_add(1)).fold(next, u64::max);
         for (end, skipped) in unreadable.into_iter().map(skip).chain(self.unreadable.clone()) {
             newest.take_if(|(_, newest)| *newest == skipped.key);
             if end.0 > epoch || (end.0 == epoch && end.1 >= next) {
@@ -419,7 +422,9 @@ impl Replay {
         report.losses.extend(unreadable.map(Loss::Unusable));
         // A newer epoch has readers and producers that this history does not know, however short it is.
         let list = if listing.epoch_max() > epoch { &mut report.losses } else { &mut report.tail };
-        list.push(Loss::ArchiveGap { entries: next..end, next: key });
+        if present_end == next || present_end < end {
+            list.push(Loss::ArchiveGap { entries: present_end..end, next: key });
+        }
         list.extend(self.left_out(&streams, epoch));
         Ok(())
     }

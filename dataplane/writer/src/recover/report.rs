@@ -34,7 +34,7 @@ pub struct RecoveryReport {
     /// Why the recovery ends before the newest objects, and what it leaves out. If that spans too much,
     /// `losses` has [`Loss::EndsEarly`].
     pub tail: Vec<Loss>,
-    /// The rotations and revocations that the earlier end undoes.
+    /// The rotations, revocations and deletions that the earlier end undoes.
     pub warnings: Vec<String>,
     /// The missing or damaged objects that are rebuilt from the archive or from other chunks.
     pub rebuilt_objects: Vec<ObjectKey>,
@@ -55,6 +55,32 @@ impl RecoveryReport {
         self.losses.is_empty()
     }
 
+    /// Returns whether the recovery ends before an object that may still arrive.
+    #[must_use]
+    pub fn lacks_late_objects(&self) -> bool {
+        let mut all = self.losses.iter().chain(&self.tail);
+        all.any(|it| matches!(it, Loss::ArchiveGap { .. } | Loss::MissingObject { .. }))
+    }
+
+    /// Returns what avoids the losses, as long as the recovery has not run.
+    #[must_use]
+    pub fn advice(&self) -> &'static str {
+        if self.lacks_late_objects() {
+            "wait until the copy of the bucket is complete, or restore the missing objects"
+        } else {
+            "restore the missing objects or keys"
+        }
+    }
+
+    /// Returns whether the [notes](RecoveredStream::notes) of a stream already state this loss.
+    #[must_use]
+    pub fn is_in_notes(&self, loss: &Loss) -> bool {
+        let Loss::LeftOut { stream, from } = loss else { return false };
+        let at = self.streams.binary_search_by(|it| it.name.cmp(stream)).ok();
+        let found = at.and_then(|at| self.streams.get(at));
+        found.is_some_and(|it| it.next_offset == *from && it.known_offset > *from)
+    }
+
     /// Describes the first few losses in one line.
     pub(super) fn summary(&self) -> String {
         let all = self.losses.iter().chain(&self.tail);
@@ -70,7 +96,8 @@ impl RecoveryReport {
     }
 }
 
-/// Something that a recovery gives up.
+/// Something that a recovery gives up. The text is also printed after a recovery, when waiting no
+/// longer helps; see [`RecoveryReport::advice`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Loss {
     /// Committed chunks are missing or damaged. Reading these offsets fails until they are restored.
@@ -82,15 +109,14 @@ pub enum Loss {
     )]
     MissingRecords { stream: String, offsets: Range<Offset> },
     /// The bucket has intact records of a stream that the recovery cannot use.
-    #[error("{stream}: intact records from offset {from} on would be left out")]
+    #[error("{stream}: intact records from offset {from} on are left out")]
     LeftOut { stream: String, from: Offset },
     /// No key opens a stream. Its objects are left in place.
-    #[error("{stream}: the stream would be left out: {reason}")]
+    #[error("{stream}: the stream is left out: {reason}")]
     LostStream { stream: String, reason: String },
     /// The archive continues after a gap.
     #[error(
-        "the archive lacks the log entries {} to {} (exclusive) before {next}: wait until the copy \
-         of the bucket is complete, or restore them",
+        "the archive lacks the log entries {} to {} (exclusive) before {next}",
         entries.start,
         entries.end
     )]
@@ -100,8 +126,7 @@ pub enum Loss {
     MissingObject { key: ObjectKey },
     /// The newest complete point is well before the newest object, or before the requested time.
     #[error(
-        "the recovery would end {} s early, because objects are missing: wait until the copy of \
-         the bucket is complete, or restore them",
+        "the recovery ends {} s early, because objects are missing or unusable",
         span_ms / 1_000
     )]
     EndsEarly { span_ms: u64 },
@@ -213,8 +238,8 @@ impl RecoveredStream {
         let Self { next_offset, known_offset, .. } = self;
         let later = (known_offset > next_offset).then(|| {
             format!(
-                "offsets {next_offset} to {known_offset} (exclusive) are after the end of the \
-                 recovery, and are left out"
+                "the records from offset {next_offset} on are left out; the stream had reached at \
+                 least offset {known_offset}"
             )
         });
         let renamed = self.former_name.iter().map(move |former| {

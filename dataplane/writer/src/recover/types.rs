@@ -161,7 +161,11 @@ pub enum Error {
     #[error("read a chunk")]
     Damaged(#[source] DamagedError),
     /// The recovery would give something up.
-    #[error("the recovery would lose data: {}. To accept that, use --allow-loss", .0.summary())]
+    #[error(
+        "the recovery would lose data: {}; {}. To accept the loss, use --allow-loss",
+        .0.summary(),
+        .0.advice()
+    )]
     Loss(Box<RecoveryReport>),
     /// The objects have been recovered since the request was written, or it names the wrong epoch.
     #[error(

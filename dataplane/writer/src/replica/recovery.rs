@@ -221,7 +221,7 @@ fn log_findings(report: &RecoveryReport) {
 fn summary(report: &RecoveryReport) -> pb::Recovery {
     log_findings(report);
     let mut losses = BTreeMap::<&str, Vec<String>>::new();
-    for loss in report.losses.iter().chain(&report.tail) {
+    for loss in report.losses.iter().chain(&report.tail).filter(|it| !report.is_in_notes(it)) {
         let (stream, text) = (loss.stream().unwrap_or(ALL_STREAMS), loss.to_string());
         let text = text.strip_prefix(&format!("{stream}: ")).unwrap_or(&text).to_owned();
         losses.entry(stream).or_default().push(text);

@@ -210,6 +210,10 @@ async fn export_has_the_retained_records_of_a_deleted_stream() {
     writer.delete_stream("a").await;
     writer.stop().await;
     assert_eq!(export(&machine, "a", until(time_ms)).await.unwrap(), [1, 2, 3]);
+    assert_eq!(
+        plan(&machine, until(time_ms)).await.unwrap().warnings,
+        ["the deletion of stream a is undone, and any records from offset 4 on are left out"]
+    );
     let refusal = export(&machine, "a", TAKE_OVER).await;
     assert!(matches!(refusal, Err(Error::NoStream { .. })), "{refusal:?}");
 }

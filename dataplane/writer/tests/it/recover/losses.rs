@@ -146,6 +146,13 @@ async fn recovery_ends_before_a_gap_in_the_archive() {
     let losses = refused(&machine, TAKE_OVER).await;
     assert!(matches!(&losses[..], [Loss::Unusable(it)] if it.key == *newest), "{losses:?}");
 
+    // An object that is present leaves no gap.
+    let machine = with_copy_of_store(&lost);
+    damage(&machine, middle, -1);
+    let drill = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+    assert!(matches!(&drill.report().losses[0], Loss::Unusable(it) if it.key == *middle));
+    assert_eq!(drill.report().tail, [left_out("a", 2)]);
+
     let machine = with_copy_of_store(&lost);
     objects.iter().for_each(|key| machine.store.lose(key));
     assert_eq!(refused(&machine, TAKE_OVER).await, [Loss::ArchiveEndsEarly, left_out("a", 1)]);
