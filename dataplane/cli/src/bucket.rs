@@ -110,15 +110,18 @@ impl Bucket {
         options: Options,
         progress: watch::Sender<RecoveryProgress>,
     ) -> anyhow::Result<Recovery> {
-        let source = RecoverySource {
+        Recovery::open(self.source(), options, progress).await.map_err(explain_error)
+    }
+
+    pub(crate) fn source(&self) -> RecoverySource {
+        RecoverySource {
             store: Arc::clone(&self.store),
             names: self.names.clone(),
             keks: self.keks.clone(),
             entropy: Arc::new(SystemEntropy),
             threads: Threads::Dedicated,
             buffer_bytes: BUFFER_BYTES,
-        };
-        Recovery::open(source, options, progress).await.map_err(explain_error)
+        }
     }
 }
 
@@ -190,8 +193,12 @@ where
     }
 }
 
-/// Marks a failure of the object store, which has its own exit code.
+/// Marks a failure of the object store, which has its own exit code, and formats times.
 pub(crate) fn explain_error(error: Error) -> anyhow::Error {
+    if let Error::BeforeWindow { earliest_ms } = &error {
+        let time = output::format_time(*earliest_ms);
+        return anyhow!("{error}; the earliest time that --until reaches is {time}");
+    }
     if error.is_write_failure() {
         return anyhow::Error::from(error).context(StoreUnwritableError);
     }

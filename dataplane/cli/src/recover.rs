@@ -16,7 +16,7 @@ use pyramid_wal::disk::RealDisk;
 use pyramid_wal::{self as wal, WalIdentity};
 use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};
 use pyramid_writer::log::data_dir::{self, DataDir, DataDirState};
-use pyramid_writer::recover::{Error, Options, RecoveryReport, SkippedObject};
+use pyramid_writer::recover::{Error, Options, Recovery, RecoveryReport, SkippedObject};
 use serde_json::{Value, json};
 
 use crate::bucket::{
@@ -83,8 +83,9 @@ pub(crate) struct Args {
     from_chunks: bool,
 
     /// End at or before this time within the recovery window: RFC 3339, or an age such as 15m. All
-    /// streams go back, and later changes are given up.
-    #[arg(long, value_name = "TIME", value_parser = output::parse_time,
+    /// streams go back, and later changes are discarded. More than about a minute of them needs
+    /// --allow-loss. To read a stream without changing anything, add --export.
+    #[arg(long, value_name = "TIME", value_parser = parse_until,
         conflicts_with = "from_chunks")]
     until: Option<u64>,
 
@@ -97,6 +98,14 @@ pub(crate) struct Args {
     /// running.
     #[arg(long)]
     dry_run: bool,
+}
+
+/// Refuses a negative age, which could mean the past or the future.
+fn parse_until(text: &str) -> Result<u64, String> {
+    if text.starts_with('-') {
+        return Err("expected a time, or an age without a sign, such as 15m".to_owned());
+    }
+    output::parse_time(text)
 }
 
 /// Runs or plans the recovery and returns the exit code. After an error, nothing has been
@@ -154,7 +163,15 @@ async fn export(
     name: &str,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let recovery = with_progress(|progress| bucket.plan(options, progress)).await?;
+    let recovery = with_progress(|progress| async move {
+        let opened = Recovery::open_stream(bucket.source(), options, Some(name), progress).await;
+        opened.map_err(explain_error)
+    })
+    .await?;
+    if options.allow_loss {
+        let causes = recovery.report().losses.iter().filter(|it| it.stream().is_none());
+        causes.for_each(|loss| print_notice(&loss.to_string()));
+    }
     let print = |batch: &Batch| -> anyhow::Result<()> {
         for record in batch.iter() {
             let (offset, record) = record?;

@@ -113,6 +113,21 @@ impl Recovery {
         options: Options,
         progress: watch::Sender<RecoveryProgress>,
     ) -> Result<Self, Error> {
+        Box::pin(Self::open_stream(source, options, None, progress)).await
+    }
+
+    /// Like [`Self::open`], but if `only` names a stream, the chunks of all others are neither
+    /// checked nor reported. The result is then only fit to [`Self::export`] that stream.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::open`].
+    pub async fn open_stream(
+        source: RecoverySource,
+        options: Options,
+        only: Option<&str>,
+        progress: watch::Sender<RecoveryProgress>,
+    ) -> Result<Self, Error> {
         let RecoverySource { store, names, keks, entropy, threads, buffer_bytes } = source;
         let chunks = ChunkStore {
             store: Arc::new(RetryingStore::new(store, TRIES_MAX)),
@@ -125,7 +140,7 @@ impl Recovery {
         let scanner = BucketScanner::new(chunks.clone(), progress);
         let fencer = Fencer { chunks, entropy };
         let file = fencer.read_file().await?.map(|(file, _)| file);
-        let survey = survey(&scanner, &fencer, options, file.as_ref(), None).await?;
+        let survey = survey(&scanner, &fencer, options, only, file.as_ref(), None).await?;
         if file.is_none() && !options.take_over {
             return Err(Error::NoClusterFile { key: scanner.chunks.names.cluster_file() });
         }
@@ -183,7 +198,7 @@ impl Recovery {
         let is_newest =
             report.is_complete() && report.tail.is_empty() && options.until_ms.is_none();
         let earlier = Some(self.survey.replay).filter(|_| is_newest);
-        self.survey = survey(scanner, fencer, options, self.file.as_ref(), earlier).await?;
+        self.survey = survey(scanner, fencer, options, None, self.file.as_ref(), earlier).await?;
         // The objects of a later recovery would contradict this epoch, so report the takeover first.
         fencer.check(&fence).await?;
         self.check()?;
@@ -222,6 +237,7 @@ async fn survey(
     scanner: &BucketScanner,
     fencer: &Fencer,
     options: Options,
+    only: Option<&str>,
     file: Option<&ClusterFile>,
     mut earlier: Option<Replay>,
 ) -> Result<Survey, Error> {
@@ -234,15 +250,18 @@ async fn survey(
         } else {
             match Box::pin(replay::run(scanner, &mut listing, file, earlier.take())).await {
                 Ok(newest) => {
-                    Box::pin(end::choose(scanner, &mut listing, newest, options.until_ms, entropy))
+                    let until_ms = options.until_ms;
+                    Box::pin(end::choose(scanner, &mut listing, newest, until_ms, only, entropy))
                         .await
                 }
                 Err(error) => Err(error),
             }
         };
         let is_last = attempts == SURVEYS_MAX;
+        // Another attempt cannot avoid what the administrator has asked for.
+        let is_requested = |loss: &Loss| matches!(loss, Loss::GoesBack { .. });
         match found {
-            Ok((replay, mut report)) if report.is_complete() || is_last => {
+            Ok((replay, mut report)) if is_last || report.losses.iter().all(is_requested) => {
                 let epoch_max = listing.epoch_max().max(replay.state.epoch());
                 report.epoch = fencer.successor(file, epoch_max).epoch;
                 return Ok(Survey { listing, replay, report });

@@ -180,6 +180,9 @@ fn documented_commands_undo_a_removal_and_a_trim() {
         archive();
         let owner = || std::fs::read(dev.objects("json").remove(0)).unwrap();
         let before = owner();
+        dev.run(["recover", "--until=-5m", "--export", "orders"]).expect_failure(2);
+        let error = dev.run(["recover", "--until", "1d", "--export", "orders"]).expect_failure(1);
+        assert!(error.contains("; the earliest time that --until reaches is 2"), "{error}");
         let outcome = run_script(&dir, &format!("TIME={time}\n{undo}"));
         assert_eq!(outcome.code, Some(0), "{outcome:?}");
         assert!(outcome.stderr.contains("exported offsets 0 to 2 (exclusive)"), "{outcome:?}");

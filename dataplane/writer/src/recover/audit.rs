@@ -142,16 +142,24 @@ struct StreamAudit {
     intent_max: u64,
 }
 
+/// Returns the stream with the name `only`, or else all.
+fn streams<'a>(state: &'a State, only: Option<&str>) -> Vec<&'a Arc<Stream>> {
+    state.streams().filter(|it| only.is_none_or(|name| name == it.name.as_str())).collect()
+}
+
 /// Reports the chunks after the end of a replay. Returns the offset at which they end in each stream.
 pub(super) async fn look_beyond(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     replay: &Replay,
+    only: Option<&str>,
     report: &mut RecoveryReport,
 ) -> Result<BTreeMap<StreamId, Offset>, Error> {
     let state = &replay.state;
-    let mut ids = unknown_streams(scanner, state).await?;
-    ids.extend(state.streams().map(|stream| stream.id));
+    let mut ids: BTreeSet<_> = streams(state, only).iter().map(|stream| stream.id).collect();
+    if only.is_none() || ids.is_empty() {
+        ids.extend(unknown_streams(scanner, state).await?);
+    }
     scanner.start(RecoveryPhase::Listing, ids.len());
     let audits = ids.into_iter().map(|id| audit_stream(scanner, state, id));
     let audits: BTreeMap<StreamId, StreamAudit> =
@@ -240,12 +248,15 @@ pub(super) async fn check_chunks(
     scanner: &BucketScanner,
     listing: &BucketListing,
     replay: &Replay,
+    only: Option<&str>,
     entropy: &dyn Entropy,
 ) -> Result<CheckedChunks, Error> {
     let (BucketScanner { chunks, gets, .. }, first_index) = (scanner, replay.first_index);
     let (window, mut result) = (Window::new(listing, &replay.state), CheckedChunks::default());
     let mut recent = Vec::new();
-    for stream in replay.state.streams().filter(|it| chunks.stream_key(it).is_ok()) {
+    for stream in
+        streams(&replay.state, only).into_iter().filter(|it| chunks.stream_key(it).is_ok())
+    {
         for section in sections(stream, 0..u64::MAX) {
             let has_gap =
                 matches!(&section, Section::Chunks(it) if it.iter().any(chunk::is_placeholder));

@@ -39,12 +39,13 @@ struct LateObject {
 }
 
 /// Moves `replay`, which has gone as far as the archive does, back to the end of the recovery, and
-/// completes its report.
+/// completes its report. For an export, `only` names the one stream whose chunks count.
 pub(super) async fn choose(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     (mut replay, mut report): (Replay, RecoveryReport),
     until_ms: Option<u64>,
+    only: Option<&str>,
     entropy: &dyn Entropy,
 ) -> Result<(Replay, RecoveryReport), Error> {
     let (newest, mut limit) = (replay.state.clone(), Limit::NONE);
@@ -53,15 +54,21 @@ pub(super) async fn choose(
     let mut known = BTreeMap::new();
     if let Some(time_ms) = until_ms.filter(|time_ms| *time_ms < newest.time_ms()) {
         limit = Limit::until(time_ms, &newest);
-        replay = replay::up_to(scanner, listing, &limit).await?.ok_or(Error::BeforeWindow)?;
+        let Some(earlier) = Box::pin(replay::until(scanner, listing, &limit)).await? else {
+            let earliest_ms = Box::pin(replay::earliest_ms(scanner, listing)).await?;
+            return Err(Error::BeforeWindow {
+                earliest_ms: earliest_ms.unwrap_or(newest.time_ms()),
+            });
+        };
+        (replay, report.tail) = earlier;
+        report.tail.retain(|it| !report.losses.contains(it));
         let is_reached = replay.next_object_ms.as_ref().is_some_and(|it| *it.end() > time_ms);
         missing_from_ms = (!is_reached).then(|| replay.state.time_ms());
-        report.tail.clear();
     } else {
-        known = audit::look_beyond(scanner, listing, &replay, &mut report).await?;
+        known = audit::look_beyond(scanner, listing, &replay, only, &mut report).await?;
     }
     let (checked, found) = loop {
-        let checked = audit::check_chunks(scanner, listing, &replay, entropy).await?;
+        let checked = audit::check_chunks(scanner, listing, &replay, only, entropy).await?;
         let found = archived::find(scanner, listing, &replay.state, &sealed(&checked)).await?;
         let late = late_objects(&checked.lost, &found, &replay.state, &newest);
         let earlier = before_first(scanner, listing, &mut limit, &late, (&replay.state, &newest));
@@ -77,10 +84,27 @@ pub(super) async fn choose(
     add_left_out(&replay.state, &newest, &known, &mut report);
     let goal_ms = report.newest_ms.min(until_ms.unwrap_or(u64::MAX));
     let span_ms = missing_from_ms.map_or(0, |from_ms| goal_ms.saturating_sub(from_ms));
-    if span_ms > LEFT_OUT_MS_MAX + replay.interval_ms {
-        report.losses.push(Loss::EndsEarly { span_ms });
+    let span_ms_max = LEFT_OUT_MS_MAX + replay.interval_ms;
+    let ends_early = span_ms > span_ms_max;
+    report.losses.extend(ends_early.then_some(Loss::EndsEarly { span_ms }));
+    if let Some(name) = only {
+        narrow_to_export(name, &mut report);
+    } else if goal_ms < report.newest_ms {
+        // An idle time before the first change that is left out does not count.
+        let first_ms = replay.next_object_ms.as_ref().map(|it| *it.start());
+        let from_ms = missing_from_ms.or(first_ms).filter(|_| !ends_early).unwrap_or(goal_ms);
+        let span_ms = report.newest_ms.saturating_sub(from_ms);
+        report.losses.extend((span_ms > span_ms_max).then_some(Loss::GoesBack { span_ms }));
     }
     Ok((replay, report))
+}
+
+/// Keeps the losses that concern the stream `name`. An export is not urgent, so every object that has
+/// moved its end is a loss, however little it costs.
+fn narrow_to_export(name: &str, report: &mut RecoveryReport) {
+    let causes = std::mem::take(&mut report.tail).into_iter().filter(|it| it.stream().is_none());
+    report.losses.retain(|it| it.stream().is_none_or(|stream| stream == name));
+    report.losses.splice(..0, causes);
 }
 
 /// Returns the lost chunks that were sealed from the log, and not merged from others.

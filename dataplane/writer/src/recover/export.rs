@@ -20,7 +20,7 @@ use crate::objects::index::{self, Section, sections};
 const READERS_MAX: usize = 16;
 
 impl Recovery {
-    /// Passes the retained batches of a stream to `visit`, in order. With
+    /// Passes the retained batches of a stream to `visit`, in order; see [`Self::open_stream`]. With
     /// [`allow_loss`](super::Options::allow_loss), the offsets that the report calls missing are
     /// skipped. Accepted losses are always skipped, and those of other streams do not matter.
     ///
@@ -35,7 +35,7 @@ impl Recovery {
         let (report, replay) = (self.report(), &self.survey.replay);
         let concerns_stream = |loss: &Loss| loss.stream().is_none_or(|stream| stream == name);
         if !self.options.allow_loss && report.losses.iter().any(concerns_stream) {
-            return Err(Error::Loss(Box::new(report.clone())).into());
+            return Err(Error::IncompleteExport(Box::new(report.clone())).into());
         }
         let found = report.streams.iter().find(|stream| stream.name == name);
         let stream = found.and_then(|it| replay.state.stream(it.stream_id));

@@ -42,18 +42,24 @@ pub(super) struct Limit {
     time_ms: u64,
     /// The recoveries so far. What one of them has left out is never applied.
     recoveries: Vec<EpochStart>,
+    /// Whether the replay ends at its first complete state.
+    ends_when_complete: bool,
 }
 
 impl Limit {
-    pub(super) const NONE: Self =
-        Self { next_index: u64::MAX, time_ms: u64::MAX, recoveries: Vec::new() };
+    pub(super) const NONE: Self = Self {
+        next_index: u64::MAX,
+        time_ms: u64::MAX,
+        recoveries: Vec::new(),
+        ends_when_complete: false,
+    };
 
     /// Returns the limit for a time in the history of `newest`.
     pub(super) fn until(time_ms: u64, newest: &State) -> Self {
         // A survivor continues its log without a gap, and leaves nothing of it out.
         let starts = newest.epoch_starts().iter();
         let recoveries = starts.filter(|it| it.index.saturating_sub(it.previous_index) > INDEX_GAP);
-        Self { next_index: u64::MAX, time_ms, recoveries: recoveries.copied().collect() }
+        Self { time_ms, recoveries: recoveries.copied().collect(), ..Self::NONE }
     }
 
     fn allows(&self, (epoch, index): (u32, u64), time_ms: u64, running_ms: u64) -> bool {
@@ -159,11 +165,58 @@ pub(super) async fn up_to(
     listing: &mut BucketListing,
     limit: &Limit,
 ) -> Result<Option<Replay>, Error> {
+    Ok(try_start(scanner, listing, limit).await?.map(|(replay, _)| replay))
+}
+
+async fn try_start(
+    scanner: &BucketScanner,
+    listing: &mut BucketListing,
+    limit: &Limit,
+) -> Result<Option<(Replay, Rest)>, Error> {
     match start(scanner, listing, limit).await {
-        Ok((replay, _)) => Ok(Some(replay)),
+        Ok(started) => Ok(Some(started)),
         Err(Error::NoLog { .. } | Error::Key(_)) => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Like [`up_to`] for a limit before the newest state. Also returns the missing or unusable objects
+/// at which the replay has ended, if it has not reached the limit.
+pub(super) async fn until(
+    scanner: &BucketScanner,
+    listing: &mut BucketListing,
+    limit: &Limit,
+) -> Result<Option<(Replay, Vec<Loss>)>, Error> {
+    let Some((replay, rest)) = try_start(scanner, listing, limit).await? else { return Ok(None) };
+    let mut report = RecoveryReport::default();
+    if replay.next_object_ms.is_none() {
+        replay.report_rest(scanner, listing, rest, &mut report).await?;
+    }
+    let causes = report.losses.into_iter().chain(report.tail).filter(|it| it.stream().is_none());
+    Ok(Some((replay, causes.collect())))
+}
+
+/// Returns the log time of the oldest complete state that the listed objects lead to.
+pub(super) async fn earliest_ms(
+    scanner: &BucketScanner,
+    listing: &mut BucketListing,
+) -> Result<Option<u64>, Error> {
+    let mut starts = Vec::from_iter(listing.has_all_snapshots().then_some(None));
+    starts.extend(listing.snapshots.iter().copied().map(Some));
+    let limit = Limit { ends_when_complete: true, ..Limit::NONE };
+    for snapshot in starts {
+        let state = match snapshot {
+            Some((name, len)) => scanner.snapshot(&name, len).await?.ok(),
+            None => Some(State::default()),
+        };
+        let Some(state) = state else { continue };
+        let mut replay = Replay { state, ..Replay::default() };
+        replay.extend(scanner, listing, &limit).await?;
+        if replay.is_complete() {
+            return Ok(Some(replay.state.time_ms()));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns where the archive has records beyond a State that was `rebuilt` from chunks.
@@ -307,6 +360,7 @@ impl Replay {
         scanner.start(RecoveryPhase::Replaying, objects.len());
         let mut reader = ArchiveReader::new(scanner, objects.clone());
         while reader.peek().is_some_and(|it| it.name.first <= self.state.next_index())
+            && !(limit.ends_when_complete && self.is_complete())
             && let Some(ReadArchive { listed, key, opened }) = reader.next().await?
         {
             let is_new = listed.name.last >= self.state.next_index();

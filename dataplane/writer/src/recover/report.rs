@@ -65,7 +65,9 @@ impl RecoveryReport {
     /// Returns what avoids the losses, as long as the recovery has not run.
     #[must_use]
     pub fn advice(&self) -> &'static str {
-        if self.lacks_late_objects() {
+        if self.losses.iter().any(|it| matches!(it, Loss::GoesBack { .. })) {
+            "--until takes all streams back, whereas --export reads one without changing anything"
+        } else if self.lacks_late_objects() {
             "wait until the copy of the bucket is complete, or restore the missing objects"
         } else {
             "restore the missing objects or keys"
@@ -130,6 +132,9 @@ pub enum Loss {
         span_ms / 1_000
     )]
     EndsEarly { span_ms: u64 },
+    /// The requested time is well before the newest change.
+    #[error("--until discards the last {} s of changes in all streams", span_ms / 1_000)]
+    GoesBack { span_ms: u64 },
     /// The chunks go on for much longer than the archive.
     #[error(
         "the chunks continue well after the end of the archive, so archive objects are missing or \
@@ -164,6 +169,7 @@ impl Loss {
             Self::ArchiveGap { .. }
             | Self::MissingObject { .. }
             | Self::EndsEarly { .. }
+            | Self::GoesBack { .. }
             | Self::ArchiveEndsEarly
             | Self::Unusable(_)
             | Self::OtherHistory { .. }

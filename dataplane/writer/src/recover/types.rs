@@ -145,13 +145,16 @@ pub enum Error {
     /// The objects of the requested time are deleted, or need another key.
     #[error(
         "the store has no readable snapshot and archive for that time, so it is before the \
-         recovery window or needs an older key; try a later --until"
+         recovery window or needs an older key"
     )]
-    BeforeWindow,
+    BeforeWindow {
+        /// The earliest log time that can be requested.
+        earliest_ms: u64,
+    },
     /// The stream to export did not exist at the end of the recovery.
     #[error(
-        "there is no stream {name:?} at the end of the recovery; check the name, or choose another \
-         time with --until"
+        "there is no stream {name:?} at the end of the recovery; check the name, or choose an \
+         earlier time with --until if it was deleted by then, or a later one if it did not exist yet"
     )]
     NoStream {
         /// The requested name.
@@ -167,6 +170,13 @@ pub enum Error {
         .0.advice()
     )]
     Loss(Box<RecoveryReport>),
+    /// The export would lack records of its stream.
+    #[error(
+        "the export may lack records: {}; {}. To export what is there, use --allow-loss",
+        .0.summary(),
+        .0.advice()
+    )]
+    IncompleteExport(Box<RecoveryReport>),
     /// The objects have been recovered since the request was written, or it names the wrong epoch.
     #[error(
         "the objects are in epoch {found}, not in the expected epoch {expected}, so another Writer \

@@ -79,15 +79,19 @@ async fn open(
     store: Arc<dyn ObjectStore>,
     options: Options,
 ) -> Result<Recovery, Error> {
-    let source = RecoverySource {
+    Recovery::open(source(machine, store), options, watch::Sender::new(RecoveryProgress::default()))
+        .await
+}
+
+fn source(machine: &Machine, store: Arc<dyn ObjectStore>) -> RecoverySource {
+    RecoverySource {
         store,
         names: names(),
         keks: Keks::load(&machine.dir.path().join("kek")).unwrap(),
         entropy: Arc::new(SystemEntropy),
         threads: Threads::Inline,
         buffer_bytes: 64 << 10,
-    };
-    Recovery::open(source, options, watch::Sender::new(RecoveryProgress::default())).await
+    }
 }
 
 async fn recover_from(

@@ -268,11 +268,11 @@ pub(crate) async fn writer_fails_over_to_a_lagging_bucket(cluster: &Cluster) -> 
     shop.wait_more_orders(10).await?;
     let consumed = shop.orders().await?;
 
-    // Steps 1 and 2: the old Writer is gone, and nothing is copied any more.
+    // Steps 1 and 3: the old Writer is gone, and nothing is copied any more.
     user.shell(DISASTER_SCRIPT).await?;
     let old_bucket = cluster.s3().list("").await?;
 
-    // Step 3.
+    // Step 4.
     let shop = Shop::new(cluster, "shop").await?;
     user.shell(&format!("S3_BUCKET={REPLICA_BUCKET}\n{install}")).await?;
     let recovery = recovery_status(&user.shell(declare).await?)?;
@@ -283,7 +283,7 @@ pub(crate) async fn writer_fails_over_to_a_lagging_bucket(cluster: &Cluster) -> 
     let is_reported = streams.iter().any(|stream| stream["loss"].is_string());
     ensure!(is_reported, "the status does not say what was left out: {recovery}");
 
-    // Step 4.
+    // Step 5.
     shop.apply_examples(&["consumer"]).await?;
     shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", recovered).await?;
     shop.apply_examples(&["producer"]).await?;

@@ -9,8 +9,9 @@ use pyramid_protocol::{Batch, Offset, StreamId};
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
 use pyramid_storage::object_names::{ArchiveName, ChunkName};
-use pyramid_writer::recover::{Error, Loss, Options, RecoveryReport};
+use pyramid_writer::recover::{Error, Loss, Options, Recovery, RecoveryReport};
 use pyramid_writer::task::Task::{Archiver, Compactor, KeyRotation, Shipper};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::losses::{damage, refused};
@@ -35,7 +36,9 @@ async fn plan(machine: &Machine, options: Options) -> Result<RecoveryReport, Err
 /// Returns the base offsets of the exported batches.
 async fn export(machine: &Machine, name: &str, options: Options) -> Result<Vec<u64>, Error> {
     let (changes, mut bases) = (machine.store.changes(), Vec::new());
-    let recovery = open(machine, Arc::clone(&machine.store) as _, options).await?;
+    let source = super::source(machine, Arc::clone(&machine.store) as _);
+    let opening = Recovery::open_stream(source, options, Some(name), watch::Sender::default());
+    let recovery = Box::pin(opening).await?;
     let visit = |batch: &Batch| {
         bases.push(batch.base_offset.get());
         Ok::<_, Error>(())
@@ -173,12 +176,15 @@ async fn until_starts_from_a_snapshot_before_that_time() {
     for (time_ms, next) in [(times[1] - 1, 1), (second, 2), (third, 3), (u64::MAX, 3)] {
         let report = plan(&lost, until(time_ms)).await.unwrap();
         assert_eq!(stream_summaries(&report), [("a", 0, next, vec![])]);
-        assert!(report.is_complete() && report.warnings.is_empty(), "{report:?}");
+        let is_whole = report.losses.iter().all(|it| matches!(it, Loss::GoesBack { .. }));
+        assert!(is_whole && report.tail.is_empty() && report.warnings.is_empty(), "{report:?}");
     }
     let refusal = plan(&lost, until(1)).await;
-    assert!(matches!(refusal, Err(Error::BeforeWindow)), "{refusal:?}");
+    let Err(Error::BeforeWindow { earliest_ms }) = refusal else { panic!("{refusal:?}") };
+    plan(&lost, until(earliest_ms)).await.unwrap();
+    plan(&lost, until(earliest_ms - 1)).await.unwrap_err();
     let machine = replacement_machine(&lost);
-    recover(&machine, until(second)).await.unwrap();
+    recover(&machine, Options { allow_loss: true, ..until(second) }).await.unwrap();
     assert_serves(&machine, &["0", "1"]).await;
 }
 
@@ -196,7 +202,69 @@ async fn until_reaches_back_exactly_to_the_oldest_snapshot() {
     let report = plan(&machine, until(base_ms)).await.unwrap();
     assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![])]);
     let refusal = plan(&base, until(base_ms - 1)).await;
-    assert!(matches!(refusal, Err(Error::BeforeWindow)), "{refusal:?}");
+    let Err(Error::BeforeWindow { earliest_ms }) = refusal else { panic!("{refusal:?}") };
+    assert_eq!(earliest_ms, base_ms);
+}
+
+#[tokio::test(start_paused = true)]
+async fn until_needs_a_flag_after_a_minute_except_in_an_export() {
+    for (seconds, needs_flag) in [(61, false), (63, true)] {
+        let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver], &[]).await;
+        let options = until(archive_record(&lost, &mut writer, "0").await + 5_000);
+        sleep(Duration::from_secs(100)).await;
+        let first_at = Instant::now();
+        archive_record(&lost, &mut writer, "1").await;
+        sleep_until(first_at + Duration::from_secs(seconds)).await;
+        archive_record(&lost, &mut writer, "2").await;
+        lost.kill(writer).await;
+        let machine = replacement_machine(&lost);
+        assert_eq!(export(&machine, "a", options).await.unwrap(), [0]);
+        if needs_flag {
+            let losses = refused(&machine, options).await;
+            assert!(matches!(losses[..], [Loss::GoesBack { .. }]), "{losses:?}");
+        }
+        recover(&machine, Options { allow_loss: needs_flag, ..options }).await.unwrap();
+        assert_serves(&machine, &["0"]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn export_is_stopped_only_by_chunks_of_its_own_stream() {
+    let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
+    writer.put_stream("b").await;
+    archive_record(&machine, &mut writer, "0").await;
+    // The archive omits this record, so its chunk cannot be rebuilt.
+    writer.ship("b", "0").await;
+    archive_record(&machine, &mut writer, "1").await;
+    machine.kill(writer).await;
+    let key = all_chunks(&machine.store).remove(0);
+    machine.store.lose(&key);
+    assert_eq!(export(&machine, "a", TAKE_OVER).await.unwrap(), [0, 1]);
+    let refusal = export(&machine, "b", TAKE_OVER).await;
+    let Err(Error::IncompleteExport(report)) = refusal else { panic!("{refusal:?}") };
+    assert_eq!(report.losses, [Loss::MissingObject { key }]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn export_names_a_gap_in_the_archive() {
+    let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &LONG_WINDOW_FLAGS).await;
+    archive_record(&machine, &mut writer, "0").await;
+    let time_ms = archive_record(&machine, &mut writer, "1").await + 3_000;
+    let late = archive(&machine.store).pop().unwrap();
+    sleep(Duration::from_secs(4)).await;
+    archive_record(&machine, &mut writer, "2").await;
+    // Only with the snapshot does the newest state lie beyond the gap.
+    let without_snapshot = with_copy_of_store(&machine);
+    snapshot(&writer, &machine.store).await;
+    machine.kill(writer).await;
+    for machine in [&without_snapshot, &machine] {
+        machine.store.lose(&late);
+        let refusal = export(machine, "a", until(time_ms)).await;
+        let Err(Error::IncompleteExport(report)) = refusal else { panic!("{refusal:?}") };
+        assert!(matches!(report.losses[..], [Loss::ArchiveGap { .. }]), "{report:?}");
+        let options = Options { allow_loss: true, ..until(time_ms) };
+        assert_eq!(export(machine, "a", options).await.unwrap(), [0]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
