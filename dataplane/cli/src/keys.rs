@@ -114,6 +114,7 @@ struct InstallArgs {
 #[command(after_help = "\
 Examples:
   pyramid keys end-window --yes
+  pyramid keys end-window --no-rotation --yes  # Only erase deleted streams and trimmed records
 
 Run it once `pyramid keys status` shows the new key as active. The command waits until the older keys
 are unused, and hastens the erasure of deleted streams and trimmed records. Those still stay for
@@ -126,6 +127,10 @@ struct EndWindowArgs {
     /// Do not ask for confirmation. Required if standard input is not a terminal.
     #[arg(long)]
     yes: bool,
+
+    /// End the window although no key is retiring, to erase deleted records early.
+    #[arg(long)]
+    no_rotation: bool,
 
     #[command(flatten)]
     object: ObjectArgs,
@@ -186,9 +191,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             )
         }
         Command::Install(args) => install(args, backend.require_writer(alternative)?, output).await,
-        Command::EndWindow(EndWindowArgs { yes, object }) => {
-            end_window(yes, KeySource::open(backend, object).await?, output).await
-        }
+        Command::EndWindow(args) => end_window(args, backend, output).await,
     }
 }
 
@@ -242,12 +245,14 @@ async fn install(
     output.print(&parts.join("; "), &json)
 }
 
-async fn end_window(yes: bool, mut source: KeySource, output: &mut Output) -> anyhow::Result<()> {
-    let keys = source.keys().await?;
-    // The end would not cover a rotation that starts after it.
-    if let Some(key) = keys.iter().find(|key| keys.len() > 1 && key_state(key) == "waiting") {
-        bail!("key {} is not in use yet: {}", key.id, key.waiting);
-    }
+async fn end_window(
+    args: EndWindowArgs,
+    backend: BackendArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let EndWindowArgs { yes, no_rotation, object } = args;
+    let mut source = KeySource::open(backend, object).await?;
+    check_rotation(&source.keys().await?, no_rotation)?;
     if !yes {
         confirm("End the recovery window? No recovery can end at an earlier time afterwards.")
             .await?;
@@ -262,11 +267,24 @@ async fn end_window(yes: bool, mut source: KeySource, output: &mut Output) -> an
     let unused: Vec<_> = keys.iter().filter(|key| key.unused).map(|key| key.id.as_str()).collect();
     let mut parts = vec![ended.to_owned()];
     parts.extend(unused.iter().map(|id| format!("key {id} is unused")));
-    if let [only] = &keys[..] {
-        // A Secret takes a while to reach the Writer, so a new key may have missed this end.
-        parts.push(format!("key {} is the only key, and stays in use", only.id));
-    }
+    // A key that was added while an older one was retiring may have missed this end.
+    let active = keys.iter().find(|key| key.active);
+    parts.extend(active.map(|key| format!("key {} stays in use", key.id)));
     output.print(&parts.join("; "), &json!({ "unused": unused }))
+}
+
+/// Checks that the rotation has started, because an end of the window does not cover a later one.
+/// The Writer does not list a new key until it has reloaded its key file or Secret.
+fn check_rotation(keys: &[pb::KekInfo], no_rotation: bool) -> anyhow::Result<()> {
+    if let Some(key) = keys.iter().find(|key| keys.len() > 1 && key_state(key) == "waiting") {
+        bail!("key {} is not in use yet: {}", key.id, key.waiting);
+    }
+    ensure!(
+        no_rotation || keys.iter().any(|key| key_state(key) == "retiring"),
+        "no key is retiring, so nothing was changed; wait until `pyramid keys status` lists the \
+         new key as active, or pass --no-rotation to only erase deleted records early"
+    );
+    Ok(())
 }
 
 /// Polls the keys until nothing is `pending`, and returns them. `done` describes what the command has
@@ -489,6 +507,23 @@ mod tests {
         );
         assert!(pending(&[old, new.clone()]).starts_with("waiting for 3 of 10 streams"));
         assert_eq!(pending_step("b", &[key("a", 0), new]), None);
+    }
+
+    #[test]
+    fn window_ends_only_during_a_rotation_or_with_the_flag() {
+        let retiring = pb::KekInfo::default();
+        let active = pb::KekInfo { active: true, ..Default::default() };
+        let unused = pb::KekInfo { unused: true, ..Default::default() };
+        let waiting = pb::KekInfo { waiting: "a replica lacks it".into(), ..Default::default() };
+        for (keys, expected) in [
+            (vec![active.clone()], [false, true]),
+            (vec![unused, active.clone()], [false, true]),
+            (vec![retiring.clone(), active.clone()], [true, true]),
+            (vec![retiring, active, waiting], [false, false]),
+        ] {
+            let allowed = [false, true].map(|flag| check_rotation(&keys, flag).is_ok());
+            assert_eq!(allowed, expected, "{keys:?}");
+        }
     }
 
     #[test]

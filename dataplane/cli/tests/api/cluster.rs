@@ -293,8 +293,11 @@ async fn check_keys(cluster: &TestCluster) {
         CommandOutput::from(child.wait_with_output().unwrap())
     };
     let ended = end_window("first", "second", 0).await;
-    let expected = "ended the recovery window; key 1 is unused\n";
+    let expected = "ended the recovery window; key 1 is unused; key 2 stays in use\n";
     assert_eq!((ended.code, &*ended.stdout), (Some(0), expected), "{ended:?}");
+    let error = cluster.run(&["keys", "end-window", "shop/own", "--yes"]).expect_failure(1);
+    assert!(error.starts_with("error: no key is retiring"), "{error}");
+    report("second", 0, Some("2030-01-01T00:00:00Z")).await;
     let cancelled = end_window("second", "third", 1).await;
     assert_eq!(cancelled.code, Some(1));
     assert!(cancelled.stderr.ends_with("which cancels the request\n"), "{cancelled:?}");

@@ -25,7 +25,8 @@ const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscr
 
 /// The examples whose arguments are valid, but that need a cluster, other machines, another version or
 /// an older Writer, and a part of their errors. The tests of the guides run most of them.
-const EXPECTED_ERRORS: [(&str, &str); 15] = [
+const EXPECTED_ERRORS: [(&str, &str); 16] = [
+    ("keys end-window --yes", "no key is retiring"),
     ("recover --until 15m", "before the recovery window"),
     ("dev --object-store s3://", "a new cluster is founded only once the object store has shown"),
     ("test-app", "cannot be reached"),

@@ -322,8 +322,10 @@ fn old_key_decrypts_nothing_after_a_rotation() {
     assert!(dev.run(["keys", "status"]).ok().contains(" is needed until about "));
     let ended = dev.run(["keys", "end-window", "--yes"]);
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    assert!(ended.stdout.ends_with(" is unused\n"), "{ended:?}");
     let status = dev.run(["keys", "status", "--output", "json"]).json();
+    let active = status[1]["key"].as_str().unwrap();
+    let expected = format!(" is unused; key {active} stays in use\n");
+    assert!(ended.stdout.ends_with(&expected), "{ended:?}");
     assert_eq!(status.len(), 2);
     assert_eq!((&status[0]["state"], &status[0]["stream_count"]), (&"unused".into(), &0.into()));
     assert_eq!((&status[1]["state"], &status[1]["stream_count"]), (&"active".into(), &1.into()));

@@ -105,7 +105,8 @@ async fn rotate_key(user: &ShellUser<'_>) -> anyhow::Result<()> {
     user.cluster.wait_for("the old key is retiring", DEADLINE, is_retiring).await?;
     let end_window = user.shell("pyramid keys end-window --yes --namespace pyramid-system");
     let ended = timeout(DEADLINE, end_window).await.context("the old key is still needed")??;
-    ensure!(ended.trim_end() == "ended the recovery window; key 1 is unused", "{ended}");
+    let expected = "ended the recovery window; key 1 is unused; key 2 stays in use";
+    ensure!(ended.trim_end() == expected, "{ended}");
     Ok(())
 }
 
