@@ -20,7 +20,9 @@ use tokio::time::{Instant, sleep};
 use crate::admin::{AdminConnection, CallerIdentity};
 use crate::backend::{Backend, BackendArgs};
 use crate::cluster::Cluster;
-use crate::output::{Output, confirm, format_table, format_time, pluralize, print_notice};
+use crate::output::{
+    Output, confirm, format_table, format_time, pluralize, print_notice, shell_quote,
+};
 use crate::replica::ObjectArgs;
 use crate::{connection, dev_dir};
 
@@ -28,6 +30,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait before printing the reason for a delay. The Writer reloads its key file within
 /// this time.
 const NOTICE_DELAY: Duration = Duration::from_secs(8);
+/// A copy of the Writer's key file passes all checks, but a change to it never reaches the Writer.
+const NOT_LOADED_ADVICE: &str =
+    "if this persists, check that --kek-file is the file that the Writer reads, and see its log";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -180,19 +185,23 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         }
         Command::Create(CreateArgs { new_file, kek_file }) => {
             let connection = backend.require_writer(alternative)?;
+            let install = install_command(&new_file, kek_file.as_deref());
             let kek_file = kek_file.unwrap_or_else(|| connection.data_dir().join("kek"));
             let (id, path) = (create_file(&kek_file, &new_file)?, new_file.display());
             output.print(
-                &format!(
-                    "created key {id} in {path}; back up this file, and then run `pyramid keys \
-                     install {path}`"
-                ),
+                &format!("created key {id} in {path}; back up this file, and then run `{install}`"),
                 &json!({ "key": id, "file": path.to_string() }),
             )
         }
         Command::Install(args) => install(args, backend.require_writer(alternative)?, output).await,
         Command::EndWindow(args) => end_window(args, backend, output).await,
     }
+}
+
+fn install_command(new_file: &Path, kek_file: Option<&Path>) -> String {
+    let quote = |path: &Path| shell_quote(&path.to_string_lossy()).into_owned();
+    let flag = kek_file.map(|path| format!(" --kek-file {}", quote(path)));
+    format!("pyramid keys install {}{}", quote(new_file), flag.unwrap_or_default())
 }
 
 async fn status(mut source: KeySource, output: &mut Output) -> anyhow::Result<()> {
@@ -327,8 +336,7 @@ async fn check_file(kek_file: &Path, admin: &mut AdminConnection) -> anyhow::Res
         );
         ensure!(
             Instant::now() < deadline,
-            "the Writer has not loaded the newest key in {path} yet; if this persists, check the \
-             Writer's log"
+            "the Writer has not loaded the newest key in {path} yet; {NOT_LOADED_ADVICE}"
         );
         sleep(POLL_INTERVAL).await;
     }
@@ -339,10 +347,7 @@ async fn check_file(kek_file: &Path, admin: &mut AdminConnection) -> anyhow::Res
 fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
     // Another rotation may have added a newer key since.
     let Some(older) = keys.iter().position(|key| key.id == id).and_then(|at| keys.get(..at)) else {
-        return Some(
-            "waiting for the Writer to load the new key; if this persists, check the Writer's log"
-                .to_owned(),
-        );
+        return Some(format!("waiting for the Writer to load the new key; {NOT_LOADED_ADVICE}"));
     };
     if let Some(key) = keys.last().filter(|key| key.id == id && !key.waiting.is_empty()) {
         return Some(format!("waiting to use it: {}", key.waiting));
@@ -503,7 +508,7 @@ mod tests {
         let pending = |keys: &[pb::KekInfo]| pending_step("b", keys).unwrap_or_default();
         assert!(
             pending(std::slice::from_ref(&old))
-                .starts_with("waiting for the Writer to load the new key")
+                .contains("to load the new key; if this persists, check that --kek-file")
         );
         assert!(pending(&[old, new.clone()]).starts_with("waiting for 3 of 10 streams"));
         assert_eq!(pending_step("b", &[key("a", 0), new]), None);
@@ -524,6 +529,13 @@ mod tests {
             let allowed = [false, true].map(|flag| check_rotation(&keys, flag).is_ok());
             assert_eq!(allowed, expected, "{keys:?}");
         }
+    }
+
+    #[test]
+    fn install_command_repeats_the_key_file() {
+        let command = |kek_file| install_command(Path::new("new"), kek_file);
+        assert_eq!(command(None), "pyramid keys install new");
+        assert_eq!(command(Some(Path::new("a b"))), "pyramid keys install new --kek-file 'a b'");
     }
 
     #[test]
