@@ -183,14 +183,15 @@ impl ShipperHandle {
     pub(crate) fn retired_keks_needed_until_ms(&self, state: &State) -> Option<u64> {
         let (now_ms, running_ms) = (self.appender.log_time_ms()?, self.appender.running_ms()?);
         let (index, settings) = (self.rotated_index(state)?, &self.defaults);
-        let mut until_ms = if state.recovery_window().ended_index >= Some(index) {
-            running_ms
-        } else {
-            window::erased_by_ms(&window::known(state), index, settings, running_ms)
+        let is_ended = state.recovery_window().ended_index >= Some(index);
+        let erased_by_ms = |snapshots: &[_], from_ms| match is_ended {
+            true => from_ms,
+            false => window::erased_by_ms(snapshots, index, settings, from_ms),
         };
+        let mut until_ms = erased_by_ms(&window::known(state), running_ms);
         if let Some(start) = state.epoch_starts().last().filter(|_| self.is_on_hold()) {
             let released_ms = start.running_ms.saturating_add(millis(settings.orphan_age));
-            until_ms = until_ms.max(window::erased_by_ms(&[], index, settings, released_ms));
+            until_ms = until_ms.max(erased_by_ms(&[], released_ms));
         }
         let deleted = state.all_deleting().filter(|(_, it)| it.had_uploads && it.index <= index);
         let read_until = deleted.map(|(_, it)| it.deleted_ms + millis(settings.delete_wait));

@@ -227,6 +227,31 @@ async fn ending_the_window_retires_a_key_at_once_and_only_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn ended_window_keeps_a_key_only_until_the_end_of_the_hold() {
+    let flags = ["--orphan-age-seconds", "200"];
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
+    writer.ship("a", "0").await;
+    writer.stop().await;
+    let mut copy = with_copy_of_store(&machine);
+    copy.tasks = TASKS;
+    recover(&copy, TAKE_OVER).await.unwrap();
+    let mut writer = copy.start(&flags).await;
+    let start_ms = writer.append("a", &["1"]).await.append_time_ms;
+    rotate(&copy, &writer, "kek-2").await;
+    let request = pb::EndRecoveryWindowRequest {
+        cluster_id: CLUSTER.to_vec().into(),
+        expected_ended_index: None,
+    };
+    writer.admin.end_recovery_window(request).await.unwrap();
+    let until_ms = writer.get_info().await.keks[0].needed_until_ms.expect("the hold keeps it");
+    let needed = Duration::from_millis(until_ms - start_ms);
+    assert!((150 * SECOND..=201 * SECOND).contains(&needed), "{needed:?}");
+    sleep(needed + 30 * SECOND).await;
+    assert!(writer.get_info().await.keks[0].unused);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn copy_without_deletions_is_clean_without_the_old_key() {
     let flags = ["--chunk-age-ms", "10000", "--recovery-window-seconds", "3600"];
     let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
