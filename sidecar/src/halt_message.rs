@@ -54,7 +54,10 @@ fn cause(halt: &HaltReason) -> String {
             format!("the application is at {stored}, but the stream was recreated with id {now}")
         }
         HaltReason::EpochChanged { stored, safe } => {
-            let lost = safe.map_or("before that position".to_owned(), |at| format!("above {at}"));
+            let lost = match safe {
+                Some(offset) => format!("from offset {offset} on"),
+                None => "before that position".to_owned(),
+            };
             format!("the application is at {stored}, but the Writer has lost records {lost}")
         }
         HaltReason::Trimmed { stored } => {

@@ -39,7 +39,7 @@ Examples:
 
 Restores the Writer as it was at its newest complete point, usually seconds before it was lost, with
 all records, trims, deletions, permissions, subscriptions and producers. If an application has
-already consumed later records, its stream halts and reports the last safe offset. After the
+already consumed later records, its stream halts and reports the first lost offset. After the
 recovery, start `pyramid dev` with the same data directory. The recovered Writer has one replica,
 even if the lost Writer had several.
 

@@ -123,7 +123,7 @@ async fn only_a_position_above_the_safe_offset_halts() {
     writer.simulate_data_loss("a", 38);
     writer.append("a", &["another 38"]);
     let message = wait_for_state(&writer, "a", PushState::HaltedEpochChanged).await;
-    assert!(message.contains("above 38"), "{message}");
+    assert!(message.contains("lost records from offset 38 on; undo"), "{message}");
     assert_halted(&writer, &application).await;
     store_position(&application, position(&writer, 1, 38));
     application

@@ -888,8 +888,8 @@ fn check_epoch(
         Some(safe) if offset > safe => Err(Refusal::new(
             Reason::EpochChanged,
             format!(
-                "the Writer was recovered; offsets of epoch {position_epoch} are valid up to \
-                 {safe}"
+                "the Writer was recovered; the records of epoch {position_epoch} are lost from \
+                 offset {safe} on"
             ),
         )
         .with_detail(Detail::SafeOffset(safe.get()))),

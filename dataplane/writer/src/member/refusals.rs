@@ -94,8 +94,8 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
         AppendRefusal::EpochChanged { safe } => Refusal::new(
             Reason::EpochChanged,
             format!(
-                "the Writer was recovered; offsets of the older epoch are valid up to {safe}; \
-                 read the end of the stream"
+                "the Writer was recovered; the records of the older epoch are lost from offset \
+                 {safe} on; read the end of the stream"
             ),
         )
         .with_detail(Detail::SafeOffset(safe.get())),
