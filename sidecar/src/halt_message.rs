@@ -86,20 +86,24 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<Stre
     };
     let separator = if stream.starts_with('-') { '=' } else { ' ' };
     let stream = format!(" --stream{separator}{}", shell_quote(stream));
-    let (stored, first_step, offset) = match *halt {
+    let (stored, lead_in, offset) = match *halt {
         HaltReason::Rejected { offset, .. } => {
             let skip = command("skip", &format!("{stream} --offset {offset} --reason TEXT"));
             return format!("; fix the cause and run {}, or run {skip}", command("retry", ""));
         }
         HaltReason::StreamReplaced { stored, .. } => {
-            (stored, "decide what to do with the old records", Some(Offset::START))
+            (stored, "decide what to do with the old records, then", Some(Offset::START))
         }
-        HaltReason::EpochChanged { stored, safe } => (stored, "undo their effects", safe),
-        HaltReason::Trimmed { stored } => (stored, "restore the missing data", Some(stored.offset)),
-        HaltReason::RecordsLost { stored, end } => {
-            (stored, "restore their objects, or decide to do without them", Some(end))
+        HaltReason::EpochChanged { stored, safe } => (stored, "undo their effects, then", safe),
+        HaltReason::Trimmed { stored } => {
+            (stored, "restore the missing data, then", Some(stored.offset))
         }
-        HaltReason::AheadOfStream { stored, next } => (stored, "find the cause", Some(next)),
+        HaltReason::RecordsLost { stored, end } => (
+            stored,
+            "restore their objects, which ends the halt; or, to do without them,",
+            Some(end),
+        ),
+        HaltReason::AheadOfStream { stored, next } => (stored, "find the cause, then", Some(next)),
     };
     let to = match (view, offset) {
         (Some(StreamView { stream_id, epoch, first_offset, .. }), Some(offset)) => {
@@ -111,7 +115,7 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<Stre
         (None, _) => "ID:EPOCH:OFFSET".to_owned(),
     };
     let flags = format!("{stream} --from {} --to {to} --reason TEXT", PositionToken(stored));
-    format!("; {first_step}, then run {}", command("move", &flags))
+    format!("; {lead_in} run {}", command("move", &flags))
 }
 
 #[cfg(test)]
@@ -160,6 +164,15 @@ mod tests {
             let message = message("s", "a", &halt);
             assert!(message.ends_with(&command), "{message}");
         }
+    }
+
+    #[test]
+    fn restoring_lost_records_needs_no_move() {
+        let stream_id = StreamId::new(8).unwrap();
+        let stored = Position { stream_id, epoch: 2, offset: Offset::new(6) };
+        let message = message("s", "a", &HaltReason::RecordsLost { stored, end: Offset::new(7) });
+        let advice = "which ends the halt; or, to do without them, run `pyramid sub move s ";
+        assert!(message.contains(advice), "{message}");
     }
 
     #[test]
