@@ -123,7 +123,12 @@ impl Cluster {
         match *self {}
     }
 
-    pub(crate) async fn remove_stream(&self, _: &StreamName, _: &mut Output) -> anyhow::Result<()> {
+    pub(crate) async fn remove_stream(
+        &self,
+        _: &StreamName,
+        _: bool,
+        _: &mut Output,
+    ) -> anyhow::Result<()> {
         match *self {}
     }
 }

@@ -171,6 +171,17 @@ pub(crate) async fn confirm(question: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Explains how to get back the records of a trim or a removal. `stream` is the full name.
+pub(crate) fn undo_hint(stream: &str) -> String {
+    // A name that starts with a dash must not be taken for a flag.
+    let separator = if stream.starts_with('-') { '=' } else { ' ' };
+    format!(
+        "Within the recovery window, `pyramid recover --until TIME --export{separator}{}` gets the \
+         records back",
+        shell_quote(stream)
+    )
+}
+
 /// Escapes remote text wherever it is printed, for text that is measured or laid out first.
 pub(crate) fn escape_for_terminal(text: &str) -> Cow<'_, str> {
     terminal::escape(text.as_bytes())

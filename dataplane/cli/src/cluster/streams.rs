@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::connect::AccountNotAllowed;
 use super::{ALL_NAMESPACES, ChartRole, Cluster, explain_api_error};
 use crate::connection::WriterTarget;
-use crate::output::{Output, print_notice};
+use crate::output::{Output, confirm, print_notice, undo_hint};
 
 /// How long to wait for a new stream. The first one in a cluster waits for a Writer and its volume.
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -295,35 +295,42 @@ impl Cluster {
     pub(crate) async fn remove_stream(
         &self,
         name: &StreamName,
+        yes: bool,
         output: &mut Output,
     ) -> anyhow::Result<()> {
         let (namespace, local_name) = self.split_name(name);
         let Some(stream) = get(self, namespace, local_name).await? else {
             bail!("{}", unavailable_reason(self, name).await?);
         };
+        let full_name = format!("{namespace}/{local_name}");
+        let (policy, effect, records) = match stream.spec.deletion_policy {
+            DeletionPolicy::Retain => (
+                "Retain",
+                "keeps",
+                "the Writer keeps the records and refuses appends until a stream with this name \
+                 is created again"
+                    .to_owned(),
+            ),
+            DeletionPolicy::Delete => (
+                "Delete",
+                "discards",
+                format!(
+                    "the records are deleted, and leave the bucket after the recovery window. {}. \
+                     A versioned bucket keeps old versions until a lifecycle rule deletes them",
+                    undo_hint(&full_name)
+                ),
+            ),
+        };
+        if !yes {
+            confirm(&format!("Remove {full_name}, which {effect} its records?")).await?;
+        }
         if let Err(error) = api(self, namespace).delete(local_name, &DeleteParams::default()).await
         {
             return Err(explain_api_error(self, &error, &ChartRole::EDIT, namespace).await);
         }
-        let (policy, records) = match stream.spec.deletion_policy {
-            DeletionPolicy::Retain => (
-                "Retain",
-                "the Writer keeps the records and refuses appends until a stream with this name \
-                 is created again",
-            ),
-            DeletionPolicy::Delete => (
-                "Delete",
-                "the records are deleted, and leave the bucket after the recovery window. A \
-                 versioned bucket keeps old versions until a lifecycle rule deletes them",
-            ),
-        };
-        let json =
-            json!({ "removed": format!("{namespace}/{local_name}"), "deletion_policy": policy });
         output.print(
-            &format!(
-                "removed stream {namespace}/{local_name} (deletionPolicy {policy}): {records}"
-            ),
-            &json,
+            &format!("removed stream {full_name} (deletionPolicy {policy}): {records}"),
+            &json!({ "removed": full_name, "deletion_policy": policy }),
         )
     }
 }

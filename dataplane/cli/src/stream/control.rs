@@ -19,7 +19,7 @@ use crate::cluster;
 use crate::connection::{AccessMethod, explain, explain_missing};
 use crate::output::{
     Output, confirm, format_bytes, format_table, format_time, ignore_closed, pluralize,
-    truncate_with_ellipsis,
+    truncate_with_ellipsis, undo_hint,
 };
 
 /// The maximum number of streams that one Admin call creates.
@@ -292,7 +292,8 @@ pub(super) async fn trim(
     output.print(
         &format!(
             "trimmed {name} to offset {first_offset}; older records are no longer readable, and \
-             chunks that contain only older records will be deleted"
+             chunks that contain only older records will be deleted after the recovery window. {}",
+            undo_hint(name.as_str())
         ),
         &json!({ "stream": name.as_str(), "first_offset": first_offset }),
     )
@@ -318,8 +319,8 @@ pub(super) struct RemoveArgs {
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Confirm that the stream should be removed.
-    #[arg(long, required = true)]
+    /// Remove the stream without asking for confirmation.
+    #[arg(long)]
     yes: bool,
 }
 
@@ -328,36 +329,42 @@ pub(super) async fn remove(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    // clap has already enforced `--yes`.
-    let RemoveArgs { name, yes: _ } = args;
+    let RemoveArgs { name, yes } = args;
     let target = match backend.resolve()? {
         Backend::Writer(target) => target,
         Backend::Cluster(cluster) => {
-            return cluster.open().await?.remove_stream(&name, output).await;
+            return cluster.open().await?.remove_stream(&name, yes, output).await;
         }
     };
     let mut admin = target.admin().await?;
     let found = admin.stream_config(&name).await?.and_then(|found| found.stream);
-    let stream_id = found.ok_or_else(|| explain_missing(&name))?.stream_id;
+    let pb::StreamInfo { stream_id, first_offset, next_offset, .. } =
+        found.ok_or_else(|| explain_missing(&name))?;
+    if !yes {
+        let records = pluralize(next_offset.saturating_sub(first_offset), "record");
+        confirm(&format!("Remove {name}, which discards {records}?")).await?;
+    }
     let remaining = admin.delete_stream(&name, stream_id).await?;
     let json =
         json!({ "removed": name.as_str(), "stream_id": stream_id, "objects_left": remaining });
-    let mut objects = "the stream has no objects in the object store".to_owned();
-    if remaining > 0 {
-        objects = format!(
-            "its {} will be deleted from the object store once no reader needs them",
+    let objects = match remaining {
+        0 => "the stream has no objects in the object store".to_owned(),
+        _ => format!(
+            "its {} will be deleted from the object store after the recovery window",
             pluralize(remaining, "object")
-        );
-        if !target.has_object_directory() {
-            objects.push_str(
-                ". A versioned bucket keeps old versions until a lifecycle rule deletes them",
-            );
-        }
+        ),
+    };
+    let mut sentences =
+        vec![format!("removed stream {name}; its records are no longer readable, and {objects}")];
+    // Records that are in no chunk yet are in the archive.
+    if next_offset > 0 {
+        sentences.push(undo_hint(name.as_str()));
     }
-    output.print(
-        &format!("removed stream {name}; its records are no longer readable, and {objects}"),
-        &json,
-    )
+    if remaining > 0 && !target.has_object_directory() {
+        let note = "A versioned bucket keeps old versions until a lifecycle rule deletes them";
+        sentences.push(note.to_owned());
+    }
+    output.print(&sentences.join(". "), &json)
 }
 
 /// Longer names are truncated in the table, so that the other columns stay visible.

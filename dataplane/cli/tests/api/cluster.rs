@@ -253,6 +253,8 @@ fn install_check(cluster: &TestCluster) {
 }
 
 fn remove_stream(cluster: &TestCluster) {
+    let error = cluster.run(&["stream", "rm", "orders"]).expect_failure(1);
+    assert!(error.contains("nothing was changed; pass --yes to confirm"), "{error}");
     let printed = cluster.run(&["stream", "rm", "orders", "--yes"]).ok();
     assert!(printed.starts_with("removed stream shop/orders (deletionPolicy Retain): the Writer "));
     let error = cluster.run(&["stream", "rm", "orders", "--yes"]).expect_failure(1);

@@ -1,8 +1,10 @@
 //! Tests of `pyramid stream` in both output formats.
 
+use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 
+use nix::pty::openpty;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -358,14 +360,26 @@ fn stream_is_trimmed_and_removed() {
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "a\nb\nc\n");
     let trimmed = dev.run(["stream", "trim", "orders", "2", "--yes"]).ok();
     assert!(trimmed.starts_with("trimmed orders to offset 2; older "), "{trimmed}");
-    assert!(trimmed.ends_with("only older records will be deleted\n"), "{trimmed}");
+    let undo = "will be deleted after the recovery window. Within the recovery window, `pyramid \
+                recover --until TIME --export orders` gets the records back\n";
+    assert!(trimmed.ends_with(undo), "{trimmed}");
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "c\n");
     let error = dev.run(["stream", "read", "orders", "--from-offset", "1"]).expect_failure(1);
     assert!(error.contains("resume with --from-offset 2"), "{error}");
 
-    dev.run(["stream", "rm", "orders"]).expect_failure(2);
-    let removed = dev.run(["stream", "rm", "orders", "--yes"]).ok();
-    assert!(removed.contains("will be deleted from the object store"), "{removed}");
+    let error = dev.run(["stream", "rm", "orders"]).expect_failure(1);
+    assert!(error.contains("nothing was changed; pass --yes to confirm"), "{error}");
+    let remove = |answer: &str| {
+        let terminal = openpty(None, None).unwrap();
+        let mut keyboard = File::from(terminal.master);
+        writeln!(keyboard, "{answer}").unwrap();
+        run(dev.command(["stream", "rm", "orders"]).stdin(terminal.slave))
+    };
+    let error = remove("n").expect_failure(1);
+    assert!(error.starts_with("Remove orders, which discards 1 record? [y/N] "), "{error}");
+    let removed = remove("y").stdout;
+    assert!(removed.contains("from the object store after the recovery window"), "{removed}");
+    assert!(removed.ends_with("--export orders` gets the records back\n"), "{removed}");
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
     dev.run(["stream", "create", "orders"]).ok();
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "");
