@@ -188,6 +188,12 @@ impl S3Store {
         got: GetObjectOutput,
     ) -> Result<Object, Error> {
         let version = got.e_tag().map(Version::new);
+        // A proxy's own page would pass for a short object, and so for damage. No object is HTML.
+        let is_html = got.content_type().is_some_and(|it| it.starts_with("text/html"));
+        if is_html || (version.is_none() && got.content_range().is_none()) {
+            let what = "a web page or a response without an ETag instead of the object";
+            return Err(self.invalid_response_error("get", key, what));
+        }
         let body_len = got.content_length().and_then(|len| u64::try_from(len).ok());
         let total_len = match got.content_range() {
             Some(text) => text

@@ -218,7 +218,14 @@ async fn response_with_wrong_range_is_rejected() {
             ten().with_header("content-range", "bytes 1-10/20"),
             Err("a different range"),
         ),
-        ("too much", CannedResponse::new(200, "0123456789a"), Err("a different range")),
+        (
+            "too much",
+            CannedResponse::new(200, "0123456789a").with_header("etag", ETAG),
+            Err("a different range"),
+        ),
+        ("a proxy's answer", CannedResponse::new(200, "log in"), Err("without an ETag")),
+        ("a static page", ten().with_header("content-type", "text/html"), Err("a web page")),
+        ("a range without an ETag", ten().without_header("etag"), Ok("0123456789")),
         ("too little", CannedResponse::part("012", 0, 20), Err("a different range")),
         ("cut", ten().cut_after(4), Err("closed the connection")),
     ] {
