@@ -91,7 +91,7 @@ pub enum Error {
     ConditionFailed { key: String },
     /// The failure is transient, so retry with backoff. A put or delete may have taken effect, or
     /// may still do so.
-    #[error("{action} {key}: {reason}; will retry")]
+    #[error("{action} {key}: {reason}")]
     Unavailable {
         action: &'static str,
         key: String,
@@ -100,7 +100,7 @@ pub enum Error {
         wait: Option<Duration>,
     },
     /// The store's volume is full. Retry after space has been freed.
-    #[error("{action} {key}: no space left on the object store's volume; will retry")]
+    #[error("{action} {key}: no space left on the object store's volume")]
     StorageFull { action: &'static str, key: String },
     /// The store does not accept the URL, which may have expired. Request a new one from the Writer.
     #[error("the URL for {key} was refused: {reason}")]

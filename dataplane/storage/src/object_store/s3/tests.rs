@@ -409,17 +409,28 @@ async fn error_responses_are_parsed_and_classified() {
             CannedResponse::s3_error(500, "InternalError", ""),
             "500 InternalError (text of InternalError)",
         ),
-        (CannedResponse::new(502, "<html>bad gateway</html>"), "returned 502; will retry"),
         (
             CannedResponse::new(400, "Client sent an HTTP request to an HTTPS server."),
             "use https://",
         ),
-        (CannedResponse::new(200, "no XML"), "will retry"),
     ] {
         let description = format!("{reply:?}");
         let (store, _server, _keys) = store(move |_| reply.clone()).await;
         let error = text(&store.list("dev/", None).await.unwrap_err());
         assert!(error.contains(expected), "{description}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn transient_errors_promise_no_retry() {
+    for (reply, end) in [
+        (CannedResponse::new(502, "<html>bad gateway</html>"), "returned 502"),
+        (CannedResponse::new(200, "no XML"), "check that it is an S3 server"),
+    ] {
+        let (store, _server, _keys) = store(move |_| reply.clone()).await;
+        let error = store.list("dev/", None).await.unwrap_err();
+        assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+        assert!(text(&error).ends_with(end), "{error}");
     }
 }
 
