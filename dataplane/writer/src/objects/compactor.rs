@@ -25,7 +25,7 @@ use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Priority;
 use pyramid_runtime::text::error_chain;
 use pyramid_state::{ControlRefusal, Extent, State, Stream, StreamCursor};
-use pyramid_storage::chunk;
+use pyramid_storage::{chunk, object_store};
 use tokio::time::{Instant, sleep};
 
 use self::merges::MergeRule;
@@ -294,8 +294,13 @@ impl Compactor {
             (stream.id, stream.first, sources.first().map(Extent::offsets));
         let reads = stream::iter(sources).map(|source| async move {
             let key = store.names.chunk_of(stream_id, &source);
-            let read = store.get_bytes(&key, source.total_len).await.map_err(Error::from);
-            if read.as_ref().is_err_and(Error::is_permanent) {
+            let read = store.get_existing(&key, source.total_len).await.map_err(Error::from);
+            let is_missing =
+                matches!(read, Err(Error::Store(object_store::Error::NotFound { .. })));
+            if is_missing {
+                store.pages.suspect(stream_id, Offset::new(source.base_offset));
+            }
+            if is_missing || read.as_ref().is_err_and(Error::is_permanent) {
                 self.unreadable.lock().insert(key.to_string());
             }
             read.map(|bytes| (source, bytes))

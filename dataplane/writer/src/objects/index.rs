@@ -183,6 +183,11 @@ impl ChunkStore {
         Ok(self.get(key, len).await?.map(|object| object.bytes).unwrap_or_default())
     }
 
+    /// Works like [`Self::get_bytes`], but fails for an object that does not exist.
+    pub(super) async fn get_existing(&self, key: &ObjectKey, len: u64) -> Result<Bytes, Error> {
+        Ok(request(key, len, self.store.get(key, 0..len)).await?.bytes)
+    }
+
     /// Lists the first of a stream's chunks and pages whose keys sort after `after`.
     pub(super) async fn list_after(
         &self,

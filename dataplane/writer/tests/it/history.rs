@@ -507,13 +507,20 @@ async fn loss_fails_a_drain_and_a_recovery_until_it_is_accepted() {
 
 #[tokio::test(start_paused = true)]
 async fn damage_that_the_compactor_meets_is_repaired() {
-    let (machine, mut writer) = Machine::with_stream_a(&[Shipper, Compactor, Cleaner], &[]).await;
-    ship(&mut writer, "a", 0..4).await;
-    damage(&machine.store, 3);
-    ship(&mut writer, "a", 4..16).await;
-    wait_for_metric(&writer, "index_repairs_total", 1.0).await;
-    assert_eq!(writer.values("a", 0).await, records(0..16));
-    writer.stop().await;
+    for is_missing in [false, true] {
+        let (machine, mut writer) =
+            Machine::with_stream_a(&[Shipper, Compactor, Cleaner], &[]).await;
+        ship(&mut writer, "a", 0..4).await;
+        if is_missing {
+            machine.store.lose(&chunk(&machine.store, 3).0);
+        } else {
+            damage(&machine.store, 3);
+        }
+        ship(&mut writer, "a", 4..16).await;
+        wait_for_metric(&writer, "index_repairs_total", 1.0).await;
+        assert_eq!(writer.values("a", 0).await, records(0..16));
+        writer.stop().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
