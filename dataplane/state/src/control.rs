@@ -59,6 +59,7 @@ impl State {
                 self.end_window(at.index);
                 Ok(ControlOutcome::WindowEnded)
             }
+            Command::SetWindowBase(command) => Ok(self.set_window_base(at.index, command.index)),
             Command::InitProducer(command) => self.init_producer(command),
             Command::PutSubscription(command) => self.put_subscription(command, change),
             Command::DeleteSubscription(command) => self.delete_subscription(command, change),

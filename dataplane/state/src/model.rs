@@ -541,6 +541,7 @@ impl StateModel {
             }
             Command::SetIncarnation(set) => self.set_incarnation(set),
             Command::EndRecoveryWindow(_) => Ok(ControlOutcome::WindowEnded),
+            Command::SetWindowBase(_) => Ok(ControlOutcome::WindowBaseSet),
             Command::SetTime(_) => Ok(ControlOutcome::TimeSet { time_ms: self.time_ms() }),
             Command::StartEpoch(start) => self.start_epoch(start),
             Command::SetDrained(set) => {

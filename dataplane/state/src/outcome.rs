@@ -274,6 +274,8 @@ pub enum ControlOutcome {
     DrainedSet,
     /// The recovery window was ended.
     WindowEnded,
+    /// The base of the recovery window was recorded.
+    WindowBaseSet,
     /// The known losses of the stream were updated.
     LossesRecorded {
         /// The number of lost records whose loss is not accepted.

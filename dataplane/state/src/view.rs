@@ -331,6 +331,7 @@ pub fn is_change(entry: &Entry) -> bool {
         Entry::Control { command, .. } => !matches!(
             command,
             Command::SnapshotPublished(_)
+                | Command::SetWindowBase(_)
                 | Command::SetTime(_)
                 | Command::SweepAdvanced(_)
                 | Command::SetWalBudgets(_)

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use pyramid_protocol::pb::stored::v1::{RecoveryWindow, RetainedSnapshot, SnapshotDescriptor};
 
 use super::data::State;
+use super::outcome::ControlOutcome;
 
 impl State {
     /// Returns the retained snapshots, and the entries that wait for the older ones to be deleted.
@@ -21,6 +22,12 @@ impl State {
         let snapshots = &mut Arc::make_mut(&mut self.window).snapshots;
         snapshots.retain(|it| !released.contains(&it.index));
         snapshots.push(RetainedSnapshot { epoch, index, running_ms });
+    }
+
+    pub(super) fn set_window_base(&mut self, index: u64, base_index: u64) -> ControlOutcome {
+        let window = Arc::make_mut(&mut self.window);
+        (window.base_index, window.base_set_index) = (base_index, Some(index));
+        ControlOutcome::WindowBaseSet
     }
 
     pub(super) fn end_window(&mut self, index: u64) {

@@ -832,6 +832,7 @@ impl EntryClass {
             | Command::KeyObjectDeleted(_)
             | Command::SnapshotPublished(_)
             | Command::EndRecoveryWindow(_)
+            | Command::SetWindowBase(_)
             | Command::DeleteSubscription(_)
             | Command::SetFeatureLevel(_)
             | Command::SetIncarnation(_)

@@ -3,12 +3,16 @@
 //!
 //! It is a task of its own, so that a backlog or a refused deletion never delays a purge of the log.
 //! Its listings start at the base or end there, and only one page of a backlog is in memory.
+//!
+//! The base is logged and archived before anything older is deleted. `verify` therefore knows from
+//! the bucket alone how far back the window must reach.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use pyramid_protocol::pb::stored::v1::{RetainedSnapshot, SnapshotDescriptor};
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{RetainedSnapshot, SetWindowBase, SnapshotDescriptor};
 use pyramid_runtime::Backoff;
 use pyramid_runtime::text::error_chain;
 use pyramid_storage::object_names::SnapshotName;
@@ -152,13 +156,33 @@ async fn prune(period: &LeaderPeriod, plan: &PrunePlan) -> Result<(), Error> {
         result @ (Ok(()) | Err(Error::Store(object_store::Error::Refused { .. }))) => result,
         Err(error) => return Err(error),
     };
-    // The snapshots go first, so that none is left without its archive.
     let (base, mut oldest) = (plan.base(&listed).unwrap_or_default(), index);
+    log_base(period, base.1).await?;
+    // The snapshots go first, so that none is left without its archive.
     for prefix in [names.snapshots_prefix(), names.archive_prefix()] {
         oldest = oldest.min(delete_before(ownership, &prefix, base).await?);
     }
     period.snapshots.set_oldest(oldest, index);
     thinned
+}
+
+/// Logs the index of the base if it has advanced, and waits until the logged one is archived.
+async fn log_base(period: &LeaderPeriod, index: u64) -> Result<(), Error> {
+    let BucketParts { appender, view, .. } = &*period.ownership.parts;
+    let (logged, mut set_index) = view.read(|state, _| {
+        let window = state.recovery_window();
+        (window.base_index, window.base_set_index)
+    });
+    if index > logged {
+        let command = Command::SetWindowBase(SetWindowBase { index });
+        let (at, _) = appender.command_retrying_when_full(command).await.map_err(Error::Log)?;
+        set_index = Some(at.index);
+    }
+    if let Some(set_index) = set_index {
+        period.archive.require(set_index, true);
+        period.archive.wait_for(set_index).await;
+    }
+    Ok(())
 }
 
 /// Deletes the objects under `prefix` that end before `base`. Returns the newest index that none of

@@ -1,8 +1,8 @@
 //! Finds the snapshots and archive objects that are missing from the recovery window.
 //!
-//! A replay can start at each snapshot that the log retains, and at the start of the epoch. The log
-//! does not record how far the pruner has got, but the pruner deletes all that precedes a start, and
-//! keeps the newest two. The window therefore begins at the oldest start of which any object is left.
+//! A replay can start at each snapshot that the log retains, and at the start of the epoch. The
+//! pruner deletes all that precedes the base that it has archived, and keeps the newest two starts.
+//! The window begins there, or at an older start of which any object is left.
 //!
 //! Earlier epochs are not checked, because the recovery that ended them has accepted their gaps.
 
@@ -71,6 +71,8 @@ struct ReplayStarts {
     indexes: Vec<u64>,
     /// The one that a publication which is not archived yet may have thinned out.
     thinned: Option<u64>,
+    /// The log index from which the pruner has deleted nothing.
+    base_index: u64,
 }
 
 impl ReplayStarts {
@@ -99,7 +101,7 @@ impl ReplayStarts {
             [.., _, middle, _] if unpublished.is_some() => Some(middle.index.saturating_add(1)),
             _ => None,
         };
-        Self { indexes, thinned }
+        Self { indexes, thinned, base_index: state.recovery_window().base_index }
     }
 
     /// `stored` has the starts whose snapshots are listed, and `archived` the entries of each archive
@@ -107,7 +109,9 @@ impl ReplayStarts {
     fn missing(&self, stored: &[u64], archived: &[Range<u64>]) -> Vec<MissingLog> {
         let indexes = &self.indexes;
         let first = indexes.iter().zip(indexes.iter().skip(1)).position(|(start, next)| {
-            stored.contains(start) || archived.iter().any(|it| (*start..*next).contains(&it.end))
+            self.base_index <= start.saturating_sub(1)
+                || stored.contains(start)
+                || archived.iter().any(|it| (*start..*next).contains(&it.end))
         });
         let first = first.unwrap_or(indexes.len().saturating_sub(2));
         let mut missing = Vec::new();
@@ -138,7 +142,20 @@ mod tests {
     /// Each archive object has five entries.
     fn missing(thinned: Option<u64>, stored: &[u64], firsts: &[u64]) -> Vec<MissingLog> {
         let archived: Vec<_> = firsts.iter().map(|first| *first..first + 5).collect();
-        ReplayStarts { indexes: vec![0, 10, 20, 30, 40], thinned }.missing(stored, &archived)
+        let indexes = vec![0, 10, 20, 30, 40];
+        ReplayStarts { indexes, thinned, base_index: 29 }.missing(stored, &archived)
+    }
+
+    #[test]
+    fn nothing_from_the_logged_base_on_is_pruned() {
+        let missing = |base_index| {
+            let indexes = vec![0, 10, 20, 30];
+            let starts = ReplayStarts { indexes, thinned: None, base_index };
+            starts.missing(&[20, 30], &[15..20, 20..30])
+        };
+        assert_eq!(missing(19), []);
+        assert_eq!(missing(9), [Snapshot(9), Entries(10..15)]);
+        assert_eq!(missing(0), [Snapshot(9), Entries(0..15)]);
     }
 
     #[test]

@@ -88,6 +88,36 @@ async fn window_is_what_the_log_retains() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn window_that_the_writer_has_not_shortened_is_a_finding() {
+    let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &LONG_WINDOW_FLAGS).await;
+    for value in ["0", "1", "2", "3"] {
+        writer.ship("a", value).await;
+        snapshot(&writer, &machine.store).await;
+    }
+    writer.put_stream("b").await;
+    archived(&writer, &machine.store).await;
+    writer.stop().await;
+    let expired = with_copy_of_store(&machine);
+
+    // An idle Writer with a shorter window deletes the same objects, and publishes nothing.
+    let writer = machine.start(&["--recovery-window-seconds", "1"]).await;
+    sleep(Duration::from_secs(5)).await;
+    machine.kill(writer).await;
+    assert_eq!(snapshots(&machine.store).len(), 2);
+    assert_eq!(verify(&machine, SAMPLE).await.findings, []);
+
+    let kept = machine.store.objects();
+    for (key, _) in expired.store.objects() {
+        if kept.iter().all(|it| it.0 != key) {
+            expired.store.lose(&key);
+        }
+    }
+    let findings = verify(&expired, SAMPLE).await.findings;
+    let gap = "the archive lacks the log entries 0 to";
+    assert!(findings.iter().any(|it| it.message.starts_with(gap)), "{findings:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn max_age_tolerates_late_objects_but_no_stale_copy() {
     let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
     writer.append("a", &["0"]).await;
