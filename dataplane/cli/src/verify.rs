@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::bucket::{self, BucketArgs};
 use crate::dev_dir::DATA_DIR;
-use crate::output::{self, Output, format_bytes, ignore_closed, pluralize};
+use crate::output::{self, Output, format_bytes, format_time, ignore_closed, pluralize};
 use crate::recover::{end_line, stream_table, streams_json};
 
 /// The maximum number of findings, and of notes, in text output.
@@ -80,6 +80,8 @@ fn to_text(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
         }
     }
     lines.push(end_line(report));
+    let earliest = format_time(verified.earliest_ms);
+    lines.push(format!("--until reaches back to {earliest}. Earlier times were not checked."));
     let (chunks, bytes) = (pluralize(verified.chunks_read, "chunk"), verified.bytes_read);
     lines.push(format!("read {chunks}, {}, of cluster {cluster_id}", format_bytes(bytes)));
     lines.push(match (verified.findings.len(), verified.chunks_skipped) {
@@ -102,6 +104,7 @@ fn to_json(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
         "clean": verified.findings.is_empty(),
         "cluster_id": cluster_id.to_string(),
         "log_time_ms": report.time_ms,
+        "earliest_time_ms": verified.earliest_ms,
         "chunks_read": verified.chunks_read,
         "bytes_read": verified.bytes_read,
         "chunks_skipped": verified.chunks_skipped,

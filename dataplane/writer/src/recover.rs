@@ -23,6 +23,7 @@
 mod archived;
 mod audit;
 mod chain;
+mod earlier;
 mod end;
 mod epoch;
 mod export;

@@ -338,7 +338,7 @@ impl Replay {
 
     /// Returns whether every record is in a committed chunk or in an applied object. A snapshot by
     /// itself may lack records that later entries commit.
-    fn is_complete(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.state.cluster_id().is_some()
             && self.state.streams().all(|stream| {
                 self.live.live_from(stream.id).unwrap_or(stream.next) == stream.shipped
@@ -424,6 +424,14 @@ impl Replay {
                 first.id.term >= applied.term
                     && archive.previous_digest.is_none_or(|digest| agrees(applied.index, digest))
             }
+        }
+    }
+
+    /// Applies the new entries of an object that leaves no gap, unless it is forged or from another
+    /// history.
+    pub(super) fn apply_unless_foreign(&mut self, archive: &Archive, kek_id: &str) {
+        if !self.state.is_kek_retired(kek_id) && self.agrees_with(archive) {
+            self.apply(archive, &BTreeSet::new());
         }
     }
 

@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use super::audit::{Window, chunk_count};
+use super::earlier::{Removal, WindowReplay};
 use super::listing::BucketListing;
 use super::replay::{self, Limit};
 use super::scan::{ArchiveReader, GETS_MAX};
@@ -23,7 +24,7 @@ use super::types::{Error, RecoveryPhase};
 use super::window_log::{MissingLog, WindowLog};
 use super::{Recovery, SURVEY_RETRY_DELAY, SURVEYS_MAX};
 use crate::objects::gaps::is_intact;
-use crate::objects::index::{self, Section, sections};
+use crate::objects::index::{self, sections};
 
 /// Of the chunks before the recovery window, at most this many are read by default.
 const SAMPLE_CHUNKS_MAX: u64 = 200;
@@ -54,6 +55,18 @@ pub struct Verification {
     pub bytes_read: u64,
     /// The number of older chunks that were not in the sample.
     pub chunks_skipped: u64,
+    /// The earliest log time at which a recovery can end, among those that were checked.
+    pub earliest_ms: u64,
+}
+
+impl Verification {
+    /// Counts the chunks of a section, and returns the objects that could not be read.
+    fn add(&mut self, read: ReadSection) -> Vec<FailedObject> {
+        self.chunks_read += read.chunks_read;
+        self.bytes_read += read.bytes_read;
+        self.chunks_skipped += read.chunks_skipped;
+        read.failed
+    }
 }
 
 /// A problem with a backup.
@@ -85,6 +98,7 @@ struct Sample {
 
 impl Sample {
     const ALL: Self = Self { stride: 1, number: 0 };
+    const NONE: Self = Self { stride: u64::MAX, number: 1 };
 
     fn new(chunk_count: u64, random: u64) -> Self {
         let stride = chunk_count.div_ceil(SAMPLE_CHUNKS_MAX).max(1);
@@ -148,6 +162,7 @@ impl Recovery {
         let (missing, is_confirmed) = Box::pin(self.confirm_missing(log.missing.clone())).await?;
         let list = if is_confirmed { &mut late } else { &mut result.notes };
         list.extend(missing.iter().map(|it| Finding::general(it.to_string())));
+        late.extend(Box::pin(self.verify_log(log, options.reads_all, &mut result)).await?);
         if options.end_ms_min.is_some() {
             result.notes.extend(late);
         } else {
@@ -157,7 +172,6 @@ impl Recovery {
             let problem = format!("is ignored: {}", ignored.reason);
             result.notes.push(Finding::of(&ignored.key, &problem));
         }
-        result.findings.extend(Box::pin(self.verify_log(log)).await?);
         let failed = Box::pin(self.verify_chunks(options.reads_all, &mut result)).await?;
         result.findings.extend(Box::pin(self.confirm(failed)).await?);
         Ok(result)
@@ -203,14 +217,23 @@ impl Recovery {
         Ok((missing, false))
     }
 
-    /// Reads the snapshots and archive objects of the window that the recovery did not need. A copy
-    /// may still have some that only a retired key opens.
-    async fn verify_log(&self, log: WindowLog) -> Result<Vec<Finding>, Error> {
+    /// Reads the snapshots and archive objects of the window. A copy may still have some that only a
+    /// retired key opens. Returns the findings for the chunks that only `--until` needs.
+    async fn verify_log(
+        &self,
+        log: WindowLog,
+        reads_all: bool,
+        result: &mut Verification,
+    ) -> Result<Vec<Finding>, Error> {
         let (scanner, state, mut failed) = (&self.scanner, self.state(), Vec::new());
         let WindowLog { mut snapshots, archive: mut objects, .. } = log;
-        objects.retain(|it| it.name.first < self.survey.replay.first_index);
+        objects.retain(|it| it.name.first < state.next_index());
+        let mut starts = Vec::new();
         while let Some((name, len)) = snapshots.pop() {
-            let Err(error) = scanner.snapshot(&name, len).await? else { continue };
+            let Err(error) = scanner.snapshot(&name, len).await? else {
+                starts.push((name, len));
+                continue;
+            };
             if needs_retired_key(&error, state) {
                 objects.retain(|it| it.name.last >= name.index);
                 break;
@@ -219,16 +242,64 @@ impl Recovery {
         }
         scanner.start(RecoveryPhase::Checking, objects.len());
         let mut reader = ArchiveReader::new(scanner, objects);
+        let mut replay = WindowReplay::new(scanner, starts);
+        let (mut removals, mut findings) = (Vec::new(), Vec::new());
         while let Some(read) = reader.next().await? {
-            if let Err(error) = read.opened {
-                failed.push((read.key, error));
+            match read.opened {
+                Ok(opened) => removals.extend(replay.apply(&read.listed.name, &opened).await?),
+                // The recovery has reported the objects that it has read.
+                Err(_) if read.listed.name.first >= self.survey.replay.first_index => {}
+                Err(error) => failed.push((read.key, error)),
+            }
+            if removals.len() >= GETS_MAX || reader.peek().is_none() {
+                findings.extend(Box::pin(self.verify_removed(&removals, reads_all, result)).await?);
+                removals.clear();
             }
         }
-        let mut findings = Vec::new();
+        result.earliest_ms = replay.earliest_ms.unwrap_or(state.time_ms());
         for (key, error) in failed {
             // A running Writer may have deleted the object since it was listed.
             if !needs_retired_key(&error, state) && scanner.chunks.get(&key, 1).await?.is_some() {
-                findings.push(Finding { object: Some(key), message: error.to_string() });
+                result.findings.push(Finding { object: Some(key), message: error.to_string() });
+            }
+        }
+        Ok(findings)
+    }
+
+    /// Reads the chunks that were removed from the index within the window.
+    async fn verify_removed(
+        &self,
+        removals: &[Removal],
+        reads_all: bool,
+        result: &mut Verification,
+    ) -> Result<Vec<Finding>, Error> {
+        let (store, permits) = (&self.scanner.chunks, &Semaphore::new(CHUNK_READS_MAX));
+        let window = Window::new(&self.survey.listing, self.state());
+        let sample = if reads_all { Sample::ALL } else { Sample::NONE };
+        let (mut reads, mut findings) = (Vec::new(), Vec::new());
+        for removal in removals {
+            for section in removal.sections() {
+                reads.push(async move {
+                    let (stream, chunks) = (&removal.before, removal.chunks(store, &section).await);
+                    let mut read =
+                        self.verify_section(stream, chunks, (window, sample), permits).await?;
+                    // The window of a running Writer may have moved on.
+                    if !read.failed.is_empty() && store.get(&removal.archive, 1).await?.is_none() {
+                        read.failed.clear();
+                    }
+                    Ok::<_, Error>(read)
+                });
+            }
+        }
+        let mut reads = stream::iter(reads).buffered(GETS_MAX);
+        while let Some(read) = reads.try_next().await? {
+            for FailedObject { stream, key, from, to } in result.add(read) {
+                let problem = format!(
+                    "is missing or damaged, and --until needs it for offsets {from} to {to} \
+                     (exclusive) of {}: restore it",
+                    stream.name
+                );
+                findings.push(Finding::of(&key, &problem));
             }
         }
         Ok(findings)
@@ -257,15 +328,13 @@ impl Recovery {
         self.scanner.start(RecoveryPhase::Checking, selected.len());
         let (permits, mut failed) = (&Semaphore::new(CHUNK_READS_MAX), Vec::new());
         let reads = stream::iter(selected).map(|(stream, section, sample)| async move {
-            self.verify_section(&stream, &section, (window, sample), permits).await
+            let chunks = self.chunks_of(&stream, &section).await;
+            self.verify_section(&stream, chunks, (window, sample), permits).await
         });
         let mut reads = reads.buffered(GETS_MAX);
         while let Some(read) = reads.try_next().await? {
             self.scanner.count_step();
-            result.chunks_read += read.chunks_read;
-            result.bytes_read += read.bytes_read;
-            result.chunks_skipped += read.chunks_skipped;
-            failed.extend(read.failed);
+            failed.extend(result.add(read));
         }
         Ok(failed)
     }
@@ -273,13 +342,13 @@ impl Recovery {
     async fn verify_section(
         &self,
         stream: &Arc<Stream>,
-        section: &Section,
+        chunks: Result<Vec<ChunkRef>, index::Error>,
         (window, mut sample): (Window, Sample),
         permits: &Semaphore,
     ) -> Result<ReadSection, Error> {
         let (store, mut read) = (&self.scanner.chunks, ReadSection::default());
         let failure = |key, from, to| FailedObject { stream: Arc::clone(stream), key, from, to };
-        let mut chunks = match self.chunks_of(stream, section).await {
+        let mut chunks = match chunks {
             Err(index::Error::LostPage { key, offsets }) => {
                 read.failed.push(failure(key, offsets.start, offsets.end));
                 return Ok(read);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_storage::ObjectKey;
-use pyramid_writer::recover::{Verification, VerifyOptions};
-use pyramid_writer::task::Task::{Archiver, Shipper};
+use pyramid_writer::recover::{Options, Verification, VerifyOptions};
+use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Compactor, Shipper};
 use tokio::time::sleep;
 
 use super::losses::damage;
@@ -13,7 +13,9 @@ use super::{
     FLAGS, LONG_WINDOW_FLAGS, TAKE_OVER, TASKS, all_chunks, archive, archived, copy_objects, open,
     snapshot, snapshots, with_copy_of_store,
 };
+use crate::harness::wait_until;
 use crate::machine::Machine;
+use crate::ops::wait_for_metric;
 use crate::store::names;
 
 pub(super) const SAMPLE: VerifyOptions = VerifyOptions { reads_all: false, end_ms_min: None };
@@ -115,6 +117,61 @@ async fn window_that_the_writer_has_not_shortened_is_a_finding() {
     let findings = verify(&expired, SAMPLE).await.findings;
     let gap = "the archive lacks the log entries 0 to";
     assert!(findings.iter().any(|it| it.message.starts_with(gap)), "{findings:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn chunk_that_only_until_needs_is_a_finding() {
+    let tasks: &'static [Task] = &[Archiver, Shipper, Compactor];
+    let (mut lost, mut writer) = Machine::with_stream_a(tasks, &LONG_WINDOW_FLAGS).await;
+    for stream in ["deleted", "trimmed"] {
+        writer.put_stream(stream).await;
+        writer.ship(stream, "0").await;
+    }
+    for _ in 0..15 {
+        writer.ship("a", "x").await;
+    }
+    archived(&writer, &lost.store).await;
+    let chunks = all_chunks(&lost.store);
+    writer.delete_stream("deleted").await;
+    writer.trim("trimmed", 1).await.unwrap();
+    writer.ship("a", "x").await;
+    wait_for_metric(&writer, "chunks_merged_total", 16.0).await;
+    archived(&writer, &lost.store).await;
+    lost.kill(writer).await;
+    let intact = verify(&lost, SAMPLE).await;
+    assert_eq!((intact.findings, chunks.len()), (vec![], 17));
+    for (before_ms, is_reached) in [(0, true), (1, false)] {
+        let until = Options { until_ms: Some(intact.earliest_ms - before_ms), ..TAKE_OVER };
+        assert_eq!(open(&lost, Arc::clone(&lost.store) as _, until).await.is_ok(), is_reached);
+    }
+    for key in chunks {
+        let machine = with_copy_of_store(&lost);
+        machine.store.lose(&key);
+        // A lagging copy may get a deletion early.
+        let lagging = verify(&machine, VerifyOptions { end_ms_min: Some(0), ..SAMPLE }).await;
+        assert_eq!((lagging.findings, lagging.notes.len()), (vec![], 1));
+        assert_eq!(objects(verify(&machine, SAMPLE).await), [Some(key)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn erasure_by_a_running_writer_is_no_finding() {
+    let tasks: &'static [Task] = &[Archiver, Shipper, Checkpointer, Cleaner];
+    let waits = ["--url-lifetime-seconds", "1", "--recovery-window-seconds", "20"];
+    let (machine, mut writer) =
+        Machine::with_stream_a(tasks, &[FLAGS.as_slice(), &waits].concat()).await;
+    writer.ship("a", "0").await;
+    archived(&writer, &machine.store).await;
+    writer.delete_stream("a").await;
+    archived(&writer, &machine.store).await;
+    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+    wait_until("the erasure", async || {
+        assert_eq!(recovery.verify(SAMPLE).await.unwrap().findings, []);
+        assert_eq!(verify(&machine, SAMPLE).await.findings, []);
+        all_chunks(&machine.store).is_empty()
+    })
+    .await;
+    writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
