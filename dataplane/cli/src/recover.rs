@@ -4,11 +4,12 @@
 //! `pyramid dev` needs: the key file and the recorded object store.
 
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
-use pyramid_protocol::Batch;
+use pyramid_protocol::{Batch, Offset};
 use pyramid_runtime::{Clock, SystemClock, create_directory};
 use pyramid_storage::object_store::{Error as StoreError, Occasion, ProbeError};
 use pyramid_storage::{Keks, ObjectNames};
@@ -438,9 +439,10 @@ fn note_lines(report: &RecoveryReport) -> Vec<String> {
 
 pub(crate) fn streams_json(report: &RecoveryReport) -> Vec<Value> {
     let streams = report.streams.iter().map(|stream| {
-        let missing = stream.missing.iter();
-        let missing =
-            missing.map(|range| json!({"from": range.start.get(), "to": range.end.get()}));
+        let range_json =
+            |range: &Range<Offset>| json!({"from": range.start.get(), "to": range.end.get()});
+        let missing = stream.missing.iter().map(range_json);
+        let objects = stream.missing_objects.iter().filter_map(|(_, key)| key.as_ref());
         json!({
             "name": stream.name,
             "former_name": stream.former_name,
@@ -449,6 +451,8 @@ pub(crate) fn streams_json(report: &RecoveryReport) -> Vec<Value> {
             "next_offset": stream.next_offset.get(),
             "newest_time_ms": stream.newest_ms,
             "missing": missing.collect::<Vec<_>>(),
+            "missing_objects": objects.map(ToString::to_string).collect::<Vec<_>>(),
+            "accepted": stream.accepted.iter().map(range_json).collect::<Vec<_>>(),
             "known_offset": stream.known_offset.get(),
         })
     });

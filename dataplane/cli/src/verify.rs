@@ -84,11 +84,16 @@ fn to_text(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
     lines.push(format!("--until reaches back to {earliest}. Earlier times were not checked."));
     let (chunks, bytes) = (pluralize(verified.chunks_read, "chunk"), verified.bytes_read);
     lines.push(format!("read {chunks}, {}, of cluster {cluster_id}", format_bytes(bytes)));
+    let accepted = report.streams.iter().flat_map(|stream| &stream.accepted);
+    let except = match accepted.map(|it| it.end.get() - it.start.get()).sum::<u64>() {
+        0 => String::new(),
+        count => format!(", except for an accepted loss of {}", pluralize(count, "record")),
+    };
     lines.push(match (verified.findings.len(), verified.chunks_skipped) {
-        (0, 0) => "clean: all chunks were read".to_owned(),
+        (0, 0) => format!("clean: all chunks were read{except}"),
         (0, skipped) => format!(
-            "clean in the recovery window and in a sample of older chunks; --all also reads the \
-             other {skipped}"
+            "clean in the recovery window and in a sample of older chunks{except}; --all also \
+             reads the other {skipped}"
         ),
         (count, _) => format!("not clean: {}", pluralize(count as u64, "finding")),
     });

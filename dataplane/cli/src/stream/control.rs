@@ -466,7 +466,13 @@ fn to_text(info: &pb::StreamInfo) -> Vec<String> {
         ("retention", retention_text(&settings)),
     ];
     let lost = super::loss::describe(info).map(|text| ("lost", text));
-    rows.iter().chain(&lost).map(|(name, value)| format!("{name:<14}{value}")).collect()
+    let accepted = (info.accepted_lost_records > 0)
+        .then(|| ("accepted loss", pluralize(info.accepted_lost_records, "record")));
+    rows.iter()
+        .chain(&lost)
+        .chain(&accepted)
+        .map(|(name, value)| format!("{name:<14}{value}"))
+        .collect()
 }
 
 pub(crate) fn to_json(info: &pb::StreamInfo) -> Value {
@@ -484,6 +490,7 @@ pub(crate) fn to_json(info: &pb::StreamInfo) -> Value {
         "chunk_bytes": info.chunk_bytes,
         "live_bytes": info.live_bytes,
         "lost_records": info.lost_records,
+        "accepted_lost_records": info.accepted_lost_records,
         "settings": {
             "chunk_bytes": settings.chunk_bytes,
             "chunk_age_ms": settings.chunk_age_ms,

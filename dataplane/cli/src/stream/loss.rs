@@ -39,7 +39,12 @@ pub(super) async fn accept(
     let info = get_stream(&client, &name, access).await?;
     let json = json!({ "stream": name.as_str(), "accepted_records": info.lost_records });
     let Some(lost) = describe(&info) else {
-        return output.print(&format!("{name} has no known loss to accept"), &json);
+        let text = format!(
+            "{name} has no known loss to accept. The Writer notices a lost chunk when it is read: run \
+             `pyramid stream read {name} --from-offset N` for each offset that `pyramid verify` \
+             reports, wait a minute, and try again."
+        );
+        return output.print(&text, &json);
     };
     if !yes {
         confirm(&format!("Accept that {name} has lost {lost}?")).await?;
@@ -63,5 +68,5 @@ pub(super) async fn accept(
 /// Describes the known losses of a stream that are not accepted, if it has any.
 pub(super) fn describe(info: &pb::StreamInfo) -> Option<String> {
     let (records, first) = (pluralize(info.lost_records, "record"), info.first_lost_offset);
-    (info.lost_records > 0).then(|| format!("{records}, starting at offset {first}"))
+    (info.lost_records > 0).then(|| format!("{records} in total, the first at offset {first}"))
 }

@@ -273,8 +273,19 @@ fn gap_of_a_recovery_fails_a_drain() {
     let accept = ["stream", "accept-loss", "orders", "--yes"];
     assert_eq!(
         dev.run(accept).ok(),
-        "accepted that orders has lost 1 record, starting at offset 0\n"
+        "accepted that orders has lost 1 record in total, the first at offset 0\n"
     );
-    assert_eq!(dev.run(accept).ok(), "orders has no known loss to accept\n");
+    let again = dev.run(accept).ok();
+    assert!(again.starts_with("orders has no known loss to accept. "), "{again}");
+    assert!(again.contains("`pyramid stream read orders --from-offset N`"), "{again}");
     assert!(dev.run(["drain"]).ok().starts_with("drained: "));
+
+    let info = dev.run(["stream", "info", "orders"]).ok();
+    assert!(info.ends_with("\naccepted loss 1 record\n"), "{info}");
+    let note = "orders: the loss of offsets 0 to 1 (exclusive) is accepted\n";
+    let planned = dev.run(["recover", "--dry-run"]).ok();
+    assert!(planned.contains(note), "{planned}");
+    let verified = dev.run(["verify", "--all"]).ok();
+    assert!(verified.contains(&format!("note: {note}")), "{verified}");
+    assert!(verified.ends_with(", except for an accepted loss of 1 record\n"), "{verified}");
 }

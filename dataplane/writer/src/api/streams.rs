@@ -34,6 +34,7 @@ pub(crate) fn stream_info(
     stream: &Stream,
     recovery_point_ms: Option<u64>,
 ) -> pb::StreamInfo {
+    let accepted = stream.losses.iter().filter(|it| it.accepted);
     pb::StreamInfo {
         name: stream.name.to_string(),
         stream_id: stream.id.get(),
@@ -50,6 +51,7 @@ pub(crate) fn stream_info(
         recovery_point_ms: recovery_point_ms.filter(|ms| *ms <= stream.last_time_ms).unwrap_or(0),
         lost_records: stream.lost_records(),
         first_lost_offset: stream.unaccepted_losses().next().map_or(0, |loss| loss.start),
+        accepted_lost_records: accepted.map(|it| it.next_offset - it.base_offset).sum(),
     }
 }
 

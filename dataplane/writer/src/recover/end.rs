@@ -191,12 +191,14 @@ fn add_missing(
         if object.chunk_id().is_some_and(|id| found.contains_key(&id)) {
             report.rebuilt_objects.push(object.key);
         } else {
-            missing.entry(object.stream_id).or_default().push(object.offsets);
+            // A placeholder never had an object.
+            let key = object.intent.is_some().then_some(object.key);
+            missing.entry(object.stream_id).or_default().push((object.offsets, key));
         }
     }
     for stream in &mut report.streams {
         let ranges = missing.remove(&stream.stream_id).unwrap_or_default();
-        ranges.into_iter().for_each(|range| stream.add_missing(range));
+        ranges.into_iter().for_each(|(range, key)| stream.add_missing(range, key));
         report.losses.extend(stream.losses());
     }
     replay.repairs = repairs;

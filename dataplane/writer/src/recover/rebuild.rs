@@ -81,7 +81,7 @@ pub(super) async fn run(
     for described in &mut report.streams {
         let Some(found) = found.remove(&described.stream_id.get()) else { continue };
         for gap in found.stream.chunks.iter().filter(|it| chunk::is_placeholder(it)) {
-            described.add_missing(gap.base_offset..gap.next_offset);
+            described.add_missing(gap.base_offset..gap.next_offset, None);
         }
         described.former_name = found.former_name;
         report.losses.extend(described.losses());

@@ -205,12 +205,18 @@ pub struct RecoveredStream {
     pub newest_ms: Option<u64>,
     /// The sorted offset ranges whose chunks are missing or damaged. Reading them fails.
     pub missing: Vec<Range<Offset>>,
+    /// The same offsets for each object, with its key if the log has one.
+    pub missing_objects: Vec<(Range<Offset>, Option<ObjectKey>)>,
+    /// The sorted offset ranges whose loss an administrator has accepted.
+    pub accepted: Vec<Range<Offset>>,
     /// The stream reached at least this offset, according to the objects that are left out.
     pub known_offset: Offset,
 }
 
 impl RecoveredStream {
     fn of(stream: &Stream) -> Self {
+        let accepted = stream.losses.iter().filter(|it| it.accepted);
+        let accepted = accepted.map(|it| Offset::new(it.base_offset)..Offset::new(it.next_offset));
         Self {
             stream_id: stream.id,
             name: stream.name.to_string(),
@@ -219,13 +225,16 @@ impl RecoveredStream {
             next_offset: stream.next,
             newest_ms: Some(stream.last_time_ms).filter(|ms| *ms > 0),
             missing: Vec::new(),
+            missing_objects: Vec::new(),
+            accepted: accepted.collect(),
             known_offset: stream.next,
         }
     }
 
     /// Adds a range that follows all others, and merges it with the last one if they are adjacent.
-    pub(super) fn add_missing(&mut self, range: Range<u64>) {
+    pub(super) fn add_missing(&mut self, range: Range<u64>, key: Option<ObjectKey>) {
         let range = Offset::new(range.start)..Offset::new(range.end);
+        self.missing_objects.push((range.clone(), key));
         if let Some(last) = self.missing.last_mut().filter(|last| last.end == range.start) {
             last.end = range.end;
         } else if range.start < range.end {
@@ -237,6 +246,13 @@ impl RecoveredStream {
     pub fn losses(&self) -> impl Iterator<Item = Loss> {
         let ranges = self.missing.iter().cloned();
         ranges.map(|offsets| Loss::MissingRecords { stream: self.name.clone(), offsets })
+    }
+
+    /// Describes each accepted loss.
+    pub(super) fn accepted_notes(&self) -> impl Iterator<Item = String> {
+        self.accepted.iter().map(|Range { start, end }| {
+            format!("the loss of offsets {start} to {end} (exclusive) is accepted")
+        })
     }
 
     /// Describes what is worth knowing, but needs no decision.
@@ -254,6 +270,9 @@ impl RecoveredStream {
                  name: delete it unless you need its records"
             )
         });
-        renamed.chain(later)
+        let objects = self.missing_objects.iter().filter_map(|(Range { start, end }, key)| {
+            Some(format!("offsets {start} to {end} (exclusive) need {}", key.as_ref()?))
+        });
+        renamed.chain(later).chain(objects).chain(self.accepted_notes())
     }
 }

@@ -19,6 +19,7 @@ use super::audit::{Window, chunk_count};
 use super::earlier::{Removal, WindowReplay};
 use super::listing::BucketListing;
 use super::replay::{self, Limit};
+use super::report::Loss;
 use super::scan::{ArchiveReader, GETS_MAX};
 use super::types::{Error, RecoveryPhase};
 use super::window_log::{MissingLog, WindowLog};
@@ -83,6 +84,17 @@ impl Finding {
         Self { object: Some(key.clone()), message: format!("{key} {problem}") }
     }
 
+    /// The Writer may not know of the loss yet, and only a known one can be accepted.
+    fn lost(key: Option<&ObjectKey>, stream: &str, from: u64, to: u64) -> Self {
+        let object = key.map_or("a chunk", ObjectKey::as_str);
+        let message = format!(
+            "{object} is missing or damaged, so offsets {from} to {to} (exclusive) of {stream} \
+             cannot be read: restore it, or run `pyramid stream read {stream} --from-offset {from}` \
+             so that the Writer notices, and then `pyramid stream accept-loss {stream}`"
+        );
+        Self { object: key.cloned(), message }
+    }
+
     fn general(message: String) -> Self {
         Self { object: None, message }
     }
@@ -137,7 +149,16 @@ impl Recovery {
     /// Fails if the object store does.
     pub async fn verify(&self, options: VerifyOptions) -> Result<Verification, Error> {
         let (report, mut result) = (self.report(), Verification::default());
-        result.findings.extend(report.losses.iter().map(|it| Finding::general(it.to_string())));
+        let losses = report.losses.iter().filter(|it| !matches!(it, Loss::MissingRecords { .. }));
+        result.findings.extend(losses.map(|it| Finding::general(it.to_string())));
+        for stream in &report.streams {
+            let name = &stream.name;
+            result.findings.extend(stream.missing_objects.iter().map(|(offsets, key)| {
+                Finding::lost(key.as_ref(), name, offsets.start.get(), offsets.end.get())
+            }));
+            let notes = stream.accepted_notes();
+            result.notes.extend(notes.map(|note| Finding::general(format!("{name}: {note}"))));
+        }
         if self.file.is_none() {
             let key = self.scanner.chunks.names.cluster_file();
             let problem = "is missing, and a Writer archives nothing without it: start every replica \
@@ -391,12 +412,7 @@ impl Recovery {
         for object in failed {
             if self.is_referenced(state, &object).await? {
                 let FailedObject { stream, key, from, to } = object;
-                let problem = format!(
-                    "is missing or damaged, so offsets {from} to {to} (exclusive) of {} cannot be \
-                     read: restore it",
-                    stream.name
-                );
-                findings.push(Finding::of(&key, &problem));
+                findings.push(Finding::lost(Some(&key), stream.name.as_str(), from, to));
             }
         }
         Ok(findings)

@@ -278,6 +278,8 @@ mod tests {
             next_offset: Offset::new(200),
             newest_ms: Some(u64::MAX),
             missing: missing.clone(),
+            missing_objects: Vec::new(),
+            accepted: Vec::new(),
             known_offset: Offset::new(200),
         };
         let streams: Vec<_> = (1..=200).map(stream).collect();

@@ -557,6 +557,9 @@ async fn recovery_rebuilds_lost_pages_and_reports_lost_chunks() {
     machine.store.lose(&key);
     let report = open_recovery(&machine, false).await.report().clone();
     assert_eq!(report.streams[0].missing, [Offset::new(5)..Offset::new(6)].to_vec());
+    let notes: Vec<_> = report.streams[0].notes().collect();
+    assert_eq!(notes, [format!("offsets 5 to 6 (exclusive) need {key}")]);
+    assert_eq!(findings(&machine).await, [Some(key.clone())]);
     machine.store.tamper(&key, bytes);
 
     pages(&machine.store).iter().for_each(|page| machine.store.lose(page));

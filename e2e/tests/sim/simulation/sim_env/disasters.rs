@@ -296,10 +296,14 @@ impl SimEnv {
             it.object.as_ref().is_none_or(|key| names.parse_key_object(key).is_none())
         });
         let has_gaps = report.streams.iter().any(|stream| !stream.missing.is_empty());
-        // A gap has no object. A chunk before the recovery window has one, and was not checked.
-        findings.retain(
-            |it| if it.object.is_some() { report.unchecked_chunks == 0 } else { !has_gaps },
-        );
+        let reported = report.streams.iter().flat_map(|stream| &stream.missing_objects);
+        // A chunk before the recovery window was not checked.
+        findings.retain(|it| match it.object {
+            Some(_) => {
+                report.unchecked_chunks == 0 && reported.clone().all(|(_, key)| *key != it.object)
+            }
+            None => !has_gaps,
+        });
         ensure!(findings.is_empty(), "{findings:?} after {report:?}");
         Ok(())
     }
