@@ -514,6 +514,8 @@ mod tests {
             next_offset: Offset::new(55),
             newest_ms: None,
             missing: Vec::new(),
+            missing_objects: Vec::new(),
+            accepted: Vec::new(),
             known_offset: Offset::new(85),
         };
         let left_out = |name: &str| Loss::LeftOut { stream: name.into(), from: Offset::new(55) };
