@@ -793,7 +793,7 @@ mod tests {
             "secret abc",
         ] {
             assert!(
-                describe(secret).contains("returned 500 InternalError;"),
+                describe(secret).ends_with("returned 500 InternalError"),
                 "{}",
                 describe(secret)
             );
