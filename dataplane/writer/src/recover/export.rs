@@ -26,7 +26,7 @@ impl Recovery {
     ///
     /// # Errors
     ///
-    /// Fails if there is no such stream, if it would lose records, or with the error of `visit`.
+    /// Fails if the stream does not exist, if it would lose records, or with the error of `visit`.
     pub async fn export<E: From<Error>>(
         &self,
         name: &str,
