@@ -9,7 +9,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use tonic::codegen::http::{Extensions, Uri};
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Server};
 
+pub use self::dial::{Dialer, Network};
 use crate::fair_limit::{FairLimit, Permit};
 use crate::open_files::{self, ClientKind};
 
@@ -326,15 +327,29 @@ impl<T: Unpin> AsyncWrite for Connection<T> {
     }
 }
 
-/// Opens plain TCP connections, to the first address of a name that responds.
+/// Opens plain TCP connections through a [`Dialer`] that the whole process shares.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpConnect;
 
 #[tonic::async_trait]
 impl Connect for TcpConnect {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
-        let resolved: Vec<SocketAddr> = lookup_host(address).await?.collect();
-        let stream = dial::connect_any(resolved, TcpStream::connect).await?;
+        static DIALER: LazyLock<Dialer> = LazyLock::new(|| Dialer::new(Arc::new(SystemNetwork)));
+        DIALER.connect(address).await
+    }
+}
+
+/// The resolver and the sockets of the operating system.
+struct SystemNetwork;
+
+#[tonic::async_trait]
+impl Network for SystemNetwork {
+    async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        Ok(lookup_host(name).await?.collect())
+    }
+
+    async fn open(&self, address: SocketAddr) -> io::Result<BoxIo> {
+        let stream = TcpStream::connect(address).await?;
         // Small messages must not wait for more data.
         stream.set_nodelay(true)?;
         Ok(Box::new(stream))
