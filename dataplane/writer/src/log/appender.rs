@@ -120,7 +120,7 @@ pub enum TransferError {
     #[error("there is no voter {node_id}")]
     UnknownReplica { node_id: u64 },
     /// This replica still leads. The caller may retry.
-    #[error("no replica that could take over is reachable and has caught up")]
+    #[error("no replica that could take over has caught up and reaches a majority")]
     NoSuccessor,
     /// This replica has given up leadership, and an election decides.
     #[error("replica {node_id} did not win the election")]

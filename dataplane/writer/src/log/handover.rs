@@ -1,23 +1,25 @@
 //! Leadership transfers: on request, at shutdown, and when a follower would be a better leader.
 //!
-//! A transfer that fails costs a whole election, because openraft cannot take it back. The appender
-//! therefore stops proposing first, and starts the transfer only once the new leader has flushed
-//! the whole log. Only a leader that cannot commit steps down without that wait.
+//! openraft cannot take a transfer back, and does not report one that fails. The leader therefore
+//! first asks its followers which voters they reach, while appends continue. The appender then stops
+//! proposing, and starts the transfer only once the new leader has flushed the whole log. Only a
+//! leader that cannot commit steps down without these checks.
 //!
 //! Every replica announces its faults. A leader hands over only to a voter whose worst fault is
-//! less severe than its own, so nothing happens when all replicas have the same problem. It
-//! also stays while a majority may be unable to vote.
+//! less severe than its own, so nothing happens when all replicas have the same problem.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
+use futures::future::join_all;
 use pyramid_protocol::LogId;
-use pyramid_protocol::pb::v1::{FaultKind, ReplicaReport};
+use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::millis;
 use pyramid_wal::{Wal, WalUsage};
 use tokio::time::{Instant, sleep};
 
 use crate::log::appender::{AppenderHandle, TransferError};
-use crate::log::raft::{Consensus, PeerStatus, Severity, severity};
+use crate::log::raft::{Consensus, Members, PeerStatus, Severity, severity};
 
 /// How often a replica checks its disk, and a leader its fitness.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -46,8 +48,8 @@ const SLOW_PERIOD: Duration = Duration::from_secs(5);
 /// over.
 const PENALTY: Duration = Duration::from_secs(120);
 
-/// Transfers leadership to `target`, or else to the best follower, and waits until it leads.
-/// Returns its node id.
+/// Transfers leadership to `target`, or else to the best follower that can take over, and waits
+/// until it leads. Returns its node id.
 ///
 /// # Errors
 ///
@@ -57,23 +59,66 @@ pub async fn transfer(
     appender: &AppenderHandle,
     target: Option<u64>,
 ) -> Result<u64, TransferError> {
-    let term = consensus.leader_term().ok_or(TransferError::NotLeader)?;
+    consensus.leader_term().ok_or(TransferError::NotLeader)?;
     if target == Some(consensus.node_id()) {
         return Ok(consensus.node_id());
     }
-    let (members, mut peers) = (consensus.members(), consensus.peers());
-    peers.retain(|peer| target.is_none_or(|target| peer.node_id == target));
-    // A voter that is on its way out would have to hand over again.
-    peers.retain(|peer| members.voters.contains(&peer.node_id));
-    if let Some(node_id) = target.filter(|_| peers.is_empty()) {
+    if let Some(node_id) = target.filter(|id| !consensus.members().voters.contains(id)) {
         return Err(TransferError::UnknownReplica { node_id });
     }
-    let node_id = successor(&peers).ok_or(TransferError::NoSuccessor)?.node_id;
-    appender.transfer_leadership(node_id).await?;
-    match consensus.next_leader(term).await {
-        Some(leader) if leader == node_id => Ok(node_id),
-        Some(_) | None => Err(TransferError::NotElected { node_id }),
+    let mut successors = check_successors(consensus).await;
+    successors.sort_by_key(|id| Some(*id) != target);
+    let mut successors = successors.into_iter();
+    let term = consensus.leader_term().ok_or(TransferError::NotLeader)?;
+    let first = loop {
+        let next = successors.next().filter(|id| target.is_none_or(|target| target == *id));
+        let node_id = next.ok_or(TransferError::NoSuccessor)?;
+        let started = appender.transfer_leadership(node_id).await;
+        if started != Err(TransferError::NoSuccessor) {
+            break started.map(|()| node_id)?;
+        }
+    };
+    // Any other follower ends the pause sooner than an ordinary election, even if there is a target.
+    let mut last = first;
+    for node_id in successors {
+        if consensus.wait_for_next_term(term).await {
+            break;
+        }
+        tracing::warn!(replica = last, next = node_id, "a follower did not take over; retrying");
+        consensus.start_transfer(term, node_id).await;
+        last = node_id;
     }
+    match consensus.next_leader(term).await {
+        Some(leader) if leader == first || (leader == last && target.is_none()) => Ok(leader),
+        Some(_) | None => Err(TransferError::NotElected { node_id: first }),
+    }
+}
+
+/// Returns the followers that could win an election now, best first.
+async fn check_successors(consensus: &Consensus) -> Vec<u64> {
+    let (members, mut peers) = (consensus.members(), consensus.peers());
+    // A voter that is on its way out would have to hand over again.
+    peers.retain(|peer| members.voters.contains(&peer.node_id) && peer.is_replicating());
+    let mut checks = Vec::new();
+    for peer in &peers {
+        checks.push(consensus.voters_reached_by(peer.node_id));
+    }
+    let reached = join_all(checks).await;
+    order_successors(consensus.node_id(), &members, peers.into_iter().zip(reached).collect())
+}
+
+/// Returns the followers that have reached a majority, best first. One that needs the leader for its
+/// majority comes last, because the leader may be about to stop.
+fn order_successors(
+    own_id: u64,
+    members: &Members,
+    mut checked: Vec<(PeerStatus, Vec<u64>)>,
+) -> Vec<u64> {
+    checked.retain(|(_, reached)| members.is_quorum(|id| reached.contains(&id)));
+    checked.sort_by_key(|(peer, reached)| {
+        (members.is_quorum(|id| id != own_id && reached.contains(&id)), rank(peer))
+    });
+    checked.iter().rev().map(|(peer, _)| peer.node_id).collect()
 }
 
 /// Checks that a transfer on request would not make things worse, or be undone at once.
@@ -93,35 +138,21 @@ pub(crate) fn check_fitness(consensus: &Consensus, target: Option<u64>) -> Resul
         (Some(fault), None) => {
             Err(format!("replica {} cannot lead: {}", peer.node_id, fault.message))
         }
-        (None, None) if can_elect(consensus, &peers) => Ok(()),
-        (None, None) => {
-            Err("an election could fail, because no majority accepts new connections".to_owned())
-        }
+        (None, None) => Ok(()),
     }
 }
 
-/// Returns whether a majority responds and accepts new connections. A successor needs those for its
-/// vote requests, while the leader's connections outlive an expired certificate.
-fn can_elect(consensus: &Consensus, peers: &[PeerStatus]) -> bool {
-    let accepts = |report: &ReplicaReport| {
-        report.faults.iter().all(|fault| fault.kind() != FaultKind::WriterAddress)
-    };
-    let own = consensus.report();
-    consensus.members().is_quorum(|id| match peers.iter().find(|peer| peer.node_id == id) {
-        Some(peer) => peer.is_reachable && accepts(&peer.report),
-        None => id == consensus.node_id() && accepts(&own),
-    })
-}
-
-/// Returns the follower that is best suited to lead: one with space and the fewest faults, then
-/// one with a fast disk, then the one with the longest log.
+/// Returns the follower that is best suited to lead.
 pub(crate) fn successor(peers: &[PeerStatus]) -> Option<&PeerStatus> {
     let usable = peers.iter().filter(|peer| peer.is_voter && peer.is_replicating());
-    usable.max_by_key(|peer| {
-        let is_fast = peer.report.flush_ms < millis(SLOW_FLUSH_MIN);
-        let fitness = std::cmp::Reverse(severity(&peer.report.faults));
-        (peer.can_acknowledge(), fitness, is_fast, peer.matched_index)
-    })
+    usable.max_by_key(|peer| rank(peer))
+}
+
+/// Returns how well a follower is suited to lead. The best has space and the fewest faults, then a
+/// fast disk, then the longest log.
+fn rank(peer: &PeerStatus) -> (bool, Reverse<Severity>, bool, Option<u64>) {
+    let is_fast = peer.report.flush_ms < millis(SLOW_FLUSH_MIN);
+    (peer.can_acknowledge(), Reverse(severity(&peer.report.faults)), is_fast, peer.matched_index)
 }
 
 /// Returns the voter that should replace a leader whose faults have had this severity since then.
@@ -271,9 +302,6 @@ impl LeadershipMonitor {
                 None => return false,
             },
         };
-        if !can_elect(&self.consensus, &peers) {
-            return false;
-        }
         tracing::warn!(reason, replica = peer.node_id, "this replica is handing over leadership");
         if let Err(error) = transfer(&self.consensus, &self.appender, Some(peer.node_id)).await {
             tracing::warn!(%error, "the leadership transfer failed");
@@ -318,9 +346,10 @@ impl LeadershipMonitor {
 mod tests {
     use std::sync::Arc;
 
-    use pyramid_protocol::pb::v1::ReplicaFault;
+    use pyramid_protocol::pb::v1::{ReplicaFault, ReplicaReport};
 
     use super::*;
+    use crate::log::raft::members::tests::members;
 
     fn voter(node_id: u64, faults: &[FaultKind], store_checked_at: Instant) -> PeerStatus {
         let fault = |kind: &FaultKind| ReplicaFault { kind: (*kind).into(), ..Default::default() };
@@ -356,6 +385,19 @@ mod tests {
         assert_eq!(chosen(Severity::CannotAppend, &[no_key]), Some(3));
         let learner = PeerStatus { is_voter: false, ..with(4, &[]) };
         assert_eq!(chosen(Severity::CannotAppend, &[learner]), None);
+    }
+
+    #[test]
+    fn successor_must_reach_a_majority_and_best_without_the_leader() {
+        let order = |by_healthy: &[u64], by_faulty: &[u64]| {
+            let healthy = (voter(2, &[], Instant::now()), by_healthy.to_vec());
+            let faulty = (voter(3, &[FaultKind::Upload], Instant::now()), by_faulty.to_vec());
+            order_successors(1, &members(&[], &[1, 2, 3]), vec![healthy, faulty])
+        };
+        assert_eq!(order(&[1, 2, 3], &[1, 2, 3]), [2, 3]);
+        assert_eq!(order(&[1, 2], &[2, 3]), [3, 2]);
+        assert_eq!(order(&[2], &[1, 3]), [3]);
+        assert_eq!(order(&[1, 2], &[]), [2]);
     }
 
     #[test]

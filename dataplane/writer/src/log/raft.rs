@@ -59,7 +59,7 @@ use pyramid_state::entry::{self, Stamp};
 use pyramid_state::view::View;
 use pyramid_wal::{Wal, WalIdentity, WalUsage};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::client::ClientFactory;
 pub(crate) use self::client::health_service_name;
@@ -232,11 +232,13 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
     drop(thread.spawn(consensus.clone().monitor()));
     if let Some(RaftPort { accept, identity, .. }) = port {
         drop(thread.spawn(consensus.clone().ping_while_leaderless()));
+        drop(thread.spawn(consensus.clone().keep_connections()));
         drop(thread.spawn(consensus.clone().confirm_address()));
         let installer =
             Installer { requests: installs, wal: wal.clone(), in_progress: Arc::default() };
         let (raft, clients) = (consensus.raft.clone(), consensus.shared.clients.clone());
-        let service = RaftService { raft, peers, clients, wal, installer, feature_level_max };
+        let service =
+            RaftService { raft, peers, clients, wal, installer, feature_level_max, timing };
         drop(thread.spawn(service::serve(service, accept, identity, thread.stopping())));
     }
     Ok(consensus)
@@ -349,6 +351,28 @@ impl Consensus {
         }
     }
 
+    /// Keeps the connections to the other voters open, so that an election needs no new ones, and
+    /// so no DNS. Never returns.
+    async fn keep_connections(self) {
+        let interval = self.shared.timing.election_max;
+        loop {
+            self.shared.clients.reach_voters(interval).await;
+            sleep(interval).await;
+        }
+    }
+
+    /// Returns the voters that a follower could ask for their votes now, including itself. There
+    /// are none if it would not receive a transfer, or would refuse it.
+    pub(crate) async fn voters_reached_by(&self, node_id: u64) -> Vec<u64> {
+        let members = self.members();
+        let Some(node) = members.nodes.get(&node_id) else { return Vec::new() };
+        let limit = self.shared.timing.election_max;
+        self.shared.clients.check_successor(node, limit).await.unwrap_or_else(|error| {
+            tracing::warn!(replica = node_id, error, "a follower cannot take over");
+            Vec::new()
+        })
+    }
+
     /// Waits until the follower has flushed the leader's whole log. Never returns if Raft stops.
     pub(crate) async fn caught_up(&self, node_id: u64) {
         let mut metrics = self.raft.data_metrics();
@@ -368,7 +392,7 @@ impl Consensus {
     }
 
     /// Gives up the leadership of `term` and asks a follower to start an election. If that follower
-    /// lacks entries, an ordinary election follows.
+    /// does not, another one can be asked. Otherwise an ordinary election follows.
     pub(crate) async fn start_transfer(&self, term: u64, node_id: u64) {
         if self.elected_term() != Some(term) {
             return;
@@ -378,6 +402,17 @@ impl Consensus {
         if let Err(error) = self.raft.trigger().transfer_leader(node_id).await {
             tracing::debug!(%error, "skipping the leadership transfer because raft has stopped");
         }
+    }
+
+    /// Waits for a term after `term`, for the shortest election timeout at most. Returns whether one
+    /// has started.
+    pub(crate) async fn wait_for_next_term(&self, term: u64) -> bool {
+        let mut status = self.watch_status();
+        let ended = status.wait_for(|status| status.term > term);
+        let has_ended = timeout(self.shared.timing.election_min, ended).await.is_ok();
+        // The status shows a term only once this replica's disk has stored it.
+        let led = self.shared.peers.last_leader().and_then(|leader| leader.led);
+        has_ended || led.is_some_and(|(led_term, _)| led_term > term)
     }
 
     /// Waits for the leader of a term after `term`, for twice the longest election timeout at most.

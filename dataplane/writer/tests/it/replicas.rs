@@ -17,7 +17,9 @@ mod survivor;
 mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +27,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pyramid_membership::{MemberChange, NewReplica};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_runtime::net::{BoxIo, Connect, pipes};
+use pyramid_runtime::net::{BoxIo, Connect, Dialer, Network, pipes};
 use pyramid_runtime::text::error_chain;
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::config::Config;
@@ -192,8 +194,7 @@ impl Cluster {
     pub(crate) async fn start_at(&mut self, replica: usize, raft_address: String) {
         let killed = CancellationToken::new();
         let (raft, accept) = pipes();
-        let network = Arc::clone(&self.network);
-        let connect = Arc::new(SimHost { network, number: replica, killed: killed.clone() });
+        let connect = self.connector(replica, killed.clone());
         let port = RaftPort { accept: Arc::new(accept), connect, identity: None };
         let config = self.configs[replica].clone();
         let (writer, served, tenants) = self.machines[replica].spawn_with_port(config, Some(port));
@@ -228,6 +229,17 @@ impl Cluster {
         let (writer, killed) = self.running[replica].take().expect("the replica is running");
         writer.stop().await;
         killed.cancel();
+    }
+
+    /// Replaces the Pod of a replica. The old IP address drops packets, and DNS keeps returning it
+    /// until the new Pod starts with another one, after `downtime`.
+    pub(crate) async fn replace_pod(&mut self, replica: usize, downtime: Duration) {
+        let names = [raft_address(replica), writer_address(replica)];
+        self.stop(replica).await;
+        self.network.dns.lock().owners.retain(|_, name| !names.contains(name));
+        sleep(downtime).await;
+        self.network.dns.lock().records.retain(|name, _| !names.contains(name));
+        self.start(replica).await;
     }
 
     /// Waits until a replica exits by itself, and returns its exit code and message.
@@ -276,8 +288,13 @@ impl Cluster {
 
     /// Returns a connector for clients, which resolves [`writer_address`] and [`raft_address`].
     pub(crate) fn client_connector(&self) -> Arc<dyn Connect> {
-        let (network, killed) = (Arc::clone(&self.network), CancellationToken::new());
-        Arc::new(SimHost { network, number: CLIENT, killed })
+        self.connector(CLIENT, CancellationToken::new())
+    }
+
+    /// Returns the connector of a new process.
+    fn connector(&self, number: usize, killed: CancellationToken) -> Arc<dyn Connect> {
+        let host = SimHost { network: Arc::clone(&self.network), number, killed };
+        Arc::new(Dialer::new(Arc::new(host)))
     }
 }
 
@@ -302,10 +319,33 @@ type Links = BTreeSet<(usize, usize)>;
 #[derive(Default)]
 pub(crate) struct SimNetwork {
     listeners: Mutex<BTreeMap<String, SimListener>>,
+    dns: Mutex<SimDns>,
     cut_links: watch::Sender<Links>,
     /// The links that carry only one buffer per [`SLOW_LINK_DELAY`].
     slow_links: Arc<Mutex<Links>>,
     relays: Mutex<JoinSet<()>>,
+}
+
+/// The names of a [`SimNetwork`]. A name without a record gets a new address when it is looked up.
+#[derive(Default)]
+struct SimDns {
+    records: BTreeMap<String, SocketAddr>,
+    /// The name that each address belongs to. Other addresses drop packets.
+    owners: BTreeMap<SocketAddr, String>,
+    last_port: u16,
+    is_down: bool,
+}
+
+impl SimDns {
+    fn look_up(&mut self, name: &str) -> Option<SocketAddr> {
+        if !self.records.contains_key(name) {
+            self.last_port += 1;
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.last_port));
+            self.records.insert(name.to_owned(), address);
+            self.owners.insert(address, name.to_owned());
+        }
+        self.records.get(name).copied().filter(|_| !self.is_down)
+    }
 }
 
 #[derive(Clone)]
@@ -335,6 +375,16 @@ impl SimNetwork {
         self.cut_links.send_modify(BTreeSet::clear);
     }
 
+    /// Leaves all later lookups without a response.
+    pub(crate) fn stop_dns(&self) {
+        self.dns.lock().is_down = true;
+    }
+
+    /// Closes all open connections.
+    pub(crate) fn break_connections(&self) {
+        self.relays.lock().abort_all();
+    }
+
     /// Makes the address `from` lead to the process that listens on `to`.
     pub(crate) fn misroute(&self, from: &str, to: &str) {
         let mut listeners = self.listeners.lock();
@@ -351,14 +401,22 @@ struct SimHost {
 }
 
 #[tonic::async_trait]
-impl Connect for SimHost {
-    async fn connect(&self, address: &str) -> io::Result<BoxIo> {
-        let listener = self.network.listeners.lock().get(address).cloned();
+impl Network for SimHost {
+    async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        let address = self.network.dns.lock().look_up(name);
+        let Some(address) = address else { return pending().await };
+        Ok(vec![address])
+    }
+
+    async fn open(&self, address: SocketAddr) -> io::Result<BoxIo> {
+        let name = self.network.dns.lock().owners.get(&address).cloned();
+        let Some(name) = name else { return pending().await };
+        let listener = self.network.listeners.lock().get(&name).cloned();
         let listener =
             listener.filter(|it| !it.killed.is_cancelled() && !self.killed.is_cancelled());
         let SimListener { replica, connect, killed } =
             listener.ok_or(io::ErrorKind::ConnectionRefused)?;
-        let (server_reader, server_writer) = split(connect.connect(address).await?);
+        let (server_reader, server_writer) = split(connect.connect(&name).await?);
         let (client, relay) = duplex(PIPE_BYTES);
         let (client_reader, client_writer) = split(relay);
         let state = || (self.network.cut_links.subscribe(), Arc::clone(&self.network.slow_links));

@@ -183,8 +183,10 @@ fn reads_do_not_prolong_a_transfer_to_a_dead_replica() {
     run_script(3, &QUIET_SIZES, async |it| {
         let (old, target) = (it.member(it.leader), it.followers[0]);
         let (term, end) = (old.consensus.term(), Instant::now() + FAILOVER_TIMEOUT);
+        // The target accepts the transfer, and dies before it has stored its vote.
+        it.writer[target].disk.set_stalled(true);
+        drop(timeout(5 * REPLICATION_DELAY, admin::transfer(&it.network, it.leader, target)).await);
         it.kill(target);
-        drop(timeout(REPLICATION_DELAY, admin::transfer(&it.network, it.leader, target)).await);
         ensure!(old.consensus.leader_term().is_none(), "the transfer has not started");
         while old.consensus.term() == term {
             let read = timeout(REPLICATION_DELAY, old.consensus.read_barrier()).await;
@@ -224,7 +226,9 @@ fn longer_log_with_a_lower_term_wins_the_election() {
         let last = it.propose().await;
         it.kill(longer);
         // The third replica cannot campaign, and it grants the pre-vote but never the vote.
-        it.network.route(&ReplicaAddresses::for_replica(higher).raft, "nowhere");
+        let address = ReplicaAddresses::for_replica(higher).raft;
+        it.network.route(&address, "nowhere");
+        it.network.disconnect(&address, Host::Writer(higher));
         it.writer[third].disk.set_stalled(true);
         it.wait_for("a campaign starts", |it| it.member(higher).consensus.term() > term).await?;
         it.kill(third);

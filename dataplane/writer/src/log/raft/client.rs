@@ -1,6 +1,10 @@
 //! The client side of the Raft transport, which implements openraft's network traits.
 //!
 //! There are two connections to each peer: one for log entries, and one for everything else.
+//!
+//! Either can go unused for long, because followers do not call each other, and a busy leader sends
+//! no heartbeats. tonic suspends a connection attempt when its call is cancelled, and hands the
+//! outcome to the next call, however much later that is. Both are therefore checked regularly.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -9,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryFutureExt};
 use openraft::OptionalSend;
@@ -143,6 +148,68 @@ impl ClientFactory {
             }
             Err(status) => Err(describe(&status)),
         }
+    }
+
+    /// Opens or checks both connections to each other voter, and returns the voters that respond on
+    /// both within `limit`.
+    pub(super) async fn reach_voters(&self, limit: Duration) -> Vec<u64> {
+        let (members, mut calls) = (self.peers.members(), Vec::new());
+        for node in members.nodes.values() {
+            if node.id != self.peers.own.node_id && members.is_voter(node.id) {
+                calls.push(self.reach(node, limit));
+            }
+        }
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    async fn reach(&self, node: &stored::Node, limit: Duration) -> Option<u64> {
+        let PeerConnections { entries, control, .. } =
+            self.pool.get(node.id, &node.raft_address).ok()?;
+        let calls = vec![
+            self.check_connection(node, entries, false),
+            self.check_connection(node, control, false),
+        ];
+        let results = timeout(limit, join_all(calls)).await.ok()?;
+        results.iter().all(Result::is_ok).then_some(node.id)
+    }
+
+    /// Returns the voters that a follower reaches, including itself. The call uses the connection
+    /// that a transfer would use.
+    ///
+    /// # Errors
+    ///
+    /// Returns why that replica must not lead, or does not respond within `limit`.
+    pub(super) async fn check_successor(
+        &self,
+        node: &stored::Node,
+        limit: Duration,
+    ) -> Result<Vec<u64>, String> {
+        let connections = self.pool.get(node.id, &node.raft_address).map_err(|it| describe(&it))?;
+        let call = Box::pin(self.check_connection(node, connections.control, true));
+        let result = timeout(limit, call).await.unwrap_or_else(|_| Err(stall_error()));
+        result.map_err(|status| describe(&status))
+    }
+
+    async fn check_connection(
+        &self,
+        node: &stored::Node,
+        mut rpc: RaftClient<Channel>,
+        as_successor: bool,
+    ) -> Result<Vec<u64>, Status> {
+        let request = pb::CheckConnectionRequest {
+            cluster_id: self.peers.cluster_id.clone(),
+            receiver: Some(ReplicaId { node_id: node.id, disk_id: node.disk_id.clone() }),
+            as_successor,
+        };
+        let mut result = rpc.check_connection(request.clone()).await;
+        // The failure may be that of an attempt that an earlier call has left behind.
+        if result.is_err() {
+            result = rpc.check_connection(request).await;
+        }
+        if let Err(status) = &result {
+            self.handle_failure(node.id, status);
+        }
+        Ok(result?.into_inner().reached_node_ids)
     }
 
     fn handle_failure(&self, node_id: u64, status: &Status) {

@@ -34,7 +34,7 @@ use crate::log::raft::install::Installer;
 use crate::log::raft::peers::{NO_SPACE, Peers};
 use crate::log::raft::store::RaftNode;
 use crate::log::raft::types::TypeConfig;
-use crate::log::raft::wire;
+use crate::log::raft::{RaftTiming, wire};
 
 /// The largest HTTP/2 frame. Every frame costs the leader a system call, and the default has 16 KiB.
 const HTTP2_FRAME_BYTES: u32 = 256 << 10;
@@ -94,12 +94,22 @@ pub(super) struct RaftService {
     pub(super) wal: Wal,
     pub(super) installer: Installer,
     pub(super) feature_level_max: u32,
+    pub(super) timing: RaftTiming,
 }
 
 impl RaftService {
     /// Checks the header of a request and returns its sender.
     fn receive(&self, header: Option<RaftHeader>) -> Result<ReplicaId, Status> {
         self.peers.receive_request(header)
+    }
+
+    fn check_may_lead(&self) -> Result<(), Status> {
+        if self.peers.may_lead() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(
+            "the replica is fenced or removed, or has not confirmed its address",
+        ))
     }
 
     /// Refuses a leader of `term` whose log lacks an entry that this replica has committed, as after
@@ -244,16 +254,33 @@ impl Raft for RaftService {
         Ok(Response::new(pb::PingResponse { header: Some(self.peers.header(&sender)) }))
     }
 
+    async fn check_connection(
+        &self,
+        request: Request<pb::CheckConnectionRequest>,
+    ) -> Result<Response<pb::CheckConnectionResponse>, Status> {
+        let pb::CheckConnectionRequest { cluster_id, receiver, as_successor } =
+            request.into_inner();
+        if cluster_id != self.peers.cluster_id || receiver.as_ref() != Some(&self.peers.own) {
+            return Err(Status::permission_denied("the address belongs to another replica"));
+        }
+        let mut reached_node_ids = Vec::new();
+        if as_successor {
+            self.check_may_lead()?;
+            // This is also the time that openraft allows a vote request.
+            reached_node_ids = self.clients.reach_voters(self.timing.election_min).await;
+            reached_node_ids.push(self.peers.own.node_id);
+        }
+        Ok(Response::new(pb::CheckConnectionResponse { reached_node_ids }))
+    }
+
     async fn transfer_leader(
         &self,
         request: Request<pb::TransferLeaderRequest>,
     ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
         let pb::TransferLeaderRequest { header, vote, to, last_log } = request.into_inner();
         let sender = self.receive(header)?;
-        if to == self.peers.own.node_id && !self.peers.may_lead() {
-            return Err(Status::failed_precondition(
-                "the replica is fenced or removed, or has not confirmed its address",
-            ));
+        if to == self.peers.own.node_id {
+            self.check_may_lead()?;
         }
         let last_log = last_log.map(wire::decode_log_id);
         let request = TransferLeaderRequest::new(wire::decode_vote(vote)?, to, last_log);

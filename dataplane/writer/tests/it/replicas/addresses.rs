@@ -24,6 +24,12 @@ impl Cluster {
         self.network.listeners.lock().remove(&writer_address(replica)).unwrap()
     }
 
+    /// Refuses all new connections to a replica, and returns the listener of its Raft address.
+    fn close_addresses(&self, replica: usize) -> SimListener {
+        self.close_writer_address(replica);
+        self.network.listeners.lock().remove(&raft_address(replica)).unwrap()
+    }
+
     /// Checks that the term stays for a minute, and that all replicas then are ready, and have the
     /// fault or not.
     async fn assert_stable(&self, has_fault: bool) {
@@ -75,28 +81,29 @@ async fn leader_stays_if_all_replicas_are_unreachable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_stays_until_a_majority_accepts_connections() {
+async fn leader_stays_until_its_successor_reaches_a_majority() {
     let mut cluster = Cluster::with_confirmed_addresses().await;
     let term = cluster[0].get_info().await.term;
-    cluster.close_writer_address(0);
-    let listener = cluster.close_writer_address(1);
+    // Two certificates expire, and the only healthy replica loses its connections to them.
+    let [_, listener] = [0, 1].map(|replica| cluster.close_addresses(replica));
+    cluster.stop(2).await;
+    cluster.start(2).await;
     sleep(Duration::from_secs(60)).await;
     let refusal = cluster.transfer(0, node_id(2)).await.unwrap_err();
-    assert!(refusal.message().contains("no majority accepts new connections"), "{refusal}");
+    assert!(refusal.message().contains("has caught up and reaches a majority"), "{refusal}");
     assert_eq!((cluster.leader().await, cluster[0].get_info().await.term), (0, term));
 
-    cluster.network.listeners.lock().insert(writer_address(1), listener);
-    cluster.leader_among(&[1, 2]).await;
+    cluster.network.listeners.lock().insert(raft_address(1), listener);
+    cluster.leader_among(&[2]).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_stays_if_its_successor_needs_its_vote() {
+async fn successor_needs_no_new_connection_for_the_leaders_vote() {
     let mut cluster = Cluster::with_confirmed_addresses().await;
-    let term = cluster[0].get_info().await.term;
     cluster.kill(1).await;
-    cluster.close_writer_address(0);
-    sleep(Duration::from_secs(60)).await;
-    assert_eq!((cluster.leader().await, cluster[0].get_info().await.term), (0, term));
+    cluster.close_addresses(0);
+    cluster.leader_among(&[2]).await;
+    cluster[2].append("a", &["x"]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,9 +127,9 @@ async fn network_that_blocks_the_calls_of_replicas_causes_no_fault() {
 #[tokio::test(start_paused = true)]
 async fn former_leader_is_not_ready_after_a_failed_transfer() {
     let mut cluster = Cluster::with_confirmed_addresses().await;
-    // Only the leader's connections remain, so the successor responds but cannot ask for votes.
-    for replica in ALL_REPLICAS {
-        cluster.network.listeners.lock().remove(&raft_address(replica));
+    // The followers respond, but cannot store a vote.
+    for replica in [1, 2] {
+        cluster.machines[replica].disk.set_stalled(true);
     }
     cluster.transfer(0, node_id(2)).await.unwrap_err();
     sleep(Duration::from_secs(15)).await;

@@ -2,6 +2,7 @@
 //!
 //! The clock is paused, so the durations are exact and do not depend on the machine.
 
+use std::cell::Cell;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -416,6 +417,47 @@ async fn transfers_fail_no_append_even_without_a_producer() {
         }
     };
     tokio::join!(appending, transferring);
+}
+
+/// Returns the longest wait for an append during `event` and the second after it. The appends are so
+/// frequent that the leader sends no heartbeats.
+async fn longest_pause(client: &Client, event: impl Future<Output = ()>) -> Duration {
+    let (mut producer, is_over) = (producer(client).await, Cell::new(false));
+    produce(&mut producer, "first").await;
+    let appending = Box::pin(async {
+        let mut longest = Duration::ZERO;
+        while !is_over.get() {
+            let started = Instant::now();
+            timeout(DEADLINE, produce(&mut producer, "x")).await.unwrap();
+            longest = longest.max(started.elapsed());
+            sleep(Duration::from_millis(20)).await;
+        }
+        longest
+    });
+    let waiting = Box::pin(async {
+        event.await;
+        sleep(SECOND).await;
+        is_over.set(true);
+    });
+    tokio::join!(appending, waiting).0
+}
+
+#[tokio::test(start_paused = true)]
+async fn handover_after_a_followers_restart_is_no_election() {
+    // Attempts to reach the old Pod are still open at the handover, or have timed out by then.
+    for (downtime_ms, uptime_ms) in [(1_000, 0), (1_000, 4_000), (4_000, 0), (4_000, 4_000)] {
+        let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
+        let (client, term) = (client_of(&cluster, &ALL_REPLICAS), cluster[0].get_info().await.term);
+        let restarts = Box::pin(async {
+            cluster.replace_pod(2, Duration::from_millis(downtime_ms)).await;
+            cluster.wait_until_caught_up(2).await;
+            sleep(Duration::from_millis(uptime_ms)).await;
+            cluster.stop(0).await;
+        });
+        let pause = longest_pause(&client, restarts).await;
+        assert!(pause < CLIENT_DELAY_MAX, "{pause:?} after {downtime_ms} and {uptime_ms} ms");
+        assert_eq!(cluster[1].get_info().await.term, term + 1);
+    }
 }
 
 /// Makes a replica hang, like SIGSTOP: connections are accepted, and nothing responds.

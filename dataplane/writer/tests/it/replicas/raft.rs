@@ -88,6 +88,33 @@ async fn shutdown_hands_over_without_an_election_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn shutdown_skips_a_follower_that_would_refuse_to_lead() {
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
+    // This follower has the whole log and no fault yet, but cannot confirm its address.
+    cluster.stop(2).await;
+    cluster.network.cut(2, 2);
+    cluster.start(2).await;
+    sleep(Duration::from_secs(1)).await;
+    let started = Instant::now();
+    cluster[0].shutdown.cancel();
+    assert_eq!(cluster.leader_among(&[1, 2]).await, 1);
+    assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_transfer_continues_with_another_follower() {
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
+    sleep(SEVERAL_ELECTION_TIMEOUTS).await;
+    // This follower accepts the transfer, and then cannot store its own vote.
+    cluster.machines[1].disk.set_stalled(true);
+    let started = Instant::now();
+    let refused = cluster.transfer(0, node_id(1)).await.unwrap_err();
+    assert!(refused.message().contains("replica 2 did not win the election"), "{refused}");
+    cluster[2].append("a", &["one"]).await;
+    assert!((500..600).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn transfer_needs_a_reachable_voter() {
     let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
