@@ -344,8 +344,8 @@ impl ReplicaSet {
         }
     }
 
-    /// Fetches the members from the current replica, or from all replicas if it does not lead, and
-    /// probes the addresses that need it.
+    /// Fetches the members from the current replica, or from all replicas if it does not lead. It
+    /// also probes the followers, so that their addresses are known if DNS is down in a failover.
     async fn refresh_members(&self) {
         let (current, _) = self.current();
         let response = current.fetch_members(HEALTH_CHECK_TIMEOUT).await;
@@ -354,8 +354,7 @@ impl ReplicaSet {
         {
             let routing = self.routing.lock();
             for replica in &routing.replicas {
-                let needs_probe = routing.needs_probe(replica) && !Arc::ptr_eq(replica, &current);
-                if needs_probe || !has_leader {
+                if !has_leader || !Arc::ptr_eq(replica, &current) {
                     others.push(query_members(Arc::clone(replica)));
                 }
             }

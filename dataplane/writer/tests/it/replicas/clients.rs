@@ -460,6 +460,34 @@ async fn handover_after_a_followers_restart_is_no_election() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn change_of_leader_needs_no_dns() {
+    // An election may need several rounds.
+    for (is_planned, pause_max) in [(true, SECOND / 2), (false, 15 * SECOND)] {
+        let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
+        let client = client_of(&cluster, &ALL_REPLICAS);
+        client.get_stream(get("a")).await.unwrap();
+        // The followers get addresses at which no request or vote has had to reach them.
+        for follower in [1, 2] {
+            cluster.replace_pod(follower, SECOND).await;
+            sleep(10 * SECOND).await;
+        }
+        cluster.network.stop_dns();
+        cluster.network.break_connections();
+        sleep(5 * SECOND).await;
+        let old = cluster.leader().await;
+        let failover = Box::pin(async {
+            if is_planned {
+                cluster.stop(old).await;
+            } else {
+                cluster.kill(old).await;
+            }
+        });
+        let pause = longest_pause(&client, failover).await;
+        assert!(pause < pause_max, "{pause:?}; planned: {is_planned}");
+    }
+}
+
 /// Makes a replica hang, like SIGSTOP: connections are accepted, and nothing responds.
 fn pause(cluster: &Cluster, replica: usize) {
     cluster.network.isolate(replica);
