@@ -24,7 +24,7 @@ include e2e/release/release.mk
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
 	examples examples-all generate test test-crates test-servers test-cli test-processes sim torture fuzz canaries \
 	monitoring-test stores-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
-	bench bench-failover bench-history bench-soak bench-operator
+	bench bench-failover bench-handover bench-history bench-soak bench-operator
 
 help:
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' \
@@ -219,6 +219,11 @@ bench: programs tools $(if $(BASELINE),,$(KAFKA) $(NATS_SERVER)) ## compare with
 
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower
 	e2e/bench/failover.py --programs $(DIST)
+
+bench-handover: programs build cluster-tools ## measure the pause of 20 planned handovers on a local cluster; needs root
+	PROFILE=$(PROFILE) e2e/cluster/images.sh $(DIST) $(TARGET)/bench-images pause $(IMAGES)
+	PYRAMID_IMAGES=$(abspath $(TARGET))/bench-images \
+		$(CARGO) test --workspace --locked --test cluster -- --ignored --nocapture planned_handovers
 
 bench-history: programs $(PYTHON) ## measure memory, objects and replay with a long history, and redraw the plots
 	$(PYTHON)/bin/python e2e/bench/history.py $(DIST) --plots docs

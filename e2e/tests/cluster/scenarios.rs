@@ -328,6 +328,15 @@ async fn three_replicas_stay_available() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs optimised images and an idle machine; run `make bench-handover`"]
+async fn planned_handovers_are_short() {
+    let dir = TestDir::new().unwrap();
+    let cluster = open_or_start_cluster(&dir).await;
+    ensure_installed(&cluster, INSTALL_COMMAND).await;
+    timed("planned handovers", replicas::measure_handovers(&cluster).boxed_local()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn lost_cluster_is_recovered() {
     for scenario in selected(Stage::Recovery) {
         let dir = TestDir::new().unwrap();

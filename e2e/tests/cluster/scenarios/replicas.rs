@@ -26,6 +26,10 @@ const APPLICATION_NODE: u8 = 1;
 const RATE: u64 = 40;
 /// How long the leader's node is cut off.
 const PARTITION_TIME: Duration = Duration::from_secs(30);
+/// The number of handovers in [`measure_handovers`], its orders per second, and its goal.
+const HANDOVERS: usize = 20;
+const HANDOVER_RATE: u64 = 100;
+const HANDOVER_PAUSE_MS_MAX: u64 = 500;
 
 /// A Writer, as its user sees it.
 pub(crate) struct ReplicatedWriter<'a> {
@@ -183,8 +187,16 @@ struct Trial<'a> {
 
 impl<'a> Trial<'a> {
     async fn start(cluster: &'a Cluster, namespace: &'static str) -> anyhow::Result<Self> {
+        Self::start_at(cluster, namespace, RATE).await
+    }
+
+    async fn start_at(
+        cluster: &'a Cluster,
+        namespace: &'static str,
+        rate: u64,
+    ) -> anyhow::Result<Self> {
         let shop =
-            Shop::open_on_node(cluster, namespace, &cluster.node(APPLICATION_NODE)?.name(), RATE)
+            Shop::open_on_node(cluster, namespace, &cluster.node(APPLICATION_NODE)?.name(), rate)
                 .await?;
         let writer = ReplicatedWriter::default_in(cluster);
         writer.wait_healthy(3).await?;
@@ -198,6 +210,16 @@ impl<'a> Trial<'a> {
         name: &str,
         event: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<T> {
+        Ok(Box::pin(self.measure(name, event)).await?.0)
+    }
+
+    /// Works like [`Self::survive`], and also returns the longest pause in milliseconds. The producer
+    /// reports none below 100.
+    async fn measure<T>(
+        &self,
+        name: &str,
+        event: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<(T, Option<u64>)> {
         let (before, start) = (self.shop.producer_log().await?, Instant::now());
         let outcome = event.await.with_context(|| name.to_owned())?;
         let took = start.elapsed();
@@ -208,9 +230,10 @@ impl<'a> Trial<'a> {
         let pauses = log.lines().filter_map(|line| {
             line.strip_prefix("no acknowledgement for ")?.strip_suffix(" ms")?.parse::<u64>().ok()
         });
-        let pause = pauses.max().map_or("below 100".to_owned(), |ms| ms.to_string());
+        let pause_ms = pauses.max();
+        let pause = pause_ms.map_or("below 100".to_owned(), |ms| ms.to_string());
         log_line(&format!("  {name}: took {took:.0?}; the longest pause was {pause} ms"));
-        Ok(outcome)
+        Ok((outcome, pause_ms))
     }
 
     async fn finish(self) -> anyhow::Result<()> {
@@ -276,6 +299,25 @@ pub(crate) async fn killed_leader_loses_no_order(cluster: &Cluster) -> anyhow::R
 
     shop.delete_with_writer(writer.name).await?;
     writer.home.kubectl(&["delete", "pvc", &writer.selector(), "--wait=false"]).await.map(drop)
+}
+
+/// Deletes the leader's Pod again and again, each time as soon as the previous one is back.
+pub(crate) async fn measure_handovers(cluster: &Cluster) -> anyhow::Result<()> {
+    let trial = Trial::start_at(cluster, "handovers", HANDOVER_RATE).await?;
+    let (writer, mut slow_ms) = (&trial.writer, Vec::new());
+    for number in 1..=HANDOVERS {
+        let leader = writer.wait_leader().await?;
+        let name = format!("handover {number}, from {leader}");
+        let deleted = Box::pin(async {
+            writer.home.kubectl(&["delete", "pod", &leader]).await?;
+            writer.wait_healthy(3).await
+        });
+        let (_, pause_ms) = trial.measure(&name, deleted).await?;
+        slow_ms.extend(pause_ms.filter(|ms| *ms > HANDOVER_PAUSE_MS_MAX));
+    }
+    trial.finish().await?;
+    ensure!(slow_ms.is_empty(), "pauses over {HANDOVER_PAUSE_MS_MAX} ms: {slow_ms:?}");
+    Ok(())
 }
 
 /// A failover needs no operator.
