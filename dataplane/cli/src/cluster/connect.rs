@@ -174,12 +174,18 @@ impl AccountCredentials {
             && !validity.is_due(validity.renewal_ms(), self.issuer.clock.wall_ms())
     }
 
-    /// Renews the certificate whenever it is due. Never returns.
-    async fn renew(self, tls: Tls) {
+    /// Renews the certificate whenever it is due or the trust bundle has changed. Never returns.
+    async fn renew(mut self, tls: Tls) {
         loop {
             sleep(RENEWAL_CHECK_INTERVAL).await;
             // Failures are retried on the next tick. If the certificate expires first, the next
             // connection reports the error.
+            if let Ok(Some(discovery)) = self.cluster.discovery().await
+                && let Ok(current) = Self::new(&self.cluster, &discovery)
+            {
+                // A command may outlast a rotation of the root.
+                self = current;
+            }
             if !self.is_fresh(&tls.status()) && self.tls().await.is_ok() {
                 drop(tls.reload().await);
             }
