@@ -9,7 +9,6 @@ use pyramid_protocol::pb::v1::attach_request::Message as Request;
 use pyramid_protocol::pb::v1::attach_response::Message as Response;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::Backoff;
-use pyramid_tls::Tls;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,8 +21,6 @@ use crate::status::StatusBoard;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 /// The time the Writer has to send the first assignment.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval at which the trust bundle is checked for changes.
-const BUNDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between full reports. They are sent even if nothing has changed and there are no
 /// streams, so that the Writer can tell a silent pusher from an idle one.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -40,8 +37,6 @@ pub(crate) struct AttachmentTask {
     pub(crate) board: StatusBoard,
     pub(crate) subscription: Arc<str>,
     pub(crate) pod: String,
-    /// The TLS configuration whose trust bundle is reported.
-    pub(crate) tls: Option<Tls>,
     /// The latest assignment, if one has arrived. It remains in effect while the Writer is
     /// unreachable.
     pub(crate) assignment: watch::Sender<Option<ReceivedAssignment>>,
@@ -62,8 +57,6 @@ pub(crate) struct ReceivedAssignment {
 enum AttachOutcome {
     /// The pusher is detaching.
     Stopped,
-    /// The trust bundle in the hello message is out of date.
-    Outdated,
     /// The Writer refused the call, or the connection failed.
     Refused(Refusal),
 }
@@ -82,7 +75,6 @@ impl AttachmentTask {
             };
             let refusal = match end {
                 AttachOutcome::Stopped => return,
-                AttachOutcome::Outdated => continue,
                 AttachOutcome::Refused(refusal) => refusal,
             };
             let is_first_failure = !retry.has_backed_off();
@@ -126,12 +118,10 @@ impl AttachmentTask {
         stop: &CancellationToken,
     ) -> AttachOutcome {
         let (requests, outgoing) = mpsc::channel(REQUESTS_LEN_MAX);
-        let bundle = self.bundle_digest();
         let hello = pb::AttachHello {
             subscription: self.subscription.to_string(),
             pod: self.pod.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            trust_bundle_sha256: bundle.clone(),
             leases: self.lease_claims(),
         };
         send(&requests, Request::Hello(hello));
@@ -158,8 +148,6 @@ impl AttachmentTask {
         let _attached = self.board.attach(&self.subscription);
         let mut full_reports = interval(FULL_REPORT_INTERVAL);
         full_reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut bundle_checks = interval(BUNDLE_CHECK_INTERVAL);
-        bundle_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reported = 0;
         let mut report_at = Instant::now();
         loop {
@@ -184,11 +172,6 @@ impl AttachmentTask {
                     }
                 }
                 _ = full_reports.tick() => reported = self.report(&requests, 0).unwrap_or(0),
-                _ = bundle_checks.tick(), if self.tls.is_some() => if self.bundle_digest() != bundle {
-                    drop(requests);
-                    detach(&mut messages).await;
-                    return AttachOutcome::Outdated;
-                },
                 // A delayed report loses no change, because the next one includes everything after
                 // `version`.
                 () = self.wait_for_change(&mut changes, report_at) => {
@@ -207,12 +190,6 @@ impl AttachmentTask {
             // The status board outlives this task, so this cannot fail.
             Ok(()) = async { sleep_until(not_before).await; changes.changed().await } => {}
         }
-    }
-
-    /// Returns the digest of the trust bundle. A CA rotation only proceeds once all pushers have
-    /// reported that they trust the new CA.
-    fn bundle_digest(&self) -> String {
-        self.tls.as_ref().map_or_else(String::new, |tls| tls.status().bundle_sha256)
     }
 
     fn publish_assignment(&self, assignment: pb::Assignment) {

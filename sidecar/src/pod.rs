@@ -316,12 +316,9 @@ impl UpstreamPool {
         let same = self.by_writer.get(name).filter(|(loaded, _)| store(loaded) == store(address));
         let upstream = match same {
             Some((_, upstream)) => Arc::clone(upstream),
-            None => Arc::new(Upstream {
-                writer: name.into(),
-                client,
-                fetcher: fetcher(name, address),
-                tls: Some(tls.clone()),
-            }),
+            None => {
+                Arc::new(Upstream { writer: name.into(), client, fetcher: fetcher(name, address) })
+            }
         };
         self.by_writer.insert(name.to_owned(), (address.clone(), upstream));
         Ok(())

@@ -186,8 +186,7 @@ pub async fn run_with(
     let call_timeout = timing.call_timeout;
     let options = connection::Options { addresses: writers, connect, entropy, call_timeout };
     let client = Client::new(options).map_err(Error::Writer)?;
-    let upstream =
-        Arc::new(Upstream { writer: "".into(), client, fetcher: Some(fetcher), tls: tls.clone() });
+    let upstream = Arc::new(Upstream { writer: "".into(), client, fetcher: Some(fetcher) });
     let mut names: Vec<Arc<str>> = Vec::new();
     let mut deliveries = Vec::new();
     for subscription in subscriptions {

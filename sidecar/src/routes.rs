@@ -7,7 +7,6 @@ use pyramid_client::Client;
 use pyramid_protocol::bootstrap::find_stream;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_storage::Fetcher;
-use pyramid_tls::Tls;
 
 use crate::application::Target;
 
@@ -19,8 +18,6 @@ pub(crate) struct Upstream {
     pub(crate) client: Client,
     /// Fetches chunks directly. Without one, they are read through the Writer.
     pub(crate) fetcher: Option<Fetcher>,
-    /// The TLS identity that the client uses.
-    pub(crate) tls: Option<Tls>,
 }
 
 /// The Writer and the application of a subscription.

@@ -121,7 +121,6 @@ impl SubscriptionTask {
             board: self.board.clone(),
             subscription: Arc::clone(&self.name),
             pod: self.pod.clone(),
-            tls: upstream.tls.clone(),
             assignment,
             application_health: application_health.clone(),
             metrics: self.metrics.clone(),

@@ -26,7 +26,6 @@ const VERSION_LINK: &str = "..data";
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct BootstrapConfig {
     pub(crate) trust_bundle_pem: String,
-    pub(crate) bundle_digest: [u8; 32],
     pub(crate) bootstrap: Bootstrap,
 }
 
@@ -115,8 +114,8 @@ fn read(directory: &Path) -> Result<BootstrapConfig, Error> {
 fn read_once(directory: &Path) -> Result<BootstrapConfig, Error> {
     let trust_bundle_pem = read_file(directory.join(TRUST_BUNDLE_KEY))?;
     let bootstrap = Bootstrap::from_json(&read_file(directory.join(BOOTSTRAP_KEY))?)?;
-    let bundle_digest = bundle::digest(&trust_bundle_pem)?;
-    Ok(BootstrapConfig { trust_bundle_pem, bundle_digest, bootstrap })
+    bundle::fingerprints(&trust_bundle_pem)?;
+    Ok(BootstrapConfig { trust_bundle_pem, bootstrap })
 }
 
 fn read_file(path: PathBuf) -> Result<String, Error> {

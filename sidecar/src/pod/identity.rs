@@ -4,7 +4,8 @@
 //! issuer. A certificate is renewed halfway through its lifetime, which lets the issuer be down for
 //! the other half. Only the bootstrap configuration determines the trusted CAs. A changed bundle is
 //! written to the directory immediately and a new certificate is requested soon after, or
-//! immediately if the new bundle does not trust the current one.
+//! immediately if the new bundle does not trust the current one. Another order of the same roots is
+//! a change too, because the operator lists the signing root first.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyramid_protocol::bootstrap::TRUST_BUNDLE_KEY;
 use pyramid_runtime::net::Connect;
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Clock, Entropy, millis};
@@ -43,8 +45,8 @@ pub(crate) struct CertificateManager {
 /// The current certificate and its renewal state.
 struct CurrentCertificate {
     tls: Tls,
-    /// The digest of the bundle in the directory, once it is known.
-    bundle_digest: Option<[u8; 32]>,
+    /// The bundle in the directory. It is empty if it could not be read, and is then written again.
+    bundle_pem: String,
     /// The renewal time, in milliseconds since the Unix epoch.
     renew_at_ms: u64,
 }
@@ -113,10 +115,13 @@ impl CertificateManager {
 
     async fn open(&self) -> Result<CurrentCertificate, TlsError> {
         let (directory, clock) = (self.directory.clone(), Arc::clone(&self.clock));
-        let opened = tokio::task::spawn_blocking(move || Tls::open(&directory, clock)).await;
-        let tls = opened.expect("reading a directory does not panic")?;
+        let opened = tokio::task::spawn_blocking(move || {
+            let bundle_pem = std::fs::read_to_string(directory.join(TRUST_BUNDLE_KEY));
+            Tls::open(&directory, clock).map(|tls| (tls, bundle_pem.unwrap_or_default()))
+        });
+        let (tls, bundle_pem) = opened.await.expect("reading a directory does not panic")?;
         let renew_at_ms = renewal_ms(tls.status().validity(), self.entropy.u64());
-        Ok(CurrentCertificate { tls, bundle_digest: None, renew_at_ms })
+        Ok(CurrentCertificate { tls, bundle_pem, renew_at_ms })
     }
 
     /// Obtains a certificate for a new key and writes both to the directory.
@@ -139,29 +144,22 @@ impl CertificateManager {
         let current = self.open().await.map_err(|error| IssueError::new(error_chain(&error)))?;
         let not_after = pyramid_tls::Timestamp { ms: current.tls.status().not_after_ms };
         tracing::info!(%identity, %not_after, "obtained a certificate");
-        Ok(CurrentCertificate { bundle_digest: Some(loaded.bundle_digest), ..current })
+        Ok(current)
     }
 
     /// Installs the trust bundle from the bootstrap configuration if it has changed.
     async fn install_bundle(&self, current: &mut CurrentCertificate, loaded: &BootstrapConfig) {
-        if current.bundle_digest == Some(loaded.bundle_digest) {
+        if current.bundle_pem == loaded.trust_bundle_pem {
             return;
         }
         let now_ms = self.clock.wall_ms();
-        if pyramid_tls::bundle::hex(&loaded.bundle_digest) == current.tls.status().bundle_sha256
-            && current.bundle_digest.is_none()
-        {
-            // The directory already contained this bundle at startup.
-            current.bundle_digest = Some(loaded.bundle_digest);
-            return;
-        }
         let (directory, clock) = (self.directory.clone(), Arc::clone(&self.clock));
         let bundle = loaded.trust_bundle_pem.clone();
         let replaced =
             tokio::task::spawn_blocking(move || replace_bundle(&directory, &bundle, &*clock)).await;
         match replaced.expect("writing a directory does not panic") {
             Ok(()) => {
-                current.bundle_digest = Some(loaded.bundle_digest);
+                current.bundle_pem.clone_from(&loaded.trust_bundle_pem);
                 let spread = random_below(self.timing.spread, self.entropy.u64());
                 current.renew_at_ms = current.renew_at_ms.min(now_ms.saturating_add(spread));
                 tracing::info!("the trust bundle has changed");

@@ -148,16 +148,19 @@ async fn trust_bundle_follows_the_configuration() {
     let pusher = env.pusher(env.config(&["projector"])).await;
     let (first, bundle) = env.wait_for_identity_files("a certificate", |_, _| true).await;
     assert_eq!(bundle, old);
-    wait_for_hello(&writer, &old).await;
+    wait_for_hello(&writer).await;
 
-    // While both CAs are trusted, a new certificate is requested promptly.
     let both = bundle::join(&[&old, new.bundle_pem()]).unwrap();
-    issuer.change(|state| state.authority = new.clone());
     env.publish_with_bundle(&both);
     let is_second = |leaf: &str, bundle: &str| leaf != first && bundle == both;
-    let (second, _) = env.wait_for_identity_files("a certificate from the new CA", is_second).await;
-    // An operator that rotates the CA learns about the new bundle from the Writer.
-    wait_for_hello(&writer, &both).await;
+    let (second, _) = env.wait_for_identity_files("a certificate with both CAs", is_second).await;
+
+    // When the new CA starts to sign, only the order of the roots changes.
+    let switched = bundle::join(&[new.bundle_pem(), &old]).unwrap();
+    issuer.change(|state| state.authority = new.clone());
+    env.publish_with_bundle(&switched);
+    let is_third = |leaf: &str, bundle: &str| leaf != second && bundle == switched;
+    env.wait_for_identity_files("a certificate from the new CA", is_third).await;
 
     // The certificate stays valid when the old CA is removed.
     env.publish_with_bundle(new.bundle_pem());
@@ -166,13 +169,12 @@ async fn trust_bundle_follows_the_configuration() {
     pusher.stop().await;
 }
 
-/// Waits until the pusher has reported this bundle to the Writer.
-async fn wait_for_hello(writer: &FakeWriter, bundle_pem: &str) {
+/// Waits until the pusher has attached to the Writer.
+async fn wait_for_hello(writer: &FakeWriter) {
     let expected = pb::AttachHello {
         subscription: "shop/projector".to_owned(),
         pod: "projector-0".to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        trust_bundle_sha256: bundle::hex(&bundle::digest(bundle_pem).unwrap()),
         leases: Vec::new(),
     };
     writer.wait_for("hello", |state| state.hellos.get("shop/projector") == Some(&expected)).await;

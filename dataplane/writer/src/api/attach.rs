@@ -189,11 +189,6 @@ impl AttachCall {
                         "a subscription name must be 1 to {NAME_BYTES_MAX} bytes long"
                     )));
                 }
-                if !is_sha256(&hello.trust_bundle_sha256) {
-                    return Err(refusals::bad_request(
-                        "trust_bundle_sha256 must be 64 hexadecimal digits, or empty without TLS",
-                    ));
-                }
                 // Authorize first, so that the operator never sees an unauthorized pusher as
                 // attached.
                 self.member.view.read(|state, _| {
@@ -389,11 +384,6 @@ async fn sleep_until_deadline(at: Option<Instant>) {
         Some(at) => sleep_until(at).await,
         None => std::future::pending().await,
     }
-}
-
-/// Returns whether `text` is a hexadecimal SHA-256 digest, or is empty because there is none.
-fn is_sha256(text: &str) -> bool {
-    text.is_empty() || (text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 pub(super) fn start_from(stored: StoredStartFrom) -> pb::StartFrom {

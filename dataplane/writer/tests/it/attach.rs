@@ -262,32 +262,6 @@ async fn hello_must_be_first_and_sent_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn trust_bundle_hash_must_be_valid_or_empty() {
-    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
-    writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
-    for (hash, is_good) in [
-        (String::new(), true),
-        ("0".repeat(63), false),
-        ("09afAF00".repeat(8), true),
-        ("0".repeat(65), false),
-        (format!("{}g", "0".repeat(63)), false),
-        ("ä".repeat(32), false),
-    ] {
-        let ToWriter::Hello(hello) = hello() else { panic!("a hello") };
-        let mut pusher = Pusher::new(&mut writer).await;
-        let hello = pb::AttachHello { trust_bundle_sha256: hash.clone(), ..hello };
-        pusher.send(ToWriter::Hello(hello)).await;
-        if is_good {
-            assert!(matches!(pusher.receive().await, Some(FromWriter::Assignment(_))), "{hash}");
-        } else {
-            let refused = pusher.expect_refusal().await;
-            assert_eq!(refused, (Reason::Invalid, Effect::NoEffect, false), "{hash}");
-        }
-    }
-    writer.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn pusher_is_notified_of_shutdown() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
