@@ -71,6 +71,16 @@ pub const RETRY: &str = "pyramid.dev/retry";
 pub const CHART_SPEC: &str = "pyramid.dev/chart-spec";
 /// Volume claim annotation in which the operator records the cluster id of the data.
 pub const CLUSTER_ID: &str = "pyramid.dev/cluster-id";
+/// Annotation on the Secret `pyramid-ca`. Each new value starts a rotation of the root.
+pub const ROTATE_ROOT: &str = "pyramid.dev/rotate-root";
+/// Annotation on the Secret `pyramid-ca` in which the operator reports what a rotation waits for.
+pub const ROOT_STATUS: &str = "pyramid.dev/root-status";
+/// Annotation on the Secret `pyramid-ca` in which the operator records the roots that it generated
+/// and the progress of a rotation, as JSON.
+pub const ROOT_STATE: &str = "pyramid.dev/root-state";
+/// Annotation on the Secret `pyramid-ca` in which the operator records the trust domain. It refuses
+/// roots of any other.
+pub const TRUST_DOMAIN: &str = "pyramid.dev/trust-domain";
 
 /// The value that enables a boolean annotation.
 pub const TRUE: &str = "true";

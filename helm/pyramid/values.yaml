@@ -146,7 +146,7 @@ injector:
   enforce: true
   # The CA bundle with which the API server verifies the webhook, as base64-encoded PEM. If empty,
   # the operator writes it and needs permission to update its webhook configuration. Otherwise set
-  # it to "tls.crt" of the Secret pyramid-ca, and update it before a new root starts signing.
+  # it to the roots in the Secret pyramid-ca. A rotation of the root waits until you update it.
   caBundle: ""
 
 # Certificates. The operator acts as its own CA.
@@ -154,7 +154,8 @@ pki:
   # The trust domain of all identities (spiffe://<trust domain>/...). It cannot be changed later.
   # Defaults to the cluster domain with a random suffix, which is chosen at the first start.
   trustDomain: ""
-  # The lifetime of the root certificate must be at least 3960 seconds, and all others at least 360.
+  # Lifetimes are at least 360 seconds. The root needs an hour plus ten times the longest of the
+  # operator, pod and unbound lifetimes. The operator rotates it after two thirds of its lifetime.
   rootLifetimeSeconds: 157680000
   writerLifetimeSeconds: 2592000
   operatorLifetimeSeconds: 86400

@@ -9,6 +9,7 @@ mod pause;
 mod poll;
 mod reconcile_loop;
 mod resolve;
+mod root;
 mod stats;
 mod status;
 mod stream;
@@ -70,6 +71,7 @@ async fn run_cached(
     tasks.spawn(stream::run(Arc::clone(&cache), stop()));
     tasks.spawn(subscription::run(Arc::clone(&cache), stop()));
     tasks.spawn(bootstrap::run(Arc::clone(&cache), stop()));
+    tasks.spawn(root::run(Arc::clone(&cache), stop()));
     tasks.spawn(orphans::run(Arc::clone(&cache), stop()));
     let (report_sender, reports) = watch::channel(Arc::default());
     tasks.spawn(poll::run(Arc::clone(&cache), report_sender, stop()));

@@ -67,6 +67,7 @@ label_enum! {
         Bootstrap => "bootstrap",
         Stats => "stats",
         WebhookBundle => "webhook_bundle",
+        Root => "root",
     }
 }
 

@@ -1,10 +1,12 @@
-//! The operator's public key infrastructure: the CA, the issuer and certificate renewal.
+//! The operator's public key infrastructure: the CA and its rotation, the issuer and certificate
+//! renewal.
 //!
 //! [`writer_secret`] computes the TLS Secret of a Writer, and the Writer controller applies it.
 
 pub mod authority;
 pub(crate) mod identity;
 pub mod issuer;
+pub mod rotation;
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pyramid_crds::label;
 use pyramid_protocol::{ParseSpiffeIdError, SpiffeId};
 use pyramid_runtime::Clock;
-use pyramid_tls::authority::{IssuedCertificate, LeafUsage, RecognizedLeaf, Request};
+use pyramid_tls::authority::{IssuedCertificate, LeafUsage, RecognizedLeaf, Request, leaf_serial};
 use pyramid_tls::{Validity, bundle};
 
 pub use self::authority::CaSecretData;
@@ -132,16 +134,32 @@ fn reusable_pair<'a>(
     (matches_writer && !is_due).then_some((key, chain))
 }
 
+/// Returns the serial number of the leaf in a Writer's Secret, if the signing root issued it and
+/// the Secret trusts exactly the current roots.
+pub(crate) fn current_serial(
+    trust: &CaSecretData,
+    secret: &Secret,
+    clock: &dyn Clock,
+) -> Option<String> {
+    let (key, chain) =
+        (secret_value(secret, PRIVATE_KEY_FILE)?, secret_value(secret, CERTIFICATE_FILE)?);
+    trust.authority.recognize(&key.0, &chain.0, clock)?;
+    leaf_serial(&chain.0).filter(|_| has_bundle(secret, &trust.bundle_pem))
+}
+
 /// Returns whether the Secret trusts exactly these roots.
 fn has_bundle(secret: &Secret, bundle_pem: &str) -> bool {
-    let stored =
-        secret_value(secret, BUNDLE_FILE).and_then(|stored| std::str::from_utf8(&stored.0).ok());
+    let stored = secret_text(secret, BUNDLE_FILE);
     let digest = |pem| bundle::digest(pem).ok();
     stored.and_then(digest).is_some_and(|stored| Some(stored) == digest(bundle_pem))
 }
 
 fn secret_value<'a>(secret: &'a Secret, key: &str) -> Option<&'a ByteString> {
     secret.data.as_ref()?.get(key)
+}
+
+fn secret_text<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
+    std::str::from_utf8(&secret_value(secret, key)?.0).ok()
 }
 
 #[cfg(test)]

@@ -121,8 +121,11 @@ pub struct PusherSettings {
 /// The minimum lifetime of a leaf certificate. Renewal starts after half of the lifetime, and the
 /// other half has to outlast an operator restart.
 pub const LIFETIME_SECONDS_MIN: u32 = 360;
-/// The minimum lifetime of the root. Leaf certificates expire at least an hour before their root.
-pub const ROOT_LIFETIME_SECONDS_MIN: u32 = 3_600 + LIFETIME_SECONDS_MIN;
+/// A root stops signing this long before it expires.
+const ROOT_MARGIN_SECONDS: u32 = 3_600;
+/// A root signs for at least this many client lifetimes, so that a rotation, which waits for two,
+/// fits into the last third.
+const ROOT_CLIENT_LIFETIMES_MIN: u32 = 10;
 
 /// Certificate lifetimes. Leaf certificates are renewed after half of their lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -153,10 +156,19 @@ impl Default for PkiSettings {
 }
 
 impl PkiSettings {
+    /// Returns the longest lifetime of the certificates whose holders a rotation cannot observe.
+    pub(crate) fn client_lifetime_seconds_max(self) -> u32 {
+        self.operator_lifetime_seconds
+            .max(self.pod_lifetime_seconds)
+            .max(self.unbound_lifetime_seconds)
+    }
+
     /// Returns an error for the first lifetime that is below its minimum.
     fn check_lifetimes(self) -> Option<Error> {
+        let signing = self.client_lifetime_seconds_max().saturating_mul(ROOT_CLIENT_LIFETIMES_MIN);
+        let root_min = signing.saturating_add(ROOT_MARGIN_SECONDS);
         [
-            ("rootLifetimeSeconds", self.root_lifetime_seconds, ROOT_LIFETIME_SECONDS_MIN),
+            ("rootLifetimeSeconds", self.root_lifetime_seconds, root_min),
             ("writerLifetimeSeconds", self.writer_lifetime_seconds, LIFETIME_SECONDS_MIN),
             ("operatorLifetimeSeconds", self.operator_lifetime_seconds, LIFETIME_SECONDS_MIN),
             ("podLifetimeSeconds", self.pod_lifetime_seconds, LIFETIME_SECONDS_MIN),
@@ -400,7 +412,7 @@ pusher:
   resources: {requests: {cpu: 10m}}
   imagePullSecrets: [registry]
 pki:
-  {rootLifetimeSeconds: 3960, writerLifetimeSeconds: 361, operatorLifetimeSeconds: 362,
+  {rootLifetimeSeconds: 7230, writerLifetimeSeconds: 361, operatorLifetimeSeconds: 362,
    podLifetimeSeconds: 363, unboundLifetimeSeconds: 360}
 waits:
   {resyncSeconds: 1, progressSeconds: 2, statsSeconds: 3, driftSeconds: 4, leaseSeconds: 5, chunkUrlSeconds: 6,
@@ -441,7 +453,7 @@ waits:
                 image_pull_secrets: vec!["registry".to_owned()],
             },
             pki: PkiSettings {
-                root_lifetime_seconds: 3_960,
+                root_lifetime_seconds: 7_230,
                 writer_lifetime_seconds: 361,
                 operator_lifetime_seconds: 362,
                 pod_lifetime_seconds: 363,
@@ -487,11 +499,11 @@ waits:
 
     #[test]
     fn too_short_lifetime_is_an_error() {
-        let root_margin = u64::from(ROOT_LIFETIME_SECONDS_MIN - LIFETIME_SECONDS_MIN);
+        let root_margin = u64::from(ROOT_MARGIN_SECONDS);
         assert_eq!(root_margin, pyramid_tls::authority::ROOT_EXPIRY_MARGIN.as_secs());
         let with = |lifetime: &str| read(&format!("{MINIMAL_YAML}pki: {{{lifetime}}}\n"));
         for (name, min) in [
-            ("rootLifetimeSeconds", ROOT_LIFETIME_SECONDS_MIN),
+            ("rootLifetimeSeconds", 10 * 86_400 + 3_600),
             ("writerLifetimeSeconds", LIFETIME_SECONDS_MIN),
             ("operatorLifetimeSeconds", LIFETIME_SECONDS_MIN),
             ("podLifetimeSeconds", LIFETIME_SECONDS_MIN),

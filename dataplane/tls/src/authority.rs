@@ -383,6 +383,12 @@ impl Authority {
         &self.certificate_pem
     }
 
+    /// Returns the start of the root's validity in milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn not_before_ms(&self) -> u64 {
+        self.not_before_ms
+    }
+
     /// Returns the expiry of the root in milliseconds since the Unix epoch.
     #[must_use]
     pub fn not_after_ms(&self) -> u64 {
@@ -500,6 +506,22 @@ fn alternative_names(
     }
     names.extend(ip_addresses.iter().copied().map(SanType::IpAddress));
     Ok(names)
+}
+
+/// Returns the trust domain that the first certificate in `root_pem` names, if it names one.
+#[must_use]
+pub fn root_trust_domain(root_pem: &str) -> Option<String> {
+    let der = CertificateDer::from_pem_slice(root_pem.as_bytes()).ok()?;
+    let (_rest, root) = X509Certificate::from_der(&der).ok()?;
+    trust_domain_of(&root)
+}
+
+/// Returns the serial number of the leaf in `chain_pem` in the format of
+/// [`TlsStatus::serial`](crate::TlsStatus::serial), or `None` if the leaf is invalid.
+#[must_use]
+pub fn leaf_serial(chain_pem: &[u8]) -> Option<String> {
+    let der = CertificateDer::from_pem_slice(chain_pem).ok()?;
+    leaf::read(&der).ok().map(|leaf| leaf.serial)
 }
 
 fn trust_domain_of(root: &X509Certificate<'_>) -> Option<String> {

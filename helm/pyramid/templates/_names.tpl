@@ -159,6 +159,10 @@ pusher:
     {{- toYaml .Values.pusher.resources | nindent 4 }}
   imagePullSecrets: {{ include "pyramid.secretNames" .Values.pusher.imagePullSecrets }}
 pki:
+  {{- $rootMin := max .Values.pki.operatorLifetimeSeconds .Values.pki.podLifetimeSeconds .Values.pki.unboundLifetimeSeconds | mul 10 | add 3600 }}
+  {{- if lt (int64 .Values.pki.rootLifetimeSeconds) $rootMin }}
+  {{- fail (printf "pki.rootLifetimeSeconds must be at least %d, so that a rotation fits into its last third" $rootMin) }}
+  {{- end }}
   rootLifetimeSeconds: {{ int64 .Values.pki.rootLifetimeSeconds }}
   writerLifetimeSeconds: {{ int64 .Values.pki.writerLifetimeSeconds }}
   operatorLifetimeSeconds: {{ int64 .Values.pki.operatorLifetimeSeconds }}

@@ -10,7 +10,7 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: ["secrets"]
-    verbs: ["get", "list", "watch"]
+    verbs: ["get", "list", "watch", "patch"]
     resourceNames: ["pyramid-ca"]
   - apiGroups: ["coordination.k8s.io"]
     resources: ["leases"]

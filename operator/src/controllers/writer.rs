@@ -44,6 +44,7 @@ use self::children::ParentWriter;
 use self::error::Error;
 use self::observe::{PassProgress, now};
 use self::plan::{StallReason, WaitReason, WriterAction, plan};
+pub(crate) use self::state::SLOTS;
 use crate::context::Context;
 use crate::controllers::cache::retries;
 use crate::controllers::cache::writers::StreamBindings;

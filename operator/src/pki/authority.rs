@@ -4,12 +4,15 @@
 //! | --- | --- |
 //! | `tls.crt` | the signing root in PEM, which names the trust domain |
 //! | `tls.key` | its key in PKCS#8 PEM |
-//! | `next.crt`, `previous.crt` | optional additional trusted roots during a rotation |
+//! | `next.crt`, `previous.crt` | additional trusted roots during a [`rotation`] |
+//! | `next.key` | the key of `next.crt`, if the operator generated it |
 //!
 //! The first replica to start creates the Secret. It has no owner, and the operator never deletes
-//! or overwrites it. A failed read is never treated as a missing Secret. A missing Secret is not
-//! recreated while traces of an earlier CA remain, because a new root would lock out every
-//! certificate holder.
+//! it. A failed read is never treated as a missing Secret. A missing Secret is not recreated while
+//! traces of an earlier CA remain, because a new root would lock out every certificate holder.
+//!
+//! Every identity and permission contains the trust domain, so it never changes. An annotation
+//! records it, and a Secret with a root of another domain is refused.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +24,8 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{ListParams, PostParams};
 use kube::runtime::{WatchStreamExt as _, watcher};
-use kube::{Api, Client};
-use pyramid_crds::{Writer, label};
+use kube::{Api, Client, ResourceExt as _};
+use pyramid_crds::{Writer, annotation, label};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Clock, Entropy};
 use pyramid_tls::authority::{self, InvalidCaError};
@@ -32,6 +35,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::kubernetes::{FIELD_MANAGER, PAGE_LEN, error_message, watch_backoff, watch_config};
+use crate::pki::rotation;
 use crate::settings::Settings;
 
 /// The name of the webhook configuration.
@@ -46,8 +50,9 @@ pub(crate) const TLS_TYPE: &str = "kubernetes.io/tls";
 
 /// The name of the CA Secret.
 pub const CA_SECRET_NAME: &str = "pyramid-ca";
-/// The keys of the roots that are trusted in addition to the signing root.
-const EXTRA_ROOT_FILES: [&str; 2] = ["next.crt", "previous.crt"];
+pub(super) const NEXT_ROOT_FILE: &str = "next.crt";
+pub(super) const NEXT_KEY_FILE: &str = "next.key";
+pub(super) const PREVIOUS_ROOT_FILE: &str = "previous.crt";
 /// The length of the random suffix that distinguishes clusters with the same DNS domain.
 const SUFFIX_BYTES: usize = 4;
 
@@ -97,13 +102,24 @@ pub enum Error {
         /// The trust domain in the root certificate.
         found: String,
     },
+    /// A root names another trust domain, or none, and must be replaced.
+    #[error(
+        "{key} in the Secret {CA_SECRET_NAME} is not a root of the trust domain {expected}, which \
+         cannot be changed; use a root with the subject alternative name URI:spiffe://{expected}"
+    )]
+    ForeignRoot {
+        /// The key that holds the root.
+        key: &'static str,
+        /// The trust domain of the installation.
+        expected: String,
+    },
     /// The CA could not be generated from the settings.
     #[error("generate the CA")]
     Generate(#[source] authority::Error),
 }
 
 impl Error {
-    fn api(action: &'static str) -> impl FnOnce(kube::Error) -> Self {
+    pub(crate) fn api(action: &'static str) -> impl FnOnce(kube::Error) -> Self {
         move |error| Self::Api { action, message: error_message(&error) }
     }
 }
@@ -113,7 +129,7 @@ impl Error {
 pub struct CaSecretData {
     /// The CA that signs certificates.
     pub authority: Authority,
-    /// The PEM trust bundle. It holds one root certificate, or two during a CA rotation.
+    /// The PEM trust bundle. It holds the signing root, followed by another during a rotation.
     pub bundle_pem: String,
     /// The trust domain of the root certificate.
     pub trust_domain: String,
@@ -128,8 +144,22 @@ impl CaSecretData {
         Self { authority, bundle_pem, trust_domain }
     }
 
-    /// Parses the CA Secret.
-    fn read(secret: &Secret, settings: &Settings) -> Result<Self, Error> {
+    /// Parses the CA Secret at startup. Its roots must have the trust domain that it records.
+    pub(super) fn read(secret: &Secret, settings: &Settings) -> Result<Self, Error> {
+        let recorded = secret.annotations().get(annotation::TRUST_DOMAIN);
+        Self::parse(secret, settings, recorded.map(String::as_str))
+    }
+
+    /// Parses a changed CA Secret. Its roots must have the trust domain that is `in_use`.
+    pub(crate) fn reload(
+        secret: &Secret,
+        settings: &Settings,
+        in_use: &str,
+    ) -> Result<Self, Error> {
+        Self::parse(secret, settings, Some(in_use))
+    }
+
+    fn parse(secret: &Secret, settings: &Settings, domain: Option<&str>) -> Result<Self, Error> {
         let text = |key: &'static str| {
             let value = secret.data.as_ref().and_then(|data| data.get(key));
             let value = value.map(|ByteString(bytes)| std::str::from_utf8(bytes));
@@ -139,18 +169,22 @@ impl CaSecretData {
             text(CERTIFICATE_FILE)?.ok_or(Error::Incomplete { key: CERTIFICATE_FILE })?;
         let key = text(PRIVATE_KEY_FILE)?.ok_or(Error::Incomplete { key: PRIVATE_KEY_FILE })?;
         let authority = Authority::from_pem(certificate, key).map_err(Error::Damaged)?;
-        let mut roots = vec![authority.bundle_pem()];
-        for key in EXTRA_ROOT_FILES {
-            roots.extend(text(key)?);
+        let expected = domain.unwrap_or(authority.trust_domain());
+        let mut roots = Vec::new();
+        for key in [CERTIFICATE_FILE, NEXT_ROOT_FILE, PREVIOUS_ROOT_FILE] {
+            let Some(root) = text(key)? else { continue };
+            if authority::root_trust_domain(root).as_deref() != Some(expected) {
+                return Err(Error::ForeignRoot { key, expected: expected.to_owned() });
+            }
+            roots.push(root);
         }
         let bundle_pem = bundle::join(&roots).map_err(Error::Bundle)?;
-        let found = authority.trust_domain();
         if let Some(configured) = &settings.trust_domain
-            && configured != found
+            && configured != expected
         {
             return Err(Error::TrustDomain {
                 configured: configured.clone(),
-                found: found.to_owned(),
+                found: expected.to_owned(),
             });
         }
         Ok(Self { bundle_pem, ..Self::from_authority(authority) })
@@ -229,9 +263,14 @@ fn new_trust_domain(settings: &Settings, entropy: &dyn Entropy) -> String {
     })
 }
 
-fn build_secret(authority: &Authority) -> Secret {
+pub(super) fn build_secret(authority: &Authority) -> Secret {
+    let annotations = [
+        (annotation::TRUST_DOMAIN.to_owned(), authority.trust_domain().to_owned()),
+        (annotation::ROOT_STATE.to_owned(), rotation::initial_state(authority)),
+    ];
     let metadata = ObjectMeta {
         name: Some(CA_SECRET_NAME.to_owned()),
+        annotations: Some(annotations.into()),
         labels: Some(
             [(label::MANAGED_BY, label::OPERATOR), (label::PART_OF, label::PYRAMID)]
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
@@ -374,7 +413,8 @@ pub async fn watch(
 }
 
 fn apply_update(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<CaSecretData>>) {
-    match CaSecretData::read(secret, settings) {
+    let in_use = trust.borrow().trust_domain.clone();
+    match CaSecretData::reload(secret, settings, &in_use) {
         Ok(new) => {
             let is_new = trust.send_if_modified(|current| {
                 let is_new = !current.is_same(&new);
@@ -431,8 +471,13 @@ mod tests {
             ("app.kubernetes.io/managed-by", "pyramid-operator"),
             ("app.kubernetes.io/part-of", "pyramid"),
         ];
+        let annotations = [
+            ("pyramid.dev/trust-domain".to_owned(), "test.local".to_owned()),
+            ("pyramid.dev/root-state".to_owned(), rotation::initial_state(&generated.authority)),
+        ];
         let metadata = ObjectMeta {
             name: Some("pyramid-ca".to_owned()),
+            annotations: Some(annotations.into()),
             labels: Some(labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into()),
             ..ObjectMeta::default()
         };
@@ -531,7 +576,35 @@ mod tests {
         assert_eq!(both.authority.bundle_pem(), new.bundle_pem());
         let junk = ByteString(b"junk".to_vec());
         secret.data.as_mut().unwrap().insert("next.crt".to_owned(), junk);
-        assert!(matches!(CaSecretData::read(&secret, &settings), Ok(_) | Err(Error::Bundle(_))));
+        let refused = CaSecretData::read(&secret, &settings);
+        assert!(matches!(refused, Err(Error::ForeignRoot { key: "next.crt", .. })));
+    }
+
+    #[test]
+    fn root_of_another_trust_domain_is_refused() {
+        let (own, settings) = (authority(), settings(""));
+        let foreign = Authority::generate("cluster.local", DAY, &SystemClock).unwrap();
+        let secret = build_secret(&own);
+        let (sender, trust) = watch::channel(Arc::new(CaSecretData::from_authority(own)));
+        for key in ["tls.crt", "next.crt", "previous.crt"] {
+            let mut changed = secret.clone();
+            let root = ByteString(foreign.bundle_pem().into());
+            data(&mut changed).insert(key.to_owned(), root);
+            if key == "tls.crt" {
+                let private = ByteString(foreign.to_key_pem().into());
+                data(&mut changed).insert("tls.key".to_owned(), private);
+            }
+            let expected = format!(
+                "{key} in the Secret pyramid-ca is not a root of the trust domain test.local, which \
+                 cannot be changed; use a root with the subject alternative name \
+                 URI:spiffe://test.local"
+            );
+            assert_eq!(read(&changed, &settings), Err(expected));
+            apply_update(&changed, &settings, &sender);
+        }
+        // A running operator also refuses a Secret that records the other domain.
+        apply_update(&build_secret(&foreign), &settings, &sender);
+        assert!(!trust.has_changed().unwrap());
     }
 
     #[test]

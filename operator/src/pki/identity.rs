@@ -187,6 +187,7 @@ mod tests {
         };
         assert_eq!(leaf, expected);
         assert_eq!(tls.identity(), &expected.identity);
+        assert_eq!(authority::leaf_serial(&read("tls.crt")), Some(tls.status().serial));
     }
 
     async fn wait_for_new_serial(tls: &Tls, old: &str) -> String {

@@ -1,4 +1,5 @@
-//! The CA Secret is created exactly once, and never because a read failed.
+//! The CA Secret is created exactly once, and never because a read failed. Each step of a rotation
+//! is also taken once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,9 @@ use pyramid_crds::Writer;
 use pyramid_e2e::process::wait_until;
 use pyramid_operator::CaSecretData;
 use pyramid_operator::pki::authority::{self, CA_SECRET_NAME, Error};
+use pyramid_operator::pki::rotation;
 use pyramid_operator::settings::Settings;
-use pyramid_runtime::{SystemClock, SystemEntropy};
+use pyramid_runtime::{Clock, SystemClock, SystemEntropy};
 use pyramid_tls::{Authority, bundle};
 use serde_json::{Value, json};
 use tokio::sync::{Barrier, RwLock, watch};
@@ -274,4 +276,45 @@ async fn watch_applies_valid_updates_and_ignores_invalid_ones() {
     assert_eq!(trusted(), root);
     shutdown.cancel();
     tasks.join_next().await.unwrap().unwrap();
+}
+
+/// A clock that is this many hours ahead.
+struct HoursAhead(u64);
+
+impl Clock for HoursAhead {
+    fn wall_ms(&self) -> u64 {
+        SystemClock.wall_ms() + self.0 * 3_600_000
+    }
+}
+
+#[tokio::test]
+async fn two_operators_take_each_rotation_step_once() {
+    let _shared = WEBHOOK_LOCK.read().await;
+    let env = TestEnv::new("authority-rotated").await;
+    let (settings, secrets) = (settings(&[]), env.api::<Secret>());
+    let old = load(&env, &env.connection(), &settings).await.unwrap();
+    let request = json!({"metadata": {"annotations": {"pyramid.dev/rotate-root": "leak"}}});
+    env.patch::<Secret>(CA_SECRET_NAME, request).await;
+    let mut keys = Vec::new();
+    // Each step takes two updates: one changes the roots, and one starts the wait or ends it all.
+    for hours in [0, 0, 2, 2, 4, 4] {
+        let trust = load(&env, &env.connection(), &settings).await.unwrap();
+        let read = secret(&env).await.unwrap();
+        let plan = || rotation::plan(&read, &trust, &[], &settings, &HoursAhead(hours));
+        let (first, second) = (plan().unwrap().unwrap(), plan().unwrap().unwrap());
+        first.write(&secrets).await.unwrap();
+        let written = secret(&env).await.unwrap();
+        let error = second.write(&secrets).await.unwrap_err().to_string();
+        assert!(error.contains("the object has been modified"), "{error}");
+        assert_eq!(secret(&env).await.unwrap(), written);
+        keys.push(written.data.unwrap().into_keys().collect::<Vec<_>>().join(" "));
+    }
+    keys.dedup();
+    let expected =
+        ["next.crt next.key tls.crt tls.key", "previous.crt tls.crt tls.key", "tls.crt tls.key"];
+    assert_eq!(keys, expected);
+    assert!(!rotation::is_rotating(&secret(&env).await.unwrap()));
+    let new = load(&env, &env.connection(), &settings).await.unwrap();
+    assert_ne!(new.bundle_pem, old.bundle_pem);
+    assert_eq!(new.trust_domain, old.trust_domain);
 }
