@@ -132,7 +132,6 @@ const SCENARIOS: &[Scenario] = scenarios! {
         #[smoke] quickstart::commands_work_as_documented,
     }
     Concurrent {
-        certificates::renewal_needs_no_restart,
         replicas::writer_grows_heals_and_shrinks,
         #[smoke] replicas::killed_leader_loses_no_order,
         wiring::subscription_reports_delivery_state,
@@ -181,6 +180,8 @@ const SCENARIOS: &[Scenario] = scenarios! {
         #[smoke] wiring::misconfiguration_is_reported_until_fixed,
     }
     Exclusive {
+        // This scenario shortens the waits of a rotation, which only its own clients can follow.
+        certificates::renewal_and_rotation_fail_no_append,
         webhook::ca_bundle_is_restored,
         // This scenario measures the latency of Pod creation.
         webhook::request_flood_delays_no_other_pod,
