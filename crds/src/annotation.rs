@@ -41,6 +41,9 @@ pub const ALLOW_LOSS: &str = "allow-loss";
 pub const FROM_CHUNKS: &str = "from-chunks";
 /// The option of [`RECOVER`] that fences a running Writer, and accepts a missing `cluster.json`.
 pub const TAKE_OVER: &str = "take-over";
+/// Writer annotation that lists the fingerprints of the keys that are backed up, separated by commas
+/// or spaces. A fingerprint is the first 32 hexadecimal digits of the key's SHA-256.
+pub const BACKED_UP_KEYS: &str = "pyramid.dev/backed-up-keys";
 /// Writer annotation that stops all appends while its value is [`TRUE`], for a planned move.
 pub const DRAIN: &str = "pyramid.dev/drain";
 /// Writer annotation that ends the recovery window. The value is `status.windowToken`, so it works

@@ -28,6 +28,9 @@ pub mod types {
     /// The default Writer has the chart value `defaultWriter.spec`. The condition is absent unless
     /// it is false.
     pub const CHART_VALUES_APPLIED: &str = "ChartValuesApplied";
+    /// The annotation `pyramid.dev/backed-up-keys` names every key in the Writer's Secret. The
+    /// condition is absent while there is no key.
+    pub const KEY_BACKED_UP: &str = "KeyBackedUp";
     /// The Writer is converging to its spec.
     pub const PROGRESSING: &str = "Progressing";
     /// Every replica of the Writer has a usable volume.
@@ -103,6 +106,12 @@ pub mod reasons {
     pub const REFUSED_BY_SERVER: &str = "RefusedByServer";
     /// `Ready`: the Secret with the Writer's key-encryption key is missing.
     pub const KEY_LOST: &str = "KeyLost";
+    /// `Stalled`: `encryption` was changed to a Secret that lacks a key of the Writer.
+    pub const KEY_MISMATCH: &str = "KeyMismatch";
+    /// `KeyBackedUp`: the user has confirmed the backup of every key.
+    pub const BACKUP_CONFIRMED: &str = "BackupConfirmed";
+    /// `KeyBackedUp`: the user has not confirmed the backup of a key.
+    pub const BACKUP_UNCONFIRMED: &str = "BackupUnconfirmed";
     /// `Ready`, `ObjectStorageReady`: a Secret or ConfigMap that the spec references is missing.
     pub const INPUT_MISSING: &str = "InputMissing";
 

@@ -171,10 +171,7 @@ const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
 #[x_kube(
     validation = Rule::new("has(oldSelf.storage.storageClassName) == has(self.storage.storageClassName)")
         .message("storage.storageClassName cannot be added or removed")
-        .field_path(".storage.storageClassName"),
-    validation = Rule::new("has(oldSelf.encryption) == has(self.encryption) && (!has(self.encryption) || self.encryption.keySecretRef.name == oldSelf.encryption.keySecretRef.name)")
-        .message("encryption is immutable; rotate keys inside the Secret instead")
-        .field_path(".encryption")
+        .field_path(".storage.storageClassName")
 )]
 pub struct WriterSpec {
     /// The number of replicas that store the log: 1, 3 or 5. With 3, appends continue while one
@@ -201,7 +198,8 @@ pub struct WriterSpec {
     pub chunks: Option<ChunkLimits>,
     /// The key that encrypts all data in the bucket. If unset, the operator generates one and
     /// stores it in the Secret "NAME-writer-kek". Back up this key: the bucket cannot be decrypted
-    /// without it.
+    /// without it. You can switch to another Secret that has the same keys, which restarts the
+    /// replicas one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
     /// Recovers the data of a lost Writer from the bucket, using the objectStorage and encryption
@@ -442,7 +440,8 @@ pub struct LocalRef {
 #[serde(rename_all = "camelCase")]
 pub struct Encryption {
     /// A Secret in the Writer's namespace that maps key numbers ("1", "2", ...) to 32-byte keys.
-    /// The highest number is used for encryption, and all are used for decryption.
+    /// All are used for decryption. A higher number takes over encryption once the annotation
+    /// pyramid.dev/backed-up-keys names its fingerprint.
     pub key_secret_ref: LocalRef,
 }
 
@@ -615,7 +614,7 @@ pub struct WriterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window_token: Option<String>,
     /// The current conditions of the Writer. Known types are Ready, Degraded, Progressing,
-    /// StorageReady, ObjectStorageReady, ReplicasSpread, Drained, Paused, ChartValuesApplied,
+    /// StorageReady, ObjectStorageReady, ReplicasSpread, KeyBackedUp, Drained, Paused, ChartValuesApplied,
     /// Deleting and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(

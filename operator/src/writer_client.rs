@@ -305,6 +305,19 @@ impl ReplicaClient {
         self.call(AdminCall::EndRecoveryWindow, rpc.end_recovery_window(request)).await.map(drop)
     }
 
+    /// Lets the leader activate the key with this fingerprint. The call is idempotent.
+    pub(crate) async fn confirm_kek(
+        &self,
+        cluster_id: [u8; 16],
+        fingerprint: &[u8],
+    ) -> Result<(), AdminError> {
+        let request = pb::ConfirmKekRequest {
+            cluster_id: cluster_id.to_vec().into(),
+            fingerprint: fingerprint.to_vec().into(),
+        };
+        self.call(AdminCall::ConfirmKek, self.rpc().confirm_kek(request)).await.map(drop)
+    }
+
     /// Raises the feature level. The call is idempotent.
     pub(crate) async fn set_feature_level(
         &self,

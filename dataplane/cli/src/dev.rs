@@ -196,6 +196,7 @@ impl Args {
             object_store: object_store.to_owned(),
             objects: self.store.objects.clone(),
             kek_file: dev_dir::kek_file(root),
+            confirm_new_keys: false,
             tls: Some(CertificateDirs::in_dir(&certificates::tls(root)).writer),
             limits,
             waits: self.waits,

@@ -31,7 +31,7 @@ use aes_kw::{KeyInit, KwAes256};
 use hkdf::Hkdf;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_runtime::Entropy;
-use sha2::Sha256;
+use sha2::{Digest as _, Sha256};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use crate::cluster_id::decode_hex;
@@ -469,11 +469,10 @@ impl Keks {
     }
 
     /// Returns a value that identifies the material of a key and reveals nothing about it, or `None`
-    /// for an unknown id.
+    /// for an unknown id. It is the start of the key's SHA-256, so users can compute it from a backup.
     #[must_use]
     pub fn fingerprint(&self, id: &str) -> Option<[u8; FINGERPRINT_LEN]> {
-        let derived = derive(self.by_id(id)?, "pyramid kek fingerprint v1");
-        derived.as_bytes().first_chunk().copied()
+        Sha256::digest(self.by_id(id)?.as_bytes()).first_chunk().copied()
     }
 
     /// Returns the same keys, with the key `id` as the one that is used for wrapping. An unknown id

@@ -80,6 +80,10 @@ pub struct ReplicaArgs {
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "PATH")]
     pub kek_file: PathBuf,
 
+    /// Rotate to a new key only after the operator has confirmed its backup.
+    #[arg(long, env = "PYRAMID_CONFIRM_NEW_KEYS", hide = true)]
+    pub confirm_new_keys: bool,
+
     /// Directory with `tls.key`, `tls.crt` and `ca.crt`, which are reloaded when they change.
     /// Without it, TLS is disabled and the Writer can only listen on loopback addresses.
     #[arg(long, env = "PYRAMID_TLS", value_name = "DIR")]
@@ -331,6 +335,8 @@ pub struct Config {
     pub feature_level_max: u32,
     /// The file or directory that holds the KEKs.
     pub kek_file: PathBuf,
+    /// Whether a rotation waits for the Admin call `ConfirmKek`.
+    pub confirm_new_keys: bool,
     /// The directory with key, certificate and trust bundle. Without it, only loopback is served.
     pub tls: Option<PathBuf>,
     /// The settings for sealing, uploading and deleting chunks.
@@ -382,6 +388,7 @@ impl ReplicaArgs {
             object_store,
             objects,
             kek_file,
+            confirm_new_keys,
             tls,
             instance_id,
             limits,
@@ -403,6 +410,7 @@ impl ReplicaArgs {
             read_only: claim.read_only,
             feature_level_max: raft.feature_level_max(),
             kek_file,
+            confirm_new_keys,
             tls,
             chunks: ShipperSettings {
                 chunk_bytes,

@@ -324,7 +324,8 @@ impl Environment {
     ) -> Result<(Self, Addresses), Error> {
         open_files::raise_limit();
         let keks = SharedKeks::load(&config.kek_file)
-            .map_err(settings(format!("--kek-file {}", config.kek_file.display())))?;
+            .map_err(settings(format!("--kek-file {}", config.kek_file.display())))?
+            .with_confirmation(config.confirm_new_keys);
         let disk = RealDisk::open(&config.data_dir)
             .map_err(settings(format!("--data-dir {}", config.data_dir.display())))?;
         let store = open_store(config)

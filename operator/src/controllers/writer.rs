@@ -9,6 +9,7 @@ mod children;
 mod error;
 #[cfg(test)]
 mod fixture;
+mod keys;
 mod observe;
 mod plan;
 mod rollout;

@@ -89,6 +89,13 @@ impl Admin for FakeAdmin {
         unexpected_call()
     }
 
+    async fn confirm_kek(
+        &self,
+        _: Request<pb::ConfirmKekRequest>,
+    ) -> Result<Response<pb::ConfirmKekResponse>, Status> {
+        unexpected_call()
+    }
+
     async fn recover(
         &self,
         _: Request<pb::RecoverRequest>,

@@ -93,6 +93,7 @@ spec:
             - {name: PYRAMID_OPS_LISTEN, value: "[::]:7403"}
             - {name: PYRAMID_TLS, value: "/etc/pyramid/tls"}
             - {name: PYRAMID_KEK_FILE, value: "/etc/pyramid/kek"}
+            - {name: PYRAMID_CONFIRM_NEW_KEYS, value: "true"}
             - {name: PYRAMID_OBJECT_STORE, value: "s3://acme-events"}
             - {name: PYRAMID_OBJECT_PREFIX, value: "events"}
             - {name: PYRAMID_STORE_ENDPOINT, value: "https://s3.example.com"}

@@ -86,6 +86,7 @@ spec:
             - {name: PYRAMID_OPS_LISTEN, value: "[::]:7403"}
             - {name: PYRAMID_TLS, value: "/etc/pyramid/tls"}
             - {name: PYRAMID_KEK_FILE, value: "/etc/pyramid/kek"}
+            - {name: PYRAMID_CONFIRM_NEW_KEYS, value: "true"}
             - {name: PYRAMID_OBJECT_STORE, value: "s3://acme-events"}
             - {name: PYRAMID_OBJECT_PREFIX, value: "shop/billing"}
             - {name: PYRAMID_WAL_BYTES_MAX, value: "6442450920"}

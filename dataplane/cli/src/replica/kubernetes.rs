@@ -244,6 +244,7 @@ fn kek_info(key: KeyStatus) -> pb::KekInfo {
         active: key.active,
         waiting: key.waiting.unwrap_or_default(),
         needed_until_ms: key.needed_until.and_then(|it| u64::try_from(it.0.as_millisecond()).ok()),
+        ..pb::KekInfo::default()
     }
 }
 

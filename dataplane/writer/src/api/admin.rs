@@ -203,6 +203,15 @@ impl Admin for AdminService {
         Ok(Response::new(pb::EndRecoveryWindowResponse {}))
     }
 
+    async fn confirm_kek(
+        &self,
+        request: Request<pb::ConfirmKekRequest>,
+    ) -> Result<Response<pb::ConfirmKekResponse>, Status> {
+        let pb::ConfirmKekRequest { cluster_id, fingerprint } = request.into_inner();
+        self.leader(&cluster_id).await?.chunks.keks.confirm(&fingerprint);
+        Ok(Response::new(pb::ConfirmKekResponse {}))
+    }
+
     async fn put_streams(
         &self,
         request: Request<pb::PutStreamsRequest>,

@@ -6,6 +6,8 @@
 //! Each replica has its own key file. The leader activates the last key of its file only once a
 //! majority has the same key material, so that the loss of one machine cannot make chunks
 //! unreadable. A replica that lacks a KEK still replicates and votes, but wraps nothing.
+//!
+//! On Kubernetes, a new key also waits until the operator confirms that it is backed up.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -42,13 +44,16 @@ pub struct SharedKeks {
     keks: Arc<RwLock<Arc<Keks>>>,
     file: Option<PathBuf>,
     is_refused: Arc<AtomicBool>,
+    /// The fingerprint that was confirmed last, or `None` if new keys need no confirmation.
+    confirmed: Option<Arc<RwLock<Vec<u8>>>>,
 }
 
 impl SharedKeks {
     /// Creates a fixed set of keys that is never reloaded.
     #[must_use]
     pub fn new(keks: Keks) -> Self {
-        Self { keks: Arc::new(RwLock::new(Arc::new(keks))), file: None, is_refused: Arc::default() }
+        let keks = Arc::new(RwLock::new(Arc::new(keks)));
+        Self { keks, file: None, is_refused: Arc::default(), confirmed: None }
     }
 
     /// Loads the keys from a key file or a directory of keys. This call blocks.
@@ -58,6 +63,31 @@ impl SharedKeks {
     /// Fails if the keys cannot be read or parsed.
     pub fn load(file: &Path) -> Result<Self, LoadError> {
         Ok(Self { file: Some(file.to_owned()), ..Self::new(Keks::load(file)?) })
+    }
+
+    /// Sets whether a key replaces the active one only after the Admin call `ConfirmKek`.
+    #[must_use]
+    pub fn with_confirmation(self, is_required: bool) -> Self {
+        Self { confirmed: is_required.then(Arc::default), ..self }
+    }
+
+    pub(crate) fn requires_confirmation(&self) -> bool {
+        self.confirmed.is_some()
+    }
+
+    /// Allows the activation of the key with this fingerprint, until the process restarts.
+    pub(crate) fn confirm(&self, fingerprint: &[u8]) {
+        if let Some(confirmed) = &self.confirmed {
+            *confirmed.write() = fingerprint.to_vec();
+        }
+    }
+
+    /// Returns whether the newest of `keks` needs a confirmation to replace the active KEK.
+    pub(crate) fn is_unconfirmed(&self, keks: &Keks, state: &State) -> bool {
+        let newest = fingerprint(keks, keks.newest_id());
+        !state.kek_id().is_empty()
+            && state.kek_fingerprint() != newest
+            && self.confirmed.as_ref().is_some_and(|confirmed| newest != *confirmed.read())
     }
 
     /// Returns the keys in the order of the key file, for unwrapping and decrypting.
@@ -93,7 +123,13 @@ impl SharedKeks {
         consensus: &Consensus,
     ) -> Result<Option<UseKek>, String> {
         let (keks, members, peers) = (self.loaded(), consensus.members(), consensus.peers());
-        view.read(|state, _| activation(&keks, state, consensus.node_id(), &members, &peers))
+        view.read(|state, _| {
+            let command = activation(&keks, state, consensus.node_id(), &members, &peers)?;
+            if self.is_unconfirmed(&keks, state) {
+                return Err("its backup is not confirmed; see the condition KeyBackedUp".to_owned());
+            }
+            Ok(command)
+        })
     }
 
     /// Reloads the key file periodically until `shutdown`. A file is ignored if it cannot be read,

@@ -100,10 +100,12 @@ async fn rotate_all(handle: &ShipperHandle, due: &mut DueStreams) -> Result<(), 
     let BucketParts { chunks, view, consensus, wal, entropy, .. } = &*handle.parts;
     // A rotation uses log space and frees none.
     while !handle.usage(wal).refuses_appends() {
-        // A new single replica with one KEK has nothing to record before its first stream.
+        // A new single replica with one KEK has nothing to record before its first stream, unless
+        // a second KEK would then become the first one, which needs no confirmation.
         let is_new = view.read(|state, _| state.kek_id().is_empty() && state.stream_count() == 0)
             && chunks.keks.loaded().ids().count() == 1
-            && !consensus.is_replicated();
+            && !consensus.is_replicated()
+            && !chunks.keks.requires_confirmation();
         if !is_new && let Ok(Some(activation)) = chunks.keks.activation(view, consensus) {
             propose(handle, Command::UseKek(activation)).await?;
         }

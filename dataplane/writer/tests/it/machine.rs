@@ -161,7 +161,9 @@ impl Machine {
         let mut environment = Environment {
             disk: Arc::new(self.disk.clone()),
             store: Arc::clone(&self.store) as _,
-            keks: SharedKeks::load(&config.kek_file).unwrap(),
+            keks: SharedKeks::load(&config.kek_file)
+                .unwrap()
+                .with_confirmation(config.confirm_new_keys),
             clock: Arc::clone(&self.clock) as _,
             entropy: Arc::new(SystemEntropy),
             threads: Threads::Inline,

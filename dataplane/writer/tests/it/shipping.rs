@@ -366,6 +366,35 @@ async fn added_kek_rotates_all_streams() {
     writer.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn added_kek_waits_for_its_confirmation() {
+    let machine = Machine::new(&[KeyRotation]);
+    let directory = machine.dir.path().join("kek");
+    fs::remove_file(&directory).unwrap();
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("1"), [1; 32]).unwrap();
+    let mut writer = machine.bootstrap(&["--confirm-new-keys"]).await;
+    wait_until("the first key is active", async || writer.get_info().await.keks[0].active).await;
+    fs::write(directory.join("2"), [2; 32]).unwrap();
+    sleep(2 * KEY_RELOAD_INTERVAL).await;
+    let keks = writer.get_info().await.keks;
+    // This is the start of what `sha256sum` prints for the file.
+    assert_eq!(format!("{:x}", keks[1].fingerprint), "75877bb41d393b5fb8455ce60ecd8dda");
+    assert_eq!([keks[0].unconfirmed, keks[1].unconfirmed], [false, true]);
+    assert!(keks[1].waiting.contains("not confirmed"), "{keks:?}");
+    writer.put_stream("a").await;
+
+    for (kek, streams) in keks.into_iter().zip([[1, 0], [0, 1]]) {
+        let cluster_id = CLUSTER.to_vec().into();
+        let request = pb::ConfirmKekRequest { cluster_id, fingerprint: kek.fingerprint };
+        writer.admin.confirm_kek(request).await.unwrap();
+        sleep(KEY_RELOAD_INTERVAL).await;
+        assert_eq!(writer.streams_per_kek().await, streams, "key {} is confirmed", kek.id);
+    }
+    assert!(writer.get_info().await.keks.iter().all(|kek| !kek.unconfirmed));
+    writer.stop().await;
+}
+
 fn key_objects(store: &MemoryStore) -> Vec<(ObjectKey, Bytes)> {
     let names = names();
     let objects = store.objects().into_iter();

@@ -98,6 +98,9 @@ impl ActionExecutor<'_> {
             WriterAction::EndWindow { cluster_id, ended_index } => {
                 self.end_window(*cluster_id, *ended_index).await
             }
+            WriterAction::ConfirmKek { cluster_id, fingerprint } => {
+                self.confirm_kek(*cluster_id, fingerprint).await
+            }
             WriterAction::SetFeatureLevel { cluster_id, level } => {
                 self.set_feature_level(*cluster_id, *level).await
             }
@@ -390,6 +393,11 @@ impl ActionExecutor<'_> {
         let note = "Ended the recovery window; no recovery can end at an earlier time";
         self.publish_event(EventType::Normal, "WindowEnded", note).await;
         Ok(())
+    }
+
+    async fn confirm_kek(&self, cluster_id: ClusterId, fingerprint: &[u8]) -> Result<(), Error> {
+        let Some(leader) = self.observed.leader() else { return Ok(()) };
+        Ok(self.replica(leader.slot.ordinal)?.confirm_kek(cluster_id.0, fingerprint).await?)
     }
 
     async fn set_feature_level(&self, cluster_id: ClusterId, level: u32) -> Result<(), Error> {

@@ -137,6 +137,12 @@ impl ParentWriter<'_> {
         ChildNames::new(self.name)
     }
 
+    /// Returns the name of the Secret that holds the keys according to the spec.
+    pub(crate) fn kek_secret_name(&self) -> String {
+        let encryption = self.writer.spec.encryption.as_ref();
+        encryption.map_or_else(|| self.names().kek(), |it| it.key_secret_ref.name.clone())
+    }
+
     fn metadata(&self, name: String, existing_uid: Option<&str>) -> ObjectMeta {
         ObjectMeta {
             name: Some(name),
@@ -326,6 +332,8 @@ const STORE_CA_PATH: &str = "/etc/pyramid/store-ca";
 
 /// The name of the claim template, which is also the prefix of the claim's name.
 const DATA_CLAIM: &str = "data";
+
+const KEK_VOLUME: &str = "kek";
 
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
@@ -575,6 +583,7 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         ("OPS_LISTEN", Some(format!("[::]:{OPS_PORT}"))),
         ("TLS", Some(TLS_PATH.to_owned())),
         ("KEK_FILE", Some(KEK_PATH.to_owned())),
+        ("CONFIRM_NEW_KEYS", Some("true".to_owned())),
         ("OBJECT_STORE", Some(storage.url())),
         ("OBJECT_PREFIX", Some(prefix)),
         ("STORE_ENDPOINT", endpoint.clone()),
@@ -617,13 +626,20 @@ fn mounts(objects: &ObjectStorage) -> Vec<VolumeMount> {
     let mut mounts = vec![
         mount(DATA_CLAIM, DATA_PATH, false),
         mount("tls", TLS_PATH, true),
-        mount("kek", KEK_PATH, true),
+        mount(KEK_VOLUME, KEK_PATH, true),
     ];
     mounts.extend(
         objects.credentials_secret_ref.iter().map(|_| mount("store", STORE_CREDENTIALS_PATH, true)),
     );
     mounts.extend(objects.ca_config_map_ref.iter().map(|_| mount("store-ca", STORE_CA_PATH, true)));
     mounts
+}
+
+/// Returns the name of the Secret from which new Pods of this `StatefulSet` get their keys.
+pub(crate) fn mounted_kek_secret(set: &StatefulSet) -> Option<&str> {
+    let volumes = set.spec.as_ref()?.template.spec.as_ref()?.volumes.as_ref()?;
+    let volume = volumes.iter().find(|volume| volume.name == KEK_VOLUME)?;
+    volume.secret.as_ref()?.secret_name.as_deref()
 }
 
 fn volumes(parent: ParentWriter<'_>) -> Vec<PodVolume> {
@@ -638,9 +654,8 @@ fn volumes(parent: ParentWriter<'_>) -> Vec<PodVolume> {
         ..PodVolume::default()
     };
     let names = parent.names();
-    let kek = spec.encryption.as_ref().map(|encryption| encryption.key_secret_ref.name.clone());
     let mut volumes =
-        vec![secret("tls", &names.tls()), secret("kek", &kek.unwrap_or_else(|| names.kek()))];
+        vec![secret("tls", &names.tls()), secret(KEK_VOLUME, &parent.kek_secret_name())];
     if let Some(reference) = &spec.object_storage.credentials_secret_ref {
         volumes.push(secret("store", &reference.name));
     }

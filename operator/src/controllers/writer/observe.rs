@@ -32,6 +32,7 @@ use serde::de::DeserializeOwned;
 pub(crate) use self::slot::LiveSlot;
 use super::children::{self, ParentWriter, VolumeSize};
 use super::error::Error;
+use super::keys::{self, KeyIdentity};
 use super::rollout;
 use super::state::{
     Approval, ClusterId, DeletionState, ForeignChild, KekState, ObservedState, ObservedStatefulSet,
@@ -68,7 +69,10 @@ pub(crate) struct LiveObjects {
     pub(crate) client_service: Option<Service>,
     pub(crate) peers_service: Option<Service>,
     pub(crate) tls: Option<Secret>,
+    /// The Secret that holds the keys according to the spec.
     pub(crate) kek: Option<Secret>,
+    /// The Secret with the keys that the `StatefulSet` mounts, if the spec names another one.
+    pub(crate) old_kek: Option<Secret>,
     pub(crate) missing_inputs: Vec<MissingInput>,
     pub(crate) stateful_set: Option<StatefulSet>,
     pub(crate) disruption_budget: Option<PodDisruptionBudget>,
@@ -114,7 +118,8 @@ pub(crate) async fn read(
         return Ok(LiveObjects { is_namespace_terminating, ..LiveObjects::default() });
     }
     let names = parent.names();
-    let (main, peers, tls, kek) = (names.base(), names.peers(), names.tls(), names.kek());
+    let (main, peers, tls) = (names.base(), names.peers(), names.tls());
+    let kek = parent.kek_secret_name();
     let (service_account, client_service, peers_service, tls, kek) = tokio::try_join!(
         reader.get(&main),
         reader.get(&main),
@@ -139,6 +144,7 @@ pub(crate) async fn read(
         peers_service,
         tls,
         kek,
+        old_kek: None,
         missing_inputs: missing,
         stateful_set: set,
         disruption_budget,
@@ -149,6 +155,9 @@ pub(crate) async fn read(
         account_refusal: reader.check_service_account(parent.writer).await?,
         chart_refusal: pass.chart_refusal.clone(),
     };
+    if let Some(name) = live.old_kek_name(parent) {
+        live.old_kek = reader.get(&name).await?;
+    }
     live.streams = if is_deleting {
         // This count decides whether volumes are deleted, so it must not come from the cache.
         reader.count_bound_streams(parent.writer).await?
@@ -267,7 +276,7 @@ impl InputReader<'_> {
         if let Some(encryption) = &writer.spec.encryption {
             let name = &encryption.key_secret_ref.name;
             let secret: Option<Secret> = self.get(name).await?;
-            if !secret.is_some_and(|secret| has_kek(&secret)) {
+            if keys::in_secret(secret.as_ref()).is_empty() {
                 let text = format!(
                     "Secret {namespace}/{name} with the key \"{}\" of 32 bytes",
                     children::FIRST_KEK_ID
@@ -328,11 +337,6 @@ fn blocks_volume_deletion(stream: &DeserializeGuard<Stream>, writer: &Writer) ->
     let has_records = stream.status.as_ref().is_some_and(|status| status.stream_id.is_some());
     writer.namespace().as_deref() == Some(named.unwrap_or(&own))
         && (allows_namespace(writer, &own) || has_records)
-}
-
-/// Returns whether the Secret has a numbered key. The Writer chooses which one to use.
-fn has_kek(secret: &Secret) -> bool {
-    secret.data.iter().flatten().any(|(name, _)| name.parse::<u32>().is_ok())
 }
 
 /// Returns why a Writer may not run as the service account `name`, if that is so. The owner of a
@@ -402,7 +406,7 @@ impl LiveObjects {
         let outage = status.and_then(|status| status.outage.as_ref());
         let rises_at = status.and_then(|status| status.feature_level_rises_at.as_ref());
         let set = self.stateful_set.as_ref();
-        Ok(ObservedState {
+        let state = ObservedState {
             uid: writer.uid().unwrap_or_default(),
             replicas: wanted_replicas(writer),
             when_deleted: writer.spec.storage.when_deleted,
@@ -429,19 +433,9 @@ impl LiveObjects {
             is_feature_level_due: rises_at.is_some_and(|time| time.0 <= self.read_at),
             rollout_blocker: self.rollout_blocker.clone(),
             foreign_child: self.find_foreign_child(parent),
-            kek: match (&writer.spec.encryption, &self.kek) {
-                (Some(_), _)
-                    if self
-                        .missing_inputs
-                        .iter()
-                        .any(|missing| missing.input == InputKind::Key) =>
-                {
-                    KekState::UserProvidedMissing
-                }
-                (Some(_), _) => KekState::UserProvided,
-                (None, Some(_)) => KekState::Present,
-                (None, None) => KekState::Absent,
-            },
+            kek: self.kek_state(writer),
+            backed_up_keys: keys::backed_up(writer),
+            mismatched_keys: Vec::new(),
             missing_inputs: self
                 .missing_inputs
                 .iter()
@@ -451,7 +445,32 @@ impl LiveObjects {
             is_tls_applied: pass.is_tls_applied || pass.applied.is_some(),
             set: set.map(|set| observe_stateful_set(set, parent)),
             slots: self.slots.iter().map(|slot| slot.observe(parent, set, self.read_at)).collect(),
-        })
+        };
+        Ok(ObservedState { mismatched_keys: self.mismatched_keys(parent, &state), ..state })
+    }
+
+    fn kek_state(&self, writer: &Writer) -> KekState {
+        let is_missing = self.missing_inputs.iter().any(|missing| missing.input == InputKind::Key);
+        match (&writer.spec.encryption, &self.kek) {
+            (Some(_), _) if is_missing => KekState::UserProvidedMissing,
+            (Some(_), _) => KekState::UserProvided,
+            (None, Some(_)) => KekState::Present,
+            (None, None) => KekState::Absent,
+        }
+    }
+
+    /// Returns the Secret with the keys that the `StatefulSet` mounts, if the spec names another one.
+    fn old_kek_name(&self, parent: ParentWriter<'_>) -> Option<String> {
+        let mounted = children::mounted_kek_secret(self.stateful_set.as_ref()?)?;
+        (mounted != parent.kek_secret_name()).then(|| mounted.to_owned())
+    }
+
+    fn mismatched_keys(&self, parent: ParentWriter<'_>, state: &ObservedState) -> Vec<KeyIdentity> {
+        if !state.is_bootstrapped() || self.old_kek_name(parent).is_none() {
+            return Vec::new();
+        }
+        let leader = state.leader().map(|leader| leader.info);
+        keys::lost_by_switch(leader, self.old_kek.as_ref(), self.kek.as_ref())
     }
 
     fn find_foreign_child(&self, parent: ParentWriter<'_>) -> Option<ForeignChild> {

@@ -74,6 +74,8 @@ pub(crate) enum WriterAction {
     SetDrained { cluster_id: ClusterId, drained: bool },
     /// End the recovery window that started at `ended_index`.
     EndWindow { cluster_id: ClusterId, ended_index: u64 },
+    /// Tell the leader that its new key is backed up, which starts the rotation.
+    ConfirmKek { cluster_id: ClusterId, fingerprint: Vec<u8> },
     /// Raise the feature level.
     SetFeatureLevel { cluster_id: ClusterId, level: u32 },
     /// Evict a Pod, so that the `StatefulSet` replaces it.
@@ -117,6 +119,8 @@ pub(crate) enum StallReason {
     AccountNotAllowed(String),
     /// The Writer has been bootstrapped, but its KEK Secret is missing.
     KekLost,
+    /// The spec names a new KEK Secret that lacks a key of the Writer.
+    KekMismatch,
     /// Too few voters are left to elect a leader.
     QuorumLost,
     /// The volume of a member is damaged, and its replacement needs approval.
@@ -242,6 +246,9 @@ fn plan_cluster(state: &ObservedState, cluster_id: ClusterId) -> WriterAction {
         let stamp = slot.stamp().unwrap_or_default();
         let stall = foreign_volume(slot, format!("it is annotated with cluster id {stamp}"));
         return renew_certificate_first(state, stall);
+    }
+    if !state.mismatched_keys.is_empty() {
+        return renew_certificate_first(state, WriterAction::Stall(StallReason::KekMismatch));
     }
     match state.kek {
         // A new key could not decrypt the existing data.

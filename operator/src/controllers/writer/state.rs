@@ -7,6 +7,7 @@ use pyramid_crds::writer::DeletionPolicy;
 use pyramid_membership::plan as members;
 use pyramid_protocol::pb::v1::{self as pb, DataState, FaultKind};
 
+use super::keys::KeyIdentity;
 use crate::controllers::cache::writers::WriterName;
 
 /// The number of ordinals that a Writer may use: five replicas, and a spare one for a recovery.
@@ -59,6 +60,10 @@ pub(crate) struct ObservedState {
     /// The first child object found that has the expected name but a different owner.
     pub(crate) foreign_child: Option<ForeignChild>,
     pub(crate) kek: KekState,
+    /// The fingerprints of the keys whose backup an annotation confirms, in hexadecimal.
+    pub(crate) backed_up_keys: Vec<String>,
+    /// The keys that the Writer would lose, because the spec names another Secret than it mounts.
+    pub(crate) mismatched_keys: Vec<KeyIdentity>,
     /// Descriptions of the missing Secrets and ConfigMaps that the spec references.
     pub(crate) missing_inputs: Vec<String>,
     /// The size with which this reconciliation has applied the child objects.

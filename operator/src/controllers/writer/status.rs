@@ -18,6 +18,7 @@ use pyramid_runtime::text::truncate;
 
 pub(crate) use self::events::{StatusEvent, status_events};
 use super::children::{self, ParentWriter, count};
+use super::keys::in_secret;
 use super::observe::{InputKind, LiveObjects};
 use super::plan::{WaitReason, WriterAction};
 use super::rollout;
@@ -176,6 +177,7 @@ impl StatusInputs<'_> {
             (types::STORAGE_READY, Some(self.storage_condition(stall.clone()))),
             (types::OBJECT_STORAGE_READY, Some(self.object_storage_condition())),
             (types::REPLICAS_SPREAD, spread_condition(members)),
+            (types::KEY_BACKED_UP, self.backup_condition()),
             (types::DRAINED, self.drained_condition()),
             (types::PAUSED, self.observed.is_paused.then(paused)),
             (types::CHART_VALUES_APPLIED, self.live.chart_refusal.as_deref().map(refused)),
@@ -281,6 +283,25 @@ impl StatusInputs<'_> {
                 (True, reasons::REPLICAS_UNHEALTHY, message)
             }
         }
+    }
+
+    fn backup_condition(&self) -> Option<ConditionValue> {
+        let all = in_secret(self.live.kek.as_ref());
+        let confirmed = &self.observed.backed_up_keys;
+        let Some(key) = all.iter().find(|key| !confirmed.contains(&key.fingerprint)) else {
+            return (!all.is_empty()).then(|| (True, reasons::BACKUP_CONFIRMED, String::new()));
+        };
+        let fingerprints: Vec<&str> = all.iter().map(|key| key.fingerprint.as_str()).collect();
+        let message = format!(
+            "The backup of key {} is not confirmed; the bucket is unreadable without its keys, and \
+             a new key is not used until then; copy Secret {}/{} to a place outside the cluster, \
+             and then run: `{}`",
+            key.id,
+            self.parent.namespace,
+            self.parent.kek_secret_name(),
+            self.annotate_command(annotation::BACKED_UP_KEYS, &fingerprints.join(","))
+        );
+        Some((False, reasons::BACKUP_UNCONFIRMED, message))
     }
 
     fn drained_condition(&self) -> Option<ConditionValue> {

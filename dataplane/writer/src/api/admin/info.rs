@@ -8,6 +8,7 @@ use pyramid_wal::WalIdentity;
 
 use crate::log::raft::PeerStatus;
 use crate::member::{Member, MemberPhase};
+use crate::objects::keks::fingerprint;
 
 pub(super) fn replica_info(phase: &MemberPhase, tls: Option<&Tls>) -> pb::GetInfoResponse {
     let info = match phase {
@@ -159,6 +160,8 @@ fn kek_infos(member: &Member, state: &State) -> Vec<pb::KekInfo> {
             needed_until_ms: needed_until_ms.filter(|_| !unused && state.is_kek_retired(id)),
             active: has_active && id == state.kek_id(),
             waiting: if id == keks.newest_id() { waiting.clone() } else { String::new() },
+            fingerprint: fingerprint(&keks, id),
+            unconfirmed: id == keks.newest_id() && shared.is_unconfirmed(&keks, state),
         }
     };
     keks.ids().map(info).collect()

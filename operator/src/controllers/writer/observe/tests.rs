@@ -260,10 +260,14 @@ fn malformed_cluster_id_is_an_error() {
 }
 
 #[test]
-fn user_keys_must_be_numbered() {
-    let secret = |key: &str| from::<Secret>(json!({"data": {key: ""}}));
-    assert!(has_kek(&secret("1")) && has_kek(&secret("17")));
-    assert!(!has_kek(&secret("key")) && !has_kek(&Secret::default()));
+fn user_keys_must_be_numbered_and_have_32_bytes() {
+    let count = |id: &str, len: usize| {
+        let data = Some([(id.to_owned(), k8s_openapi::ByteString(vec![1; len]))].into());
+        keys::in_secret(Some(&Secret { data, ..Secret::default() })).len()
+    };
+    assert_eq!([count("1", 32), count("17", 32)], [1, 1]);
+    assert_eq!([count("key", 32), count("1", 31), count("1", 33)], [0, 0, 0]);
+    assert_eq!(keys::in_secret(Some(&Secret::default())), []);
 }
 
 #[test]

@@ -59,6 +59,9 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
     if state.window_request == Some(state.window_token(&leader)) {
         return WriterAction::EndWindow { cluster_id, ended_index: leader.info.window_ended_index };
     }
+    if let Some(fingerprint) = key_to_confirm(state, &leader) {
+        return WriterAction::ConfirmKek { cluster_id, fingerprint };
+    }
     // The only replica is never replaced, so its volume has to be replaced before the others leave.
     let is_replacement_due = state.wanted_slots().iter().any(Slot::is_marked_for_replacement);
     if state.replicas == 1 && is_replacement_due && leader.voters().count() > 2 {
@@ -107,6 +110,12 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
         .or_else(|| update_next_pod(state, &leader, revision))
         .or_else(|| waiting.map(|text| WriterAction::Wait(WaitReason::Members(text))))
         .unwrap_or_else(|| plan_converged(state, &leader, cluster_id))
+}
+
+/// Returns the fingerprint of the key that waits for a confirmation, if the user has given it.
+fn key_to_confirm(state: &ObservedState, leader: &Leader<'_>) -> Option<Vec<u8>> {
+    let fingerprint = &leader.info.keks.iter().find(|kek| kek.unconfirmed)?.fingerprint;
+    state.backed_up_keys.contains(&hex::encode(fingerprint)).then(|| fingerprint.to_vec())
 }
 
 fn is_outdated(slot: &Slot, revision: &str) -> bool {

@@ -51,16 +51,8 @@ impl StatusInputs<'_> {
             StallReason::AccountNotAllowed(message) => {
                 (reasons::SERVICE_ACCOUNT_NOT_ALLOWED, message.clone())
             }
-            StallReason::KekLost => (
-                reasons::KEY_LOST,
-                format!(
-                    "Secret {namespace}/{} with the encryption key for the bucket is missing; \
-                     restore it from your backup, and do not restart any Pod until then: a \
-                     running Pod still holds the key, and a new key cannot decrypt the existing \
-                     data",
-                    self.kek_secret_name()
-                ),
-            ),
+            StallReason::KekLost => self.describe_lost_kek(),
+            StallReason::KekMismatch => self.describe_kek_mismatch(),
             StallReason::QuorumLost => self.describe_lost_quorum(token),
             StallReason::VolumeDamaged { ordinal } => {
                 let problem =
@@ -197,9 +189,27 @@ impl StatusInputs<'_> {
         )
     }
 
-    /// Returns the name of the KEK Secret.
-    fn kek_secret_name(&self) -> String {
-        let encryption = self.parent.writer.spec.encryption.as_ref();
-        encryption.map_or_else(|| self.parent.names().kek(), |of| of.key_secret_ref.name.clone())
+    fn describe_lost_kek(&self) -> (&'static str, String) {
+        let message = format!(
+            "Secret {}/{} with the encryption key for the bucket is missing; restore it from your \
+             backup, and do not restart any Pod until then: a running Pod still holds the key, and \
+             a new key cannot decrypt the existing data",
+            self.parent.namespace,
+            self.parent.kek_secret_name()
+        );
+        (reasons::KEY_LOST, message)
+    }
+
+    fn describe_kek_mismatch(&self) -> (&'static str, String) {
+        let keys = self.observed.mismatched_keys.iter();
+        let keys: Vec<_> = keys.map(|key| format!("{} ({})", key.id, key.fingerprint)).collect();
+        let message = format!(
+            "The Pods keep their Secret, because Secret {}/{} lacks these keys or has other values \
+             for them: {}; copy them, or undo the change of spec.encryption",
+            self.parent.namespace,
+            self.parent.kek_secret_name(),
+            truncate_detail(&keys.join(", "))
+        );
+        (reasons::KEY_MISMATCH, message)
     }
 }

@@ -1,3 +1,5 @@
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
 use kube::runtime::events::EventType;
 use pyramid_crds::annotation;
 use pyramid_protocol::pb::v1::FaultKind;
@@ -363,6 +365,81 @@ fn drain_is_reported_until_it_is_undone() {
     assert_eq!(state(&one.status(), "Drained"), "False/RecordsLost");
     one.info(0).set_drain_state(pb::DrainState::Drained);
     assert_eq!(state(&one.status(), "Drained"), "True/Archived");
+}
+
+/// What `sha256sum | cut -c1-32` prints for 32 bytes with the value 1, and with the value 2.
+const FINGERPRINTS: [&str; 2] =
+    ["72cd6e8422c407fb6d098690f1130b7d", "75877bb41d393b5fb8455ce60ecd8dda"];
+
+/// Returns a Secret whose keys, numbered from 1, are filled with these bytes.
+fn key_secret(bytes: &[u8]) -> Secret {
+    let keys = bytes
+        .iter()
+        .zip(1..)
+        .map(|(byte, id): (&u8, u32)| (id.to_string(), ByteString(vec![*byte; 32])));
+    Secret { data: Some(keys.collect()), ..Secret::default() }
+}
+
+/// Returns a replica's report of the key that is filled with its number.
+fn kek_info(id: usize) -> pb::KekInfo {
+    let fingerprint = hex::decode(FINGERPRINTS[id - 1]).unwrap().into();
+    pb::KekInfo { id: id.to_string(), fingerprint, ..Default::default() }
+}
+
+#[test]
+fn key_is_not_backed_up_until_its_fingerprint_is_named() {
+    let [first, second] = FINGERPRINTS;
+    let mut one = Deployment::new(1);
+    one.reconcile();
+    one.live.kek = Some(key_secret(&[1]));
+    one.annotate(annotation::BACKED_UP_KEYS, "true");
+    assert_eq!(one.reconcile(), ["BackupUnconfirmed!"]);
+    one.annotate(annotation::BACKED_UP_KEYS, first);
+    assert_eq!(state(&one.status(), "KeyBackedUp"), "True/BackupConfirmed");
+
+    // The key is overwritten, or another one is added.
+    for (keys, list) in [(&[2][..], second.to_owned()), (&[1, 2][..], FINGERPRINTS.join(","))] {
+        one.live.kek = Some(key_secret(keys));
+        let status = one.status();
+        assert_eq!(state(&status, "KeyBackedUp"), "False/BackupUnconfirmed");
+        let text = message(&status, "KeyBackedUp");
+        assert!(text.ends_with(&format!("`{ANNOTATE}/backed-up-keys={list}`")), "{text}");
+    }
+    one.annotate(annotation::BACKED_UP_KEYS, &format!("{second}, {first}"));
+    assert_eq!(state(&one.status(), "KeyBackedUp"), "True/BackupConfirmed");
+}
+
+#[test]
+fn new_secret_must_have_the_keys_in_use() {
+    let mut one = Deployment::new(1);
+    let volume = json!({"name": "kek", "secret": {"secretName": "billing-writer-kek"}});
+    one.live.stateful_set.as_mut().unwrap().spec.as_mut().unwrap().template =
+        from(json!({"spec": {"containers": [], "volumes": [volume]}}));
+    one.info(0).keks = vec![kek_info(1), kek_info(2)];
+    let is_refused = |writer: &mut Deployment, keys: &[u8]| {
+        writer.live.kek = Some(key_secret(keys));
+        let state = ObservedState { is_tls_applied: true, ..writer.observe() };
+        let step = plan(&state);
+        let is_stalled = step == WriterAction::Stall(StallReason::KekMismatch);
+        assert!(is_stalled || matches!(step, WriterAction::ApplyChildren(_)), "{step:?}");
+        is_stalled
+    };
+    assert!(!is_refused(&mut one, &[1]), "the Secret is not being switched");
+    one.writer.spec.encryption = Some(from(json!({"keySecretRef": {"name": "vault"}})));
+    assert!(!is_refused(&mut one, &[1, 2]) && !is_refused(&mut one, &[1, 2, 3]));
+    assert!(is_refused(&mut one, &[1]) && is_refused(&mut one, &[2, 1]));
+    assert!(is_refused(&mut one, &[3, 2]));
+    let status = one.status();
+    assert_eq!(state(&status, "Stalled"), "True/KeyMismatch");
+    let text = message(&status, "Stalled");
+    assert!(text.contains(&format!("for them: 1 ({});", FINGERPRINTS[0])), "{text}");
+    one.info(0).keks[0].unused = true;
+    assert!(!is_refused(&mut one, &[3, 2]));
+
+    // Without a leader, the old Secret decides.
+    one.crash(0, 1);
+    one.live.old_kek = Some(key_secret(&[1, 2]));
+    assert!(is_refused(&mut one, &[3, 2]) && !is_refused(&mut one, &[1, 2]));
 }
 
 #[test]

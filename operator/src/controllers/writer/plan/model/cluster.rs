@@ -316,6 +316,8 @@ impl ClusterModel {
                 is_from_previous_writer: true,
             }),
             kek: if self.kek.is_some() { KekState::Present } else { KekState::Absent },
+            backed_up_keys: Vec::new(),
+            mismatched_keys: Vec::new(),
             missing_inputs: Vec::new(),
             applied: self.applied,
             is_tls_applied: self.is_tls_applied || self.applied.is_some(),

@@ -270,6 +270,22 @@ fn drain_follows_the_annotation() {
 }
 
 #[test]
+fn rotation_waits_for_the_fingerprint_of_the_new_key() {
+    let mut three = Deployment::new(3);
+    three.info(0).keks.resize(2, Default::default());
+    three.info(0).keks[0].fingerprint = vec![0x0a].into();
+    three.info(0).keks[1].fingerprint = vec![0x0b].into();
+    three.info(0).keks[1].unconfirmed = true;
+    three.annotate(annotation::BACKED_UP_KEYS, "0a");
+    assert_eq!(next(&three), WriterAction::Stable);
+    three.annotate(annotation::BACKED_UP_KEYS, "0a,0b");
+    let confirm = WriterAction::ConfirmKek { cluster_id: CLUSTER_ID, fingerprint: vec![0x0b] };
+    assert_eq!(next(&three), confirm);
+    three.info(0).keks[1].unconfirmed = false;
+    assert_eq!(next(&three), WriterAction::Stable);
+}
+
+#[test]
 fn window_ends_once_per_token() {
     let mut asked = Deployment::new(3);
     asked.info(0).window_ended_index = 7;

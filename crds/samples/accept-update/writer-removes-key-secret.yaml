@@ -1,4 +1,3 @@
-# rejected by a rule: encryption is immutable; rotate keys inside the Secret instead
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:
