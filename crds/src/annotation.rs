@@ -69,9 +69,6 @@ pub const FORCE_DELETE: &str = "pyramid.dev/force-delete";
 pub const PAUSED: &str = "pyramid.dev/paused";
 /// Subscription annotation. Whenever its value changes, rejected records are delivered again.
 pub const RETRY: &str = "pyramid.dev/retry";
-/// Annotation on the default Writer in which the operator records the chart value
-/// `defaultWriter.spec` that it last applied, as JSON.
-pub const CHART_SPEC: &str = "pyramid.dev/chart-spec";
 /// Volume claim annotation in which the operator records the cluster id of the data.
 pub const CLUSTER_ID: &str = "pyramid.dev/cluster-id";
 /// Annotation on the Secret `pyramid-ca`. Each new value starts a rotation of the root.

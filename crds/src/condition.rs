@@ -25,9 +25,6 @@ pub mod types {
     pub const DRAINED: &str = "Drained";
     /// The annotation `pyramid.dev/paused` stops reconciliation. The condition is absent otherwise.
     pub const PAUSED: &str = "Paused";
-    /// The default Writer has the chart value `defaultWriter.spec`. The condition is absent unless
-    /// it is false.
-    pub const CHART_VALUES_APPLIED: &str = "ChartValuesApplied";
     /// The annotation `pyramid.dev/backed-up-keys` names every key in the Writer's Secret. The
     /// condition is absent while there is no key.
     pub const KEY_BACKED_UP: &str = "KeyBackedUp";
@@ -67,8 +64,6 @@ pub mod reasons {
     pub const REJECTED_BY_WRITER: &str = "RejectedByWriter";
     /// `Paused`, `Progressing`: the object has the annotation `pyramid.dev/paused`.
     pub const RECONCILIATION_PAUSED: &str = "ReconciliationPaused";
-    /// `ChartValuesApplied`: the message explains why the Writer was not changed.
-    pub const CHART_VALUES_REFUSED: &str = "ChartValuesRefused";
 
     /// `Ready`: the object is ready.
     pub const READY: &str = "Ready";
@@ -167,8 +162,6 @@ pub mod reasons {
     pub const ACCEPTED: &str = "Accepted";
     /// `Accepted`: the Stream has no `writerRef`, and no default Writer exists.
     pub const NO_DEFAULT_WRITER: &str = "NoDefaultWriter";
-    /// `Accepted`: the default Writer cannot be created because the chart values set no bucket.
-    pub const NO_OBJECT_STORAGE: &str = "NoObjectStorage";
     /// `Accepted`: the referenced Writer does not exist.
     pub const WRITER_NOT_FOUND: &str = "WriterNotFound";
     /// `Accepted`: the Writer's `allowedStreams` excludes the Stream's namespace.

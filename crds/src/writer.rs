@@ -26,7 +26,7 @@ pub const NAME_LEN_MAX: usize = 40;
 /// The pattern for Writer names. They prefix Service names, so they must start with a letter and
 /// contain no dots.
 pub const NAME_PATTERN: &str = "^[a-z]([-a-z0-9]*[a-z0-9])?$";
-/// The name of the Writer that the operator creates for Streams without a `writerRef`.
+/// The name of the Writer that the chart creates for Streams without a `writerRef`.
 pub const DEFAULT_NAME: &str = "default";
 
 /// Returns the name of the Pod with this ordinal.
@@ -111,7 +111,7 @@ const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
     category = "pyramid",
     doc = "A Writer stores Streams. It persists records on its volumes and ships them to a \
            bucket, compressed and encrypted. One Writer serves many Streams. You rarely need to \
-           create one, because the operator creates a default Writer for Streams without a \
+           create one, because the chart creates a default Writer for Streams without a \
            writerRef.",
     scale(
         spec_replicas_path = ".spec.replicas",
@@ -614,7 +614,7 @@ pub struct WriterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window_token: Option<String>,
     /// The current conditions of the Writer. Known types are Ready, Degraded, Progressing,
-    /// StorageReady, ObjectStorageReady, ReplicasSpread, KeyBackedUp, Drained, Paused, ChartValuesApplied,
+    /// StorageReady, ObjectStorageReady, ReplicasSpread, KeyBackedUp, Drained, Paused,
     /// Deleting and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(

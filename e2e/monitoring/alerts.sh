@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 work="$(mktemp -d)"
 trap 'rm -rf "$work"' EXIT
 
-.tools/helm template pyramid helm/pyramid --set monitoring.rules.enabled=true \
+.tools/helm template pyramid helm/pyramid --set defaultWriter.create=false --set monitoring.rules.enabled=true \
     --show-only templates/prometheusrule.yaml | sed -n '/^  groups:/,$p' >"$work/all.yaml"
 sed '1,/^  groups:/d' docs/examples/restore-drill/alert.yaml >>"$work/all.yaml"
 .tools/promtool check rules "$work/all.yaml"

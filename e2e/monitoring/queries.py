@@ -143,7 +143,7 @@ def start_operator(run, programs):
 
     run.until("the API server is ready", ready)
     output(TOOLS / "helm", "install", "pyramid", CHART, "--kubeconfig", config, "--namespace", NAMESPACE,
-           "--create-namespace", "--set", "defaultWriter.spec.objectStorage.bucket=events")
+           "--create-namespace", "--no-hooks", "--set", "defaultWriter.spec.objectStorage.bucket=events")
     settings = run.directory / "settings.yaml"
     settings.write_text(output(*kubectl, "get", "configmap", "pyramid-operator", "--namespace", NAMESPACE,
                                "--output", r"jsonpath={.data.settings\.yaml}"))
@@ -161,6 +161,7 @@ class Prometheus:
     def __init__(self, run, pods):
         self.run, self.address = run, free_address()
         rules = output(TOOLS / "helm", "template", "pyramid", CHART, "--set", "monitoring.rules.enabled=true",
+                       "--set", "defaultWriter.create=false",
                        "--set", "monitoring.rules.lagSeconds=2", "--show-only", "templates/prometheusrule.yaml")
         # alerts.sh tests the delays.
         rules = re.sub("(?m)^ +(keep_firing_)?for: .*\n", "", rules)

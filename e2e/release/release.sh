@@ -58,12 +58,10 @@ check_chart() {
         fail "$chart does not default to $REGISTRY; run \`make release-files REGISTRY=$REGISTRY\`"
 }
 
-# The file is for users who apply the CRDs without Helm, so it omits the labels that name Helm.
+# The file is for users who apply the CRDs without Helm.
 crds() {
     mkdir -p "$files"
-    .tools/helm template helm/pyramid --set defaultWriter.create=false --show-only 'templates/crds/*' |
-        sed -e '/^# Source: /d' -e '\|^    app.kubernetes.io/managed-by: |d' -e '\|^    helm.sh/chart: |d' \
-            >"$files/pyramid-$version-crds.yaml"
+    .tools/helm show crds helm/pyramid >"$files/pyramid-$version-crds.yaml"
 }
 
 # sbom SYFT. A stripped Rust program does not name its crates, so the source is the lock file.

@@ -1,5 +1,5 @@
 # Values of the pyramid chart. Install one release per cluster, because the CRDs and the webhook
-# have fixed names. The minimum useful configuration is a bucket:
+# have fixed names. The minimum configuration is a bucket:
 #
 #   defaultWriter:
 #     spec:
@@ -120,12 +120,12 @@ createNamespaces: []
 
 # The Writer "default" in the release namespace, which hosts the Streams that reference no Writer.
 defaultWriter:
-  # Create it when the first such Stream appears. A later change of "spec" is applied to it, or its
-  # condition ChartValuesApplied says why not. Fields that did not change keep their manual edits.
+  # The Writer, its volumes and its key are kept if you disable this or uninstall the release.
   create: true
-  # The Writer's spec; see "kubectl explain writer.spec". objectStorage.bucket is required, and
-  # Streams stay unready until it is set. Here, replicas defaults to 3, and allowedStreams to
-  # {from: All}.
+  # Additional annotations, for example {pyramid.dev/backed-up-keys: FINGERPRINT}.
+  annotations: {}
+  # The Writer's spec; see "kubectl explain writer.spec". objectStorage.bucket is required. Here,
+  # replicas defaults to 3, and allowedStreams to {from: All}.
   spec: {}
 
 # Pusher injection for Pods annotated with pyramid.dev/subscriptions or pyramid.dev/append.
@@ -228,9 +228,7 @@ selfTest:
   namespace: default
 
 crds:
-  # Install and upgrade the three CRDs with the release. If disabled, apply the file
-  # pyramid-VERSION-crds.yaml of the new version yourself before each upgrade.
-  install: true
-  # Keep the CRDs when the release is uninstalled or "install" is disabled. Deleting them also
-  # deletes all Writers, Streams and Subscriptions.
-  keep: true
+  # Upgrade the three CRDs in `helm upgrade`. Helm never rolls them back or deletes them. To manage
+  # them yourself, disable this, install with --skip-crds, and apply the output of `helm show crds`
+  # before each installation and upgrade.
+  upgrade: true

@@ -5,7 +5,7 @@
 //! probes and metrics. The replica that holds the lease also runs the controllers.
 //!
 //! Each module depends only on those before it: `kubernetes`, `settings`, `metrics`, `leader`,
-//! `pki`, `writer_client`, `context`, `webhook`, `checks`, `controllers`, `run`.
+//! `pki`, `writer_client`, `context`, `webhook`, `checks`, `controllers`, `run`, `release`.
 //!
 //! The public API consists of the entry points and of the parts that rely on API server guarantees,
 //! which integration tests check against a real API server.
@@ -13,6 +13,7 @@
 mod checks;
 mod controllers;
 pub mod leader;
+pub mod release;
 pub mod settings;
 
 mod context;

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand};
-use pyramid_operator::{Config, SelfTest, run};
+use pyramid_operator::{Config, SelfTest, release, run};
 use pyramid_runtime::open_files;
 use pyramid_runtime::text::error_chain;
 use pyramid_telemetry::logs;
@@ -53,6 +53,10 @@ struct Args {
     /// Directory for the operator's key and certificate; should be memory-backed.
     #[arg(long, default_value = "/var/run/pyramid/identity", value_name = "DIR")]
     identity_dir: PathBuf,
+    /// Instead of running, check the settings, and wait until the operator has accepted this Writer.
+    /// The chart does this after each installation and upgrade.
+    #[arg(long, value_name = "WRITER")]
+    check_release: Option<Option<String>>,
     #[command(flatten)]
     logs: logs::Args,
 }
@@ -73,6 +77,7 @@ fn main() -> ExitCode {
         issuer_listen,
         ops_listen,
         identity_dir: identity,
+        check_release,
         logs: logs::Args { log, log_format },
     } = Args::parse();
     if let Err(error) = logs::init(&log, log_format) {
@@ -92,9 +97,12 @@ fn main() -> ExitCode {
     };
     let config =
         Config { settings, namespace, pod, webhook_listen, issuer_listen, ops_listen, identity };
-    match runtime() {
-        Ok(runtime) => runtime.block_on(supervise(config)),
-        Err(error) => report_error(&error),
+    match (runtime(), check_release) {
+        (Ok(runtime), None) => runtime.block_on(supervise(config)),
+        (Ok(runtime), Some(writer)) => {
+            exit_code(runtime.block_on(release::check(&config, writer.as_deref())))
+        }
+        (Err(error), _) => report_error(&error),
     }
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{EnvVar, PodSecurityContext, ResourceRequirements};
 use k8s_openapi::api::networking::v1::NetworkPolicyPeer;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
 
 /// All configuration that does not come from Kubernetes objects.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
@@ -36,9 +35,6 @@ pub struct Settings {
     /// The peers in the `NetworkPolicy` of each Writer. Without this, Writers get no policy.
     #[serde(default)]
     pub writer_network_policy: Option<NetworkPolicySettings>,
-    /// The Writer for Streams that do not reference one.
-    #[serde(default)]
-    pub default_writer: DefaultWriter,
     /// The namespaces that are excluded from injection, in addition to the system namespaces.
     #[serde(default)]
     pub excluded_namespaces: Vec<String>,
@@ -67,32 +63,6 @@ pub struct NetworkPolicySettings {
     pub admin_from: Vec<NetworkPolicyPeer>,
     /// The sources for health checks and metrics.
     pub metrics_from: Vec<NetworkPolicyPeer>,
-}
-
-/// The Writer `default` in the operator's namespace, which is created when the first Stream without
-/// a Writer appears.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct DefaultWriter {
-    /// Whether the operator creates it.
-    #[serde(default)]
-    pub create: bool,
-    /// The Writer's spec. If it is `null` or lacks `objectStorage`, the status of unbound Streams
-    /// explains how to set it.
-    #[serde(default)]
-    pub spec: Option<Value>,
-}
-
-impl DefaultWriter {
-    /// Returns the spec to apply, or `None` if it has no bucket.
-    pub(crate) fn writer_spec(&self) -> Option<Map<String, Value>> {
-        let spec = self.spec.as_ref()?;
-        spec.pointer("/objectStorage/bucket")?.as_str().filter(|bucket| !bucket.is_empty())?;
-        let mut spec = spec.as_object()?.clone();
-        // The default Writer serves all namespaces unless the chart values restrict it.
-        spec.entry("allowedStreams").or_insert_with(|| json!({ "from": "All" }));
-        Some(spec)
-    }
 }
 
 /// The settings of the injected pusher container.
@@ -358,7 +328,6 @@ pusher:
             image_pull_secrets: Vec::new(),
             writer_namespaces: vec!["pyramid-system".to_owned()],
             writer_network_policy: None,
-            default_writer: DefaultWriter { create: false, spec: None },
             excluded_namespaces: Vec::new(),
             pod_audit: true,
             writes_webhook_bundle: true,
@@ -399,9 +368,6 @@ writerSecurityContext: {}
 imagePullSecrets: [registry]
 writerNamespaces: ['*']
 writerNetworkPolicy: {adminFrom: [{}], metricsFrom: []}
-defaultWriter:
-  create: true
-  spec: {objectStorage: {bucket: b}}
 excludedNamespaces: [legacy]
 podAudit: false
 writesWebhookBundle: false
@@ -434,10 +400,6 @@ waits:
                 admin_from: vec![NetworkPolicyPeer::default()],
                 metrics_from: Vec::new(),
             }),
-            default_writer: DefaultWriter {
-                create: true,
-                spec: Some(json!({"objectStorage": {"bucket": "b"}})),
-            },
             excluded_namespaces: vec!["legacy".to_owned()],
             pod_audit: false,
             writes_webhook_bundle: false,
@@ -489,7 +451,7 @@ waits:
             "leaseSecond: 3",
             "waits: {leaseSecond: 3}",
             "pki: {lifetime: 3}",
-            "defaultWriter: {created: true}",
+            "writerNetworkPolicy: {admin: []}",
         ] {
             let error = read(&format!("{MINIMAL_YAML}{line}\n")).unwrap_err();
             assert!(matches!(error, Error::Parse { .. }), "{line}: {error}");

@@ -1,13 +1,13 @@
-//! Regenerates the chart's CRD templates. Run it after changing a type.
+//! Regenerates the chart's CRD files. Run it after changing a type.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::Context;
-use pyramid_crds::generated::{CHART_TEMPLATE_DIR, files};
+use pyramid_crds::generated::{CHART_CRD_DIR, files};
 
 fn main() -> anyhow::Result<()> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(CHART_TEMPLATE_DIR);
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(CHART_CRD_DIR);
     // Start from an empty directory, so that the files of removed kinds are deleted.
     if dir.exists() {
         fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;

@@ -1,12 +1,12 @@
-//! Tests that the Helm templates match the types.
+//! Tests that the chart's CRDs match the types.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use pyramid_crds::definition;
-use pyramid_crds::generated::{CHART_TEMPLATE_DIR, files};
-use serde_json::{Value, json};
+use pyramid_crds::generated::{CHART_CRD_DIR, files};
+use serde_json::Value;
 
 /// The maximum size of a manifest. Client-side apply copies an object into an annotation, which
 /// must stay far below 256 KiB.
@@ -32,22 +32,18 @@ fn files_match_the_types() {
         files().unwrap().into_iter().map(|file| (file.name, file.text)).collect();
     assert_eq!(expected.len(), 3);
     assert!(
-        read_files(CHART_TEMPLATE_DIR) == expected,
-        "{CHART_TEMPLATE_DIR} is out of date: cargo run --bin crdgen"
+        read_files(CHART_CRD_DIR) == expected,
+        "{CHART_CRD_DIR} is out of date: cargo run --bin crdgen"
     );
 }
 
-/// Helm must leave the `spec` unchanged, so it must contain no template actions.
 #[test]
-fn templates_parse_back_to_the_definitions() {
-    let templates = read_files(CHART_TEMPLATE_DIR);
-    for definition in definition::all() {
-        let name = format!("{}.yaml", definition.plural);
-        let template = templates[&name].strip_suffix("{{- end }}\n").unwrap();
-        let spec = template.get(template.find("\nspec:\n").unwrap()..).unwrap();
-        assert!(!spec.contains("{{"), "{name} contains Helm template syntax");
-        let parsed: Value = serde_saphyr::from_str(spec).unwrap();
-        assert_eq!(parsed, json!({ "spec": definition.object["spec"] }), "{name}");
+fn files_parse_back_to_the_definitions() {
+    let definitions = definition::all();
+    assert_eq!(definitions[0].plural, "writers");
+    for (text, definition) in read_files(CHART_CRD_DIR).values().zip(definitions) {
+        let parsed: Value = serde_saphyr::from_str(text).unwrap();
+        assert_eq!(parsed["spec"], definition.object["spec"], "{}", definition.plural);
     }
 }
 

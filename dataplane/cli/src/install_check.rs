@@ -185,7 +185,7 @@ impl InstallChecker {
                 CheckFinding::failed(
                     CHECK_NAME,
                     message,
-                    upgrade_command(&self.system_namespace, "crds.install=true"),
+                    "helm show crds helm/pyramid | kubectl apply --server-side -f -".to_owned(),
                 )
             }
         })
@@ -385,9 +385,7 @@ impl InstallChecker {
         let found = match api.get_opt(name).await {
             Ok(Some(found)) => found,
             Ok(None) => {
-                let message = format!(
-                    "{full_name} does not exist yet; the operator creates it with the first stream"
-                );
+                let message = format!("{full_name} does not exist");
                 return vec![CheckFinding::info(CHECK_NAME, message)];
             }
             Err(error) => {
@@ -599,10 +597,10 @@ fn writer_logs_command(namespace: &str, name: &str) -> String {
 /// Returns the fix for a Stream that is not ready.
 fn stream_fix(namespace: &str, name: &str, reason: &str, system: &str) -> String {
     match reason {
-        reasons::NO_OBJECT_STORAGE => {
-            upgrade_command(system, "defaultWriter.spec.objectStorage.bucket=BUCKET")
-        }
-        reasons::NO_DEFAULT_WRITER => upgrade_command(system, "defaultWriter.create=true"),
+        reasons::NO_DEFAULT_WRITER => upgrade_command(
+            system,
+            "defaultWriter.create=true --set defaultWriter.spec.objectStorage.bucket=BUCKET",
+        ),
         _ => format!("kubectl describe pstr {name} --namespace {namespace}"),
     }
 }
@@ -667,8 +665,9 @@ mod tests {
         let command = writer_fix(&object, reasons::NAMESPACE_NOT_ENABLED, "ops", &enabled);
         assert!(command.ends_with(" --set 'writerNamespaces={ops,bank,sys}'"), "{command}");
         let bucket = "helm upgrade pyramid helm/pyramid --namespace sys --reset-then-reuse-values \
+                      --set defaultWriter.create=true \
                       --set defaultWriter.spec.objectStorage.bucket=BUCKET";
-        assert_eq!(stream_fix("shop", "orders", reasons::NO_OBJECT_STORAGE, "sys"), bucket);
+        assert_eq!(stream_fix("shop", "orders", reasons::NO_DEFAULT_WRITER, "sys"), bucket);
         let other = "kubectl describe pstr orders --namespace shop";
         assert_eq!(stream_fix("shop", "orders", reasons::PENDING, "sys"), other);
     }

@@ -82,6 +82,11 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
             complete = Some(ReplicatedWriter::default_in(cluster).finish(&shop, JOB_ORDERS).await?);
         }
         let output = cluster.shell(&lines).await.with_context(|| format!("section {heading:?}"))?;
+        if heading == "Install" {
+            cluster
+                .kubectl(&["get", "--namespace=pyramid-system", "secret/default-writer-kek"])
+                .await?;
+        }
         log_line(&format!("## {heading}\n{output}"));
     }
     let orders = complete.context("the page has no Remove section")?;

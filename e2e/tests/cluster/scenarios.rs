@@ -201,7 +201,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         wiring::missing_sidecar_is_reported,
         // This scenario blocks all Writer Pods of a namespace with a quota.
         remote::force_delete_unblocks_a_dead_writer,
-        wiring::missing_bucket_suggests_a_working_fix,
+        wiring::default_writer_follows_the_chart,
         rbac::only_one_operator_can_be_evicted,
         #[smoke] rbac::permissions_are_minimal,
         rbac::pods_are_hardened,

@@ -4,4 +4,4 @@ writerNamespaces: ["*"]
 defaultWriter: {create: false}
 injector: {enabled: false}
 networkPolicy: {enabled: false}
-crds: {install: false}
+crds: {upgrade: false}

@@ -33,6 +33,7 @@ operator:
 writerNamespaces: [shop, pyramid-system]
 createNamespaces: [shop]
 defaultWriter:
+  annotations: {pyramid.dev/backed-up-keys: 0123456789abcdef0123456789abcdef}
   spec:
     storage: {size: 50Gi, storageClassName: fast}
     objectStorage: {bucket: acme-events, region: eu-north-1, credentialsSecretRef: {name: acme-s3}}
@@ -48,4 +49,3 @@ monitoring:
   dashboard: {enabled: true, labels: {grafana_dashboard: "2"}}
 networkPolicy: {apiServerPorts: [16443], apiServerCIDRs: ["10.0.0.1/32"], webhookFrom: [{ipBlock: {cidr: 10.0.0.0/24}}], dnsPorts: [5353], metricsFrom: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]}
 selfTest: {namespace: shop}
-crds: {keep: false}

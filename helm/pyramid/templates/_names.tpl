@@ -100,6 +100,24 @@ The match conditions for Pods that request a pusher, shared by the webhook and t
 {{- end }}
 
 {{/*
+The NetworkPolicy rule for connections to the API server.
+*/}}
+{{- define "pyramid.apiServerEgress" -}}
+- ports:
+    {{- range .Values.networkPolicy.apiServerPorts }}
+    - port: {{ . }}
+      protocol: TCP
+    {{- end }}
+  {{- with .Values.networkPolicy.apiServerCIDRs }}
+  to:
+    {{- range . }}
+    - ipBlock:
+        cidr: {{ . }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{/*
 The operator's settings. The operator rejects unknown fields.
 */}}
 {{- define "pyramid.settings" -}}
@@ -126,27 +144,6 @@ writerNetworkPolicy:
   {{- end }}
   metricsFrom: {{ .Values.networkPolicy.metricsFrom | toJson }}
 {{- end }}
-defaultWriter:
-  create: {{ .Values.defaultWriter.create }}
-  {{- with .Values.defaultWriter.spec }}
-  {{- $store := .objectStorage | default dict }}
-  {{- $provider := $store.provider | default "S3" }}
-  {{- if ne (eq $provider "Azure") (not (empty $store.account)) }}
-  {{- fail "defaultWriter.spec.objectStorage.account is required for the provider Azure, and not allowed for others" }}
-  {{- end }}
-  {{- if and $store.region (ne $provider "S3") }}
-  {{- fail "defaultWriter.spec.objectStorage.region applies only to the provider S3; remove it" }}
-  {{- end }}
-  spec:
-    {{- if not (hasKey . "replicas") }}
-    replicas: 3
-    {{- end }}
-    {{- if not (hasKey . "allowedStreams") }}
-    allowedStreams:
-      from: All
-    {{- end }}
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
 excludedNamespaces: {{ .Values.injector.excludedNamespaces | toJson }}
 podAudit: {{ .Values.operator.podAudit }}
 writesWebhookBundle: {{ empty .Values.injector.caBundle }}

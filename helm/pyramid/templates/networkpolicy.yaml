@@ -51,16 +51,21 @@ spec:
         - port: {{ . }}
           protocol: TCP
         {{- end }}
-    - ports:
-        {{- range .Values.networkPolicy.apiServerPorts }}
-        - port: {{ . }}
-          protocol: TCP
-        {{- end }}
-      {{- with .Values.networkPolicy.apiServerCIDRs }}
-      to:
-        {{- range . }}
-        - ipBlock:
-            cidr: {{ . }}
-        {{- end }}
-      {{- end }}
+    {{- include "pyramid.apiServerEgress" . | nindent 4 }}
+---
+# Lets the check after an installation or upgrade work in a namespace that denies all traffic.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: pyramid-release-check
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "pyramid.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: pyramid-release-check
+  policyTypes: ["Egress"]
+  egress:
+    {{- include "pyramid.apiServerEgress" . | nindent 4 }}
 {{- end }}

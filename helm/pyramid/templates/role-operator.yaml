@@ -1,4 +1,4 @@
-# The operator's permissions in its own namespace: the CA Secret, the lease and the default Writer.
+# The operator's permissions in its own namespace: the CA Secret and the lease.
 # Writers may run here too, so the operator can also read and change all other Secrets in it.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -23,11 +23,6 @@ rules:
   - apiGroups: ["coordination.k8s.io"]
     resources: ["leases"]
     verbs: ["create"]
-  {{- if .Values.defaultWriter.create }}
-  - apiGroups: ["pyramid.dev"]
-    resources: ["writers"]
-    verbs: ["create"]
-  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

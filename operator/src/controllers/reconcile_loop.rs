@@ -29,12 +29,11 @@ use crate::metrics::Controller;
 use crate::writer_client::AdminError;
 
 /// The reasons that set the `Stalled` condition, because only a user can resolve them.
-const STALLED_REASONS: [&str; 8] = [
+const STALLED_REASONS: [&str; 7] = [
     reasons::BOOTSTRAP_FULL,
     reasons::INVALID_SPEC,
     reasons::NAMESPACE_REPLACED,
     reasons::NOT_ALLOWED_BY_WRITER,
-    reasons::NO_OBJECT_STORAGE,
     reasons::REF_NOT_PERMITTED,
     reasons::REJECTED_BY_WRITER,
     reasons::MULTIPLE_WRITERS,

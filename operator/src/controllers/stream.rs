@@ -11,14 +11,14 @@ use futures::FutureExt;
 use json_patch::jsonptr::PointerBuf;
 use json_patch::{AddOperation, PatchOperation, RemoveOperation, TestOperation};
 use k8s_openapi::api::core::v1::Namespace;
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams};
 use kube::core::DeserializeGuard;
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use pyramid_crds::condition::types;
-use pyramid_crds::{Stream, Writer, annotation, finalizer, writer};
+use pyramid_crds::{Stream, Writer, finalizer};
 use pyramid_protocol::pb::v1 as pb;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use self::decide::{StreamAction, StreamDecision, StreamObservation, decide};
@@ -152,7 +152,6 @@ impl<'a> StreamReconciliation<'a> {
                 StreamAction::Requeue
                 | StreamAction::Retry
                 | StreamAction::Bind { .. }
-                | StreamAction::CreateDefault(_)
                 | StreamAction::AddFinalizer
                 | StreamAction::RemoveFinalizer
                 | StreamAction::ReleaseIfWriterDeleted(_) => {
@@ -183,7 +182,6 @@ impl<'a> StreamReconciliation<'a> {
             writers: &writers,
             availability: &self.availability,
             operator_namespace: &cache.context.namespace,
-            default_writer: &cache.context.settings.default_writer,
             trust_domain: &cache.trust_domain(),
             lookup: &self.lookup,
             is_purged: self.is_purged,
@@ -289,7 +287,6 @@ impl<'a> StreamReconciliation<'a> {
     async fn execute(&self, step: StreamAction) -> Result<(), Error> {
         match step {
             StreamAction::Bind { writer, ignored } => self.bind(&writer, &ignored).await,
-            StreamAction::CreateDefault(spec) => self.create_default(spec).await,
             StreamAction::AddFinalizer => self.patch_finalizers(true).await,
             StreamAction::RemoveFinalizer => self.patch_finalizers(false).await,
             StreamAction::ReleaseIfWriterDeleted(writer) => {
@@ -359,42 +356,6 @@ impl<'a> StreamReconciliation<'a> {
                 .await;
         }
         Ok(())
-    }
-
-    /// Creates the default Writer. Unlike an apply, this leaves an existing Writer unchanged.
-    async fn create_default(&self, spec: Map<String, Value>) -> Result<(), Error> {
-        let namespace = &self.cache.context.namespace;
-        let default = json!({
-            "apiVersion": Writer::api_version(&()),
-            "kind": Writer::kind(&()),
-            "metadata": {
-                "name": writer::DEFAULT_NAME,
-                "namespace": namespace,
-                "annotations": {
-                    annotation::IS_DEFAULT_WRITER: annotation::TRUE,
-                    annotation::CHART_SPEC: json!(spec).to_string(),
-                },
-            },
-            "spec": spec,
-        });
-        let default: kube::api::DynamicObject = serde_json::from_value(default)
-            .map_err(kube::Error::SerdeError)
-            .map_err(Error::kube("build the default Writer from the chart values"))?;
-        let api = status::api::<Writer>(&self.cache.context.client, namespace);
-        let params = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), dry_run: false };
-        match api.create(&params, &default).await {
-            Ok(_) => Ok(()),
-            Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
-            Err(source) => {
-                let note = format!(
-                    "Cannot create the default Writer; check the chart value defaultWriter.spec: {}",
-                    crate::kubernetes::error_message(&source)
-                );
-                let reason = "DefaultWriterRefused";
-                self.cache.publish_event(self.stream, EventType::Warning, reason, &note).await;
-                Err(Error::kube("create the default Writer")(source))
-            }
-        }
     }
 
     /// Adds or removes the finalizer. The patch fails if the list has changed since it was read, so

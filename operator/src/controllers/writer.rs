@@ -4,7 +4,6 @@
 //! ([`plan`](mod@plan)) and executes it ([`act`]). When no step is left, it updates the [`status`].
 
 mod act;
-mod chart;
 mod children;
 mod error;
 #[cfg(test)]
@@ -40,7 +39,6 @@ use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
 use self::act::{ActionExecutor, AppliedChildren};
-use self::chart::SyncOutcome;
 use self::children::ParentWriter;
 use self::error::Error;
 use self::observe::{PassProgress, now};
@@ -264,13 +262,6 @@ impl WriterReconciler {
             };
             let parent = ParentWriter { writer: &writer, name, namespace };
             let context = &*self.context;
-            if pass.chart_refusal.is_none() {
-                match chart::sync(context, &writer).await? {
-                    SyncOutcome::Unchanged => {}
-                    SyncOutcome::Applied => continue,
-                    SyncOutcome::Refused(message) => pass.chart_refusal = Some(message),
-                }
-            }
             let live = Box::pin(observe::read(context, &self.bindings, parent, &mut pass)).await?;
             let observed = live.observe(parent, &pass)?;
             if let Some(leader) = observed.leader() {

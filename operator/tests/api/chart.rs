@@ -22,7 +22,8 @@ impl Release {
         std::fs::write(&file, values.to_string()).unwrap();
         let output = Command::new(HELM)
             .args(["install", "pyramid", CHART, "--namespace=pyramid-system", "--dry-run=client"])
-            .args(["--set=crds.install=false", "--output=json", "--values"])
+            .arg(format!("--values={CHART}/ci/minimal.yaml"))
+            .args(["--output=json", "--values"])
             .arg(file)
             .output()
             .expect("helm is missing; install it with `make api-tools`");
@@ -186,10 +187,33 @@ fn one_registry_applies_to_all_images() {
 fn default_writer_has_three_replicas() {
     let replicas = |spec: Value| {
         let release = Release::with(&json!({"defaultWriter": {"spec": spec}}));
-        release.settings().default_writer.spec.unwrap()["replicas"].clone()
+        release.object("Writer", "default")["spec"]["replicas"].clone()
     };
     assert_eq!(replicas(json!({"objectStorage": {"bucket": "abc"}})), 3);
     assert_eq!(replicas(json!({"objectStorage": {"bucket": "abc"}, "replicas": 1})), 1);
+}
+
+#[test]
+fn default_writer_needs_a_bucket_unless_it_is_disabled() {
+    let output = Command::new(HELM).args(["template", CHART]).output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("set defaultWriter.spec.objectStorage.bucket"), "{error}");
+    let release = Release::with(&json!({"defaultWriter": {"create": false}}));
+    assert!(release.objects.iter().all(|object| object["kind"] != "Writer"));
+}
+
+/// Argo CD renders the chart for each sync, and deletes a hook before it creates it again.
+#[test]
+fn rendering_is_repeatable_and_has_no_key_or_crd_hook() {
+    let render = || {
+        let values = format!("--values={CHART}/ci/minimal.yaml");
+        let output = Command::new(HELM).args(["template", CHART, "--is-upgrade", &values]).output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    };
+    let text = render();
+    assert_eq!(text, render());
+    let has = |kind: &str| text.contains(&format!("\nkind: {kind}\n"));
+    assert_eq!(["Writer", "Secret", "CustomResourceDefinition"].map(has), [true, false, false]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests of the Pod settings, the pause and the default Writer, with the operator as a process. No
+//! Tests of the Pod settings, the pause and the key, with the operator as a process. No
 //! controller creates Pods here, so a Writer gets as far as its `StatefulSet`. Each test deletes its
 //! Writer, whose certificate would keep the operator of another test from creating a CA.
 
@@ -6,7 +6,6 @@ use std::fs;
 use std::path::Path;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Secret, ServiceAccount};
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use kube::Api;
@@ -14,7 +13,8 @@ use kube::api::{Patch, PatchParams, PostParams};
 use pyramid_crds::{Stream, Subscription, Writer};
 use pyramid_e2e::process::{TestDir, wait_until};
 use serde_json::{Value, json};
-use tokio::process::Child;
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
 
 use crate::authority::WEBHOOK_LOCK;
 use crate::program::OperatorProcess;
@@ -29,13 +29,11 @@ async fn new_env(namespace: &str) -> TestEnv {
     env
 }
 
-/// Starts an operator with this `defaultWriter.spec`.
-fn start_operator(env: &TestEnv, directory: &TestDir, default_spec: &Value) -> Child {
+fn start_operator(env: &TestEnv, directory: &TestDir) -> Child {
     let settings = json!({
         "writerImage": "writer:1",
         "writerNamespaces": [env.namespace],
         "pusher": {"image": "pusher:1"},
-        "defaultWriter": {"create": true, "spec": default_spec},
         "waits": {"leaseSeconds": 140, "progressSeconds": 1, "statsSeconds": 1},
     });
     let (kubeconfig, settings) = (&env.server.kubeconfig(), &settings.to_string());
@@ -176,7 +174,7 @@ async fn pod_with_every_setting_is_restricted() {
     classes.create(&PostParams::default(), &class.unwrap()).await.unwrap();
     let (_, writer) = sample(&Path::new(SAMPLES).join("accept/writer-pod-settings.yaml"));
     env.create::<Writer>(writer).await;
-    let _operator = start_operator(&env, &directory, &Value::Null);
+    let _operator = start_operator(&env, &directory);
 
     let missing = "Missing Secret restricted/proxy with the key \"url\"";
     wait_for::<Writer>(&env, "billing", |it| has_message(it, "Ready", missing)).await;
@@ -206,7 +204,7 @@ async fn pod_with_every_setting_is_restricted() {
 async fn service_account_must_opt_in() {
     let _exclusive = WEBHOOK_LOCK.write().await;
     let (env, directory) = (new_env("accounts").await, TestDir::new().unwrap());
-    let _operator = start_operator(&env, &directory, &Value::Null);
+    let _operator = start_operator(&env, &directory);
     let account = |name: &str, value: Option<&str>| json!({"metadata": {"name": name, "labels": {"pyramid.dev/allow-writers": value}}});
     let stalled = async |text: &str| {
         wait_for::<Writer>(&env, "a", |it| has_message(it, "Stalled", text)).await;
@@ -239,7 +237,7 @@ async fn service_account_must_opt_in() {
 async fn paused_writer_renews_but_applies_nothing() {
     let _exclusive = WEBHOOK_LOCK.write().await;
     let (env, directory) = (new_env("paused-writer").await, TestDir::new().unwrap());
-    let _operator = start_operator(&env, &directory, &Value::Null);
+    let _operator = start_operator(&env, &directory);
     let spec = json!({"objectStorage": {"bucket": "abc"}, "storage": {"whenDeleted": "Delete"}});
     env.create::<Writer>(object("a", &spec)).await;
     let set = wait_for::<StatefulSet>(&env, "a-writer", |_| true).await;
@@ -276,7 +274,10 @@ async fn paused_stream_and_subscription_wait() {
     };
     env.create::<Stream>(paused_object(&json!({}))).await;
     env.create::<Subscription>(paused_object(&json!({"streams": [{"name": "a"}]}))).await;
-    let _operator = start_operator(&env, &directory, &json!({"objectStorage": {"bucket": "abc"}}));
+    let mut default = object("default", &json!({"objectStorage": {"bucket": "abc"}}));
+    default["metadata"]["annotations"] = json!({"pyramid.dev/is-default-writer": "true"});
+    env.create::<Writer>(default).await;
+    let _operator = start_operator(&env, &directory);
     let is_paused = |it: &Value| condition(it, "Paused")["reason"] == "ReconciliationPaused";
     wait_for::<Stream>(&env, "a", is_paused).await;
     wait_for::<Subscription>(&env, "a", is_paused).await;
@@ -306,7 +307,7 @@ async fn subscription_reports_unknown_lag_and_its_parking_target() {
     let (env, directory) = (new_env("parking").await, TestDir::new().unwrap());
     let spec = json!({"selector": {}, "onReject": {"parkTo": {"name": "parked"}}});
     env.create::<Subscription>(object("a", &spec)).await;
-    let _operator = start_operator(&env, &directory, &Value::Null);
+    let _operator = start_operator(&env, &directory);
     let wait_for_parking = async |reason: &str| {
         let is_expected = |it: &Value| {
             condition(it, "ParkingReady")["reason"] == reason
@@ -347,30 +348,27 @@ async fn server_side_apply_keeps_the_skips_of_others() {
 }
 
 #[tokio::test]
-async fn default_writer_follows_changes_of_the_chart() {
+async fn release_check_ends_when_the_key_exists() {
     let _exclusive = WEBHOOK_LOCK.write().await;
-    let (env, directory) = (new_env("chart-upgrade").await, TestDir::new().unwrap());
-    let spec = |bucket, size| json!({"replicas": 3, "objectStorage": {"bucket": bucket}, "chunks": {"size": size}});
-    let mut operator = start_operator(&env, &directory, &spec("abc", "1Mi"));
-    let mut upgrade = async |spec: Value| {
-        operator.kill().await.unwrap();
-        env.delete::<Lease>("pyramid-operator").await;
-        operator = start_operator(&env, &directory, &spec);
+    let (env, directory) = (new_env("release-check").await, TestDir::new().unwrap());
+    let check = async |settings: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid-operator"));
+        command.env("KUBECONFIG", env.server.kubeconfig()).kill_on_drop(true);
+        command.args(["--pod-namespace", &env.namespace, "--pod-name=a", "--check-release=a"]);
+        let output = command.arg("--settings").arg(directory.join(settings)).output();
+        timeout(DEADLINE, output).await.unwrap().unwrap()
     };
-    env.create::<Stream>(object("a", &json!({}))).await;
-    wait_for::<Writer>(&env, "default", |it| it["spec"]["replicas"] == 3).await;
-    env.patch::<Writer>("default", json!({"spec": {"replicas": 5}})).await;
+    env.create::<Writer>(object("a", &json!({"objectStorage": {"bucket": "abc"}}))).await;
+    let _operator = start_operator(&env, &directory);
+    let accepted = check("settings.yaml").await;
+    assert!(accepted.status.success(), "{accepted:?}");
+    assert!(env.get::<Secret>("a-writer-kek").await.is_some());
+    let writer = json!(env.get::<Writer>("a").await);
+    assert_eq!(condition(&writer, "KeyBackedUp")["reason"], "BackupUnconfirmed");
 
-    upgrade(spec("other", "2Mi")).await;
-    let is_refused =
-        |it: &Value| has_message(it, "ChartValuesApplied", "objectStorage.bucket is immutable");
-    let writer = wait_for::<Writer>(&env, "default", is_refused).await;
-    assert_eq!(writer["spec"]["chunks"]["size"], "1Mi");
-
-    upgrade(spec("abc", "2Mi")).await;
-    let is_applied = |it: &Value| {
-        it["spec"]["chunks"]["size"] == "2Mi" && condition(it, "ChartValuesApplied").is_null()
-    };
-    assert_eq!(wait_for::<Writer>(&env, "default", is_applied).await["spec"]["replicas"], 5);
-    env.delete::<Writer>("default").await;
+    fs::write(directory.join("invalid.yaml"), "unknown: 1").unwrap();
+    let refused = check("invalid.yaml").await;
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && error.contains("refuses the chart values"), "{error}");
+    env.delete::<Writer>("a").await;
 }

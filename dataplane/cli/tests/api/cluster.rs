@@ -194,15 +194,15 @@ async fn check_stream_commands(cluster: &TestCluster) {
         "{error}"
     );
 
-    let no_bucket = "the default Writer has no bucket";
-    cluster.set_ready("orders", "False", "NoObjectStorage", no_bucket).await;
+    let no_writer = "there is no default Writer";
+    cluster.set_ready("orders", "False", "NoDefaultWriter", no_writer).await;
     let error = cluster.run(&["stream", "read", "orders"]).expect_failure(1);
     assert_eq!(
         error,
-        "error: stream shop/orders is not ready: NoObjectStorage: the default Writer has no \
-         bucket; run `pyramid install-check` to diagnose\n"
+        "error: stream shop/orders is not ready: NoDefaultWriter: there is no default \
+         Writer; run `pyramid install-check` to diagnose\n"
     );
-    let expected = "shop/orders is not ready: NoObjectStorage: the default Writer has no bucket\n";
+    let expected = "shop/orders is not ready: NoDefaultWriter: there is no default Writer\n";
     for prefix in ["", "or", "shop/or"] {
         let listed = cluster.run(&["stream", "ls", "--prefix", prefix]);
         assert_eq!((listed.code, &*listed.stderr), (Some(0), expected), "{prefix:?}");
@@ -232,7 +232,7 @@ async fn check_retention(cluster: &TestCluster) {
     assert!(error.starts_with("error: stream other not found in namespace shop; "), "{error}");
 }
 
-/// Runs `install-check` as an administrator, with no operator and a stream that has no bucket.
+/// Runs `install-check` as an administrator, with no operator and a stream that has no Writer.
 fn install_check(cluster: &TestCluster) {
     let checked = cluster.run(&["install-check", "--output", "json"]);
     assert_eq!(

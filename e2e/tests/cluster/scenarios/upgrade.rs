@@ -55,7 +55,13 @@ pub(crate) async fn upgrade_fails_no_append(cluster: &Cluster) -> anyhow::Result
     let system = Shop::system(cluster);
     let shop = Shop::open_under_load(cluster, "upgrade").await?;
     let before = shop.failed_appends().await?.len();
+    // A CRD without its short name stands for that of an older version.
+    let older = r#"--patch={"spec":{"names":{"shortNames":null}}}"#;
+    let crd = "crd/subscriptions.pyramid.dev";
+    cluster.kubectl(&["patch", crd, "--type=merge", older]).await?;
     cluster.shell(UPGRADE_SCRIPT).await?;
+    let names = system.get(&[crd], "{.spec.names.shortNames}").await?;
+    ensure!(names.contains("psub"), "the CRD was not upgraded: {names}");
     let next = format!("localhost/pyramid-operator:{NEXT_VERSION_TAG}");
     let replaced = async || {
         let operators = images(&system, "app.kubernetes.io/name=pyramid-operator").await?;
@@ -82,11 +88,15 @@ pub(crate) async fn reinstall_keeps_data_and_delivery(cluster: &Cluster) -> anyh
     let system = Shop::system(cluster);
     let shop = Shop::open_under_load(cluster, "reinstalled").await?;
     let id = shop.stream_id().await?;
+    let retained = ["writers.pyramid.dev/default", "secret/default-writer-kek"];
+    let uids = system.get(&retained, "{.items[*].metadata.uid}").await?;
     cluster.helm(&["uninstall", "pyramid", "--namespace", system.namespace, "--wait"]).await?;
     let left = system.kubectl(&["get", "deployments", "-o", "name"]).await?;
     ensure!(left.is_empty(), "{left} was not deleted");
     shop.wait_more_orders(5 * LOAD_RATE).await?;
     cluster.shell(&install()).await?;
+    let now = system.get(&retained, "{.items[*].metadata.uid}").await?;
+    ensure!(now == uids, "the Writer or its key was replaced: {uids} became {now}");
     wait_writer_image(&system, "0.1.0").await?;
     shop.wait_more_orders(5 * LOAD_RATE).await?;
     shop.check_new_stream().await?;

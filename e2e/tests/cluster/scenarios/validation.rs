@@ -84,7 +84,7 @@ pub(crate) async fn server_validates_update_samples(cluster: &Cluster) -> anyhow
 
 /// The chart's schema rejects misspelt, out-of-range and mistyped values.
 pub(crate) async fn helm_rejects_invalid_values(cluster: &Cluster) -> anyhow::Result<()> {
-    let template = ["template", "other", CHART_DIR, "--set"];
+    let template = ["template", "other", CHART_DIR, "--set=defaultWriter.create=false", "--set"];
     cluster.helm(&[&template[..], &["operator.replicas=1"]].concat()).await?;
     for (value, text) in [
         ("operator.replicas=none", "at '/operator/replicas': got string, want integer"),

@@ -194,30 +194,37 @@ pub(crate) async fn missing_sidecar_is_reported(cluster: &Cluster) -> anyhow::Re
     shop.delete().await
 }
 
-/// If the chart has no bucket and no Writer exists, a Stream suggests the command that configures
-/// one, and that command works. The default Writer then adopts its old volume.
-pub(crate) async fn missing_bucket_suggests_a_working_fix(cluster: &Cluster) -> anyhow::Result<()> {
+/// Helm fails for a value that the API server refuses, and keeps a default Writer that is disabled.
+/// If none exists, a Stream suggests a command that works. The new Writer adopts the old volume.
+pub(crate) async fn default_writer_follows_the_chart(cluster: &Cluster) -> anyhow::Result<()> {
     let system = Shop::system(cluster);
     let shop = Shop::new(cluster, "no-bucket").await?;
     let known = "jsonpath={.status.clusterID}";
     let before = system.kubectl(&["get", DEFAULT_WRITER, "-o", known]).await?;
     ensure!(before.len() == 32, "the default Writer has no cluster id: {before:?}");
+    let moved = format!(
+        "helm upgrade pyramid helm/pyramid --namespace {SYSTEM_NAMESPACE} --reset-then-reuse-values \
+         --set defaultWriter.spec.objectStorage.bucket=other 2>&1 || echo failed\n"
+    );
+    let output = cluster.shell(&moved).await?;
+    let is_refused = output.contains("objectStorage.bucket is immutable");
+    ensure!(is_refused && output.trim_end().ends_with("failed"), "{output}");
     let without = format!(
         "helm upgrade pyramid helm/pyramid --namespace {SYSTEM_NAMESPACE} --wait --timeout 600s \
-         --reset-values {}\n",
+         --reset-values --set defaultWriter.create=false {}\n",
         values()
     );
     cluster.shell(&without).await?;
     let named = async {
+        // This fails if Helm has deleted the Writer.
         system.kubectl(&["delete", DEFAULT_WRITER, TIMEOUT_FLAG]).await?;
         shop.apply_examples(&["stream"]).await?;
-        let needs = "The default Writer needs a bucket: helm upgrade pyramid <chart> ";
-        shop.wait_condition(ORDERS_STREAM, "Accepted", "False/NoObjectStorage", needs).await?;
-        shop.wait_condition(ORDERS_STREAM, "Stalled", "True/NoObjectStorage", needs).await?;
+        let needs = "let the chart create one: helm upgrade pyramid <chart> ";
+        shop.wait_condition(ORDERS_STREAM, "Accepted", "False/NoDefaultWriter", needs).await?;
         let message = "jsonpath={.status.conditions[?(@.type=='Accepted')].message}";
         let message = shop.kubectl(&["get", ORDERS_STREAM, "-o", message]).await?;
         let (_, command) =
-            message.split_once("a bucket: ").context("the message has no command")?;
+            message.split_once("create one: ").context("the message has no command")?;
         anyhow::Ok(command.to_owned())
     };
     let named = named.await;
@@ -225,7 +232,9 @@ pub(crate) async fn missing_bucket_suggests_a_working_fix(cluster: &Cluster) -> 
     // object store needs additional values.
     let usual =
         format!("helm upgrade pyramid <chart> -n {SYSTEM_NAMESPACE} --reset-then-reuse-values ");
-    let usual = format!("{usual}--set defaultWriter.spec.objectStorage.bucket=<bucket>");
+    let usual = format!(
+        "{usual}--set defaultWriter.create=true --set defaultWriter.spec.objectStorage.bucket=<bucket>"
+    );
     let command = named.as_deref().unwrap_or(&usual);
     let command = command.replace("<chart>", "helm/pyramid").replace("<bucket>", "$S3_BUCKET");
     let storage = "--set defaultWriter.spec.objectStorage";

@@ -6,10 +6,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use pyramid_crds::writer::DEFAULT_NAME;
 use pyramid_crds::{Writer, annotation};
-use serde_json::{Map, Value};
 
 use crate::controllers::cache::writers::{WriterName, allows_namespace};
-use crate::settings::DefaultWriter;
 
 /// The outcome of selecting a Writer.
 #[derive(Clone, Debug, PartialEq)]
@@ -20,21 +18,16 @@ pub(super) enum WriterSelection {
         /// Other Writers in the same namespace that are also marked as the default.
         ignored: Vec<String>,
     },
-    /// Create the default Writer with this spec.
-    Create(Map<String, Value>),
-    /// No default Writer exists or can be created. Holds the message for the user.
+    /// No default Writer can serve the Stream. Holds the message for the user.
     NoDefault(String),
-    /// The default Writer cannot be created without a bucket. Holds the message for the user.
-    NoObjectStorage(String),
 }
 
 /// Prefers a default Writer in the Stream's namespace, then one in the operator's namespace that
-/// allows the Stream, and otherwise creates one.
+/// allows the Stream.
 pub(super) fn select_writer(
     namespace: &str,
     writers: &[Arc<Writer>],
     operator_namespace: &str,
-    settings: &DefaultWriter,
 ) -> WriterSelection {
     for place in [namespace, operator_namespace] {
         let mut candidates: Vec<&Writer> = writers
@@ -56,24 +49,31 @@ pub(super) fn select_writer(
     if let Some(default) = writers.iter().find(own) {
         return WriterSelection::NoDefault(unusable_reason(default, namespace, operator_namespace));
     }
-    if !settings.create {
-        return WriterSelection::NoDefault(format!(
-            "spec.writerRef is not set and there is no default Writer; annotate a Writer in \
-             namespace {namespace} or {operator_namespace} with {}={}, or let the operator create \
-             one: helm upgrade pyramid <chart> -n {operator_namespace} --reset-then-reuse-values \
-             --set defaultWriter.create=true",
-            annotation::IS_DEFAULT_WRITER,
-            annotation::TRUE
-        ));
+    WriterSelection::NoDefault(format!(
+        "spec.writerRef is not set and there is no default Writer; annotate a Writer in namespace \
+         {namespace} or {operator_namespace} with {}={}, or let the chart create one: {} --set \
+         defaultWriter.spec.objectStorage.bucket=<bucket>",
+        annotation::IS_DEFAULT_WRITER,
+        annotation::TRUE,
+        create_command(operator_namespace)
+    ))
+}
+
+/// Returns the message for a Stream whose Writer does not exist.
+pub(super) fn missing_writer_message(name: &WriterName, operator_namespace: &str) -> String {
+    let message = format!("Writer {name} not found; create it");
+    if name.namespace == operator_namespace && name.name == DEFAULT_NAME {
+        format!("{message}, or let the chart create it: {}", create_command(operator_namespace))
+    } else {
+        message
     }
-    let Some(spec) = settings.writer_spec() else {
-        return WriterSelection::NoObjectStorage(format!(
-            "The default Writer needs a bucket: helm upgrade pyramid <chart> -n \
-             {operator_namespace} --reset-then-reuse-values --set \
-             defaultWriter.spec.objectStorage.bucket=<bucket>"
-        ));
-    };
-    WriterSelection::Create(spec)
+}
+
+fn create_command(operator_namespace: &str) -> String {
+    format!(
+        "helm upgrade pyramid <chart> -n {operator_namespace} --reset-then-reuse-values --set \
+         defaultWriter.create=true"
+    )
 }
 
 fn is_default(writer: &Writer) -> bool {
@@ -89,12 +89,11 @@ fn age_sort_key(writer: &Writer) -> (bool, Option<&Time>) {
     (created.is_none(), created)
 }
 
-/// Explains why the existing Writer named `default` cannot serve this Stream. The operator never
-/// reverts a change to that Writer, because it is assumed to be intentional.
+/// Explains why the existing Writer named `default` cannot serve this Stream.
 fn unusable_reason(default: &Writer, namespace: &str, operator_namespace: &str) -> String {
     let name = WriterName::from_writer(default);
     if default.metadata.deletion_timestamp.is_some() {
-        return format!("Writer {name} is being deleted and will be recreated afterwards");
+        return format!("Writer {name} is being deleted");
     }
     if is_default(default) {
         return format!(
@@ -112,8 +111,6 @@ fn unusable_reason(default: &Writer, namespace: &str, operator_namespace: &str) 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     const OPERATOR_NAMESPACE: &str = "pyramid-system";
@@ -137,12 +134,8 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
         }
     }
 
-    fn settings(create: bool, spec: Value) -> DefaultWriter {
-        DefaultWriter { create, spec: Some(spec) }
-    }
-
     fn select_for_shop(writers: &[Arc<Writer>]) -> WriterSelection {
-        select_writer("shop", writers, OPERATOR_NAMESPACE, &DefaultWriter::default())
+        select_writer("shop", writers, OPERATOR_NAMESPACE)
     }
 
     fn is_no_default(writers: &[Arc<Writer>]) -> bool {
@@ -200,42 +193,9 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     }
 
     #[test]
-    fn default_writer_is_created_if_a_bucket_is_set() {
-        let spec = json!({"replicas": 3, "objectStorage": {"bucket": "acme"}});
-        let default = select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
-        let expected = json!({"replicas": 3, "objectStorage": {"bucket": "acme"},
-            "allowedStreams": {"from": "All"}});
-        assert_eq!(default, WriterSelection::Create(expected.as_object().unwrap().clone()));
-        let off = select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(false, spec));
-        let advice = "--set defaultWriter.create=true";
-        assert!(matches!(&off, WriterSelection::NoDefault(text) if text.contains(advice)));
-        for lacking in [json!({}), json!({"objectStorage": {"bucket": ""}}), Value::Null] {
-            let WriterSelection::NoObjectStorage(text) =
-                select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(true, lacking))
-            else {
-                panic!("expected NoObjectStorage");
-            };
-            assert_eq!(
-                text,
-                "The default Writer needs a bucket: helm upgrade pyramid <chart> -n \
-                 pyramid-system --reset-then-reuse-values --set \
-                 defaultWriter.spec.objectStorage.bucket=<bucket>"
-            );
-        }
-    }
-
-    #[test]
-    fn default_writer_keeps_configured_allowed_streams() {
-        let spec = json!({"objectStorage": {"bucket": "acme"}, "allowedStreams": {"from": "Same"}});
-        let default = select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
-        assert_eq!(default, WriterSelection::Create(spec.as_object().unwrap().clone()));
-    }
-
-    #[test]
-    fn existing_default_writer_is_never_recreated() {
-        let settings = settings(true, json!({"objectStorage": {"bucket": "acme"}}));
+    fn unusable_default_writer_is_explained() {
         let message = |writer: Arc<Writer>| {
-            let bound = select_writer("shop", &[writer], OPERATOR_NAMESPACE, &settings);
+            let bound = select_for_shop(&[writer]);
             let WriterSelection::NoDefault(text) = bound else { panic!("{bound:?}") };
             text
         };

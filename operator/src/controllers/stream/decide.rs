@@ -5,12 +5,11 @@ use std::sync::Arc;
 use kube::ResourceExt;
 use pyramid_crds::condition::ConditionStatus::{False, True, Unknown};
 use pyramid_crds::condition::{reasons, types};
-use pyramid_crds::writer::{DEFAULT_NAME, DeletionPolicy};
+use pyramid_crds::writer::DeletionPolicy;
 use pyramid_crds::{Stream, Writer, annotation, finalizer};
 use pyramid_protocol::pb::{RECOVERED_UID, v1 as pb};
-use serde_json::{Map, Value};
 
-use super::bind::{WriterSelection, select_writer};
+use super::bind::{WriterSelection, missing_writer_message, select_writer};
 use super::declaration::{permissions, settings};
 use crate::controllers::bootstrap::missing_entry_condition;
 use crate::controllers::cache::declarations::{Declaration, DesiredState};
@@ -22,7 +21,6 @@ use crate::controllers::reconcile_loop::{
     DeclarationLookup, failure_condition, summarize_conditions,
 };
 use crate::controllers::status::DesiredCondition;
-use crate::settings::DefaultWriter;
 
 /// The inputs of [`decide`].
 pub(super) struct StreamObservation<'a> {
@@ -33,7 +31,6 @@ pub(super) struct StreamObservation<'a> {
     /// The availability of the bound Writer.
     pub(super) availability: &'a WriterAvailability,
     pub(super) operator_namespace: &'a str,
-    pub(super) default_writer: &'a DefaultWriter,
     pub(super) trust_domain: &'a str,
     pub(super) lookup: &'a DeclarationLookup,
     /// Whether a `DeleteStream` call of this reconciliation has succeeded.
@@ -58,8 +55,6 @@ pub(super) enum StreamAction {
     Retry,
     /// Write `spec.writerRef`.
     Bind { writer: WriterName, ignored: Vec<String> },
-    /// Create the default Writer.
-    CreateDefault(Map<String, Value>),
     /// Add the purge finalizer.
     AddFinalizer,
     /// Remove the purge finalizer.
@@ -84,10 +79,7 @@ impl StreamAction {
     /// Returns whether a paused Stream skips this step. It is still closed, or its owner could keep
     /// access that the Writer's owner has revoked. Its finalizer still follows the deletion policy.
     pub(super) fn is_stopped_by_pause(&self) -> bool {
-        matches!(
-            self,
-            Self::Bind { .. } | Self::CreateDefault(_) | Self::Put { .. } | Self::Open { .. }
-        )
+        matches!(self, Self::Bind { .. } | Self::Put { .. } | Self::Open { .. })
     }
 }
 
@@ -119,32 +111,20 @@ pub(super) fn decide(state: &StreamObservation<'_>) -> StreamDecision {
     }
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let Some(reference) = &stream.spec.writer_ref else {
-        return match select_writer(
-            own,
-            state.writers,
-            state.operator_namespace,
-            state.default_writer,
-        ) {
+        return match select_writer(own, state.writers, state.operator_namespace) {
             WriterSelection::Existing { writer, ignored } => {
                 let text = format!("Binding to Writer {writer}");
                 decision(StreamAction::Bind { writer, ignored }, pending(&text))
-            }
-            WriterSelection::Create(spec) => {
-                decision(StreamAction::CreateDefault(spec), pending("Creating the default Writer"))
             }
             WriterSelection::NoDefault(text) => decision(
                 StreamAction::Idle,
                 rejected_conditions(state, reasons::NO_DEFAULT_WRITER, text),
             ),
-            WriterSelection::NoObjectStorage(text) => decision(
-                StreamAction::Idle,
-                rejected_conditions(state, reasons::NO_OBJECT_STORAGE, text),
-            ),
         };
     };
     let name = WriterName::from_reference(reference, own);
     let Some(writer) = find_writer(state.writers, &name) else {
-        let text = missing_writer_message(state, &name, own);
+        let text = missing_writer_message(&name, state.operator_namespace);
         return decision(
             StreamAction::Idle,
             rejected_conditions(state, reasons::WRITER_NOT_FOUND, text),
@@ -187,22 +167,6 @@ fn close_if_open(state: &StreamObservation<'_>, writer: &Writer) -> StreamAction
             StreamAction::Close { writer: bootstrapped, stream_id: declared.stream_id }
         }
         Some(_) | None => StreamAction::Idle,
-    }
-}
-
-/// Returns the message for a Writer that does not exist. The default Writer is not recreated for
-/// Streams that were bound to it, because it could then never be deleted.
-fn missing_writer_message(state: &StreamObservation<'_>, name: &WriterName, own: &str) -> String {
-    let is_default = name.namespace == state.operator_namespace && name.name == DEFAULT_NAME;
-    let default =
-        || select_writer(own, state.writers, state.operator_namespace, state.default_writer);
-    if is_default && matches!(default(), WriterSelection::Create(_)) {
-        format!(
-            "Writer {name} not found; create it, or create a Stream without spec.writerRef in \
-             namespace {own} so that the operator recreates it"
-        )
-    } else {
-        format!("Writer {name} not found; create it")
     }
 }
 

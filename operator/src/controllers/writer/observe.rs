@@ -53,8 +53,6 @@ const QUORUM_LOSS_DELAY: Duration = Duration::from_secs(30);
 pub(crate) struct PassProgress {
     pub(crate) applied: Option<Scale>,
     pub(crate) is_tls_applied: bool,
-    /// Why the chart values could not be applied to the default Writer.
-    pub(crate) chart_refusal: Option<String>,
     /// The error of each replica that was unreachable. Asking again would delay every step.
     pub(crate) unreachable: [Option<AdminError>; SLOTS],
 }
@@ -83,8 +81,6 @@ pub(crate) struct LiveObjects {
     pub(crate) rollout_blocker: Option<WriterName>,
     /// Why the Writer may not use the service account that its spec names.
     pub(crate) account_refusal: Option<String>,
-    /// Why the chart values could not be applied to the default Writer.
-    pub(crate) chart_refusal: Option<String>,
 }
 
 /// A Secret or ConfigMap that the spec references but that is missing or incomplete.
@@ -153,7 +149,6 @@ pub(crate) async fn read(
         streams: 0,
         rollout_blocker,
         account_refusal: reader.check_service_account(parent.writer).await?,
-        chart_refusal: pass.chart_refusal.clone(),
     };
     if let Some(name) = live.old_kek_name(parent) {
         live.old_kek = reader.get(&name).await?;

@@ -169,7 +169,6 @@ impl StatusInputs<'_> {
         let stall = if let WriterAction::Stall(stall) = self.step { Some(stall) } else { None };
         let stall = stall.map(|stall| self.describe_stall(stall, token));
         let paused = || (True, reasons::RECONCILIATION_PAUSED, pause::MESSAGE.to_owned());
-        let refused = |why| (False, reasons::CHART_VALUES_REFUSED, truncate_detail(why).to_owned());
         let summary = [
             (types::READY, Some(self.ready_condition(members, stall.clone()))),
             (types::DEGRADED, Some(self.degraded_condition())),
@@ -180,7 +179,6 @@ impl StatusInputs<'_> {
             (types::KEY_BACKED_UP, self.backup_condition()),
             (types::DRAINED, self.drained_condition()),
             (types::PAUSED, self.observed.is_paused.then(paused)),
-            (types::CHART_VALUES_APPLIED, self.live.chart_refusal.as_deref().map(refused)),
             (types::STALLED, stall.map(|(reason, message)| (True, reason, message))),
             (types::DELETING, self.deleting_condition()),
         ];

@@ -1,7 +1,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde_json::json;
 
 use super::*;
 use crate::controllers::cache::declarations::{DeclarationState, StreamStats};
@@ -34,7 +33,6 @@ fn writer(yaml: &str) -> Arc<Writer> {
 struct Fixture {
     writers: Vec<Arc<Writer>>,
     availability: WriterAvailability,
-    settings: DefaultWriter,
     lookup: DeclarationLookup,
     is_purged: bool,
     is_reattached: bool,
@@ -48,7 +46,6 @@ impl Fixture {
         Self {
             writers: vec![writer(WRITER_YAML)],
             availability: WriterAvailability::Up,
-            settings: DefaultWriter::default(),
             lookup,
             is_purged: false,
             is_reattached: false,
@@ -65,7 +62,6 @@ impl Fixture {
             writers: &self.writers,
             availability: &self.availability,
             operator_namespace: "pyramid-system",
-            default_writer: &self.settings,
             trust_domain: "td",
             lookup: &self.lookup,
             is_purged: self.is_purged,
@@ -301,11 +297,9 @@ fn disallowed_stream_is_closed() {
 
 #[test]
 fn missing_default_writer_message_has_advice() {
-    let text = |writer: &str, create: bool| {
+    let text = |writer: &str| {
         let mut fixture = Fixture::new(DeclarationLookup::Pending);
         fixture.writers = Vec::new();
-        let spec = Some(json!({"objectStorage": {"bucket": "acme"}}));
-        fixture.settings = DefaultWriter { create, spec };
         let bound = stream("", &format!("writerRef: {{{writer}}}"), "");
         let decision = fixture.decide(&bound);
         assert_eq!(summary(&decision)[0], ("Ready", "False", "WriterNotFound"));
@@ -314,15 +308,14 @@ fn missing_default_writer_message_has_advice() {
     };
     let default = "name: default, namespace: pyramid-system";
     assert_eq!(
-        text(default, true),
-        "Writer pyramid-system/default not found; create it, or create a Stream without \
-         spec.writerRef in namespace shop so that the operator recreates it"
+        text(default),
+        "Writer pyramid-system/default not found; create it, or let the chart create it: helm \
+         upgrade pyramid <chart> -n pyramid-system --reset-then-reuse-values --set \
+         defaultWriter.create=true"
     );
-    let create = "Writer pyramid-system/default not found; create it";
-    assert_eq!(text(default, false), create);
     let other = "Writer pyramid-system/other not found; create it";
-    assert_eq!(text("name: other, namespace: pyramid-system", true), other);
-    assert_eq!(text("name: default", true), "Writer shop/default not found; create it");
+    assert_eq!(text("name: other, namespace: pyramid-system"), other);
+    assert_eq!(text("name: default"), "Writer shop/default not found; create it");
 }
 
 #[test]
@@ -353,26 +346,21 @@ fn rejection_stalls_and_timeout_is_unknown() {
 }
 
 #[test]
-fn missing_bucket_stalls_with_a_helm_command() {
+fn stream_waits_for_a_default_writer() {
     let mut fixture = Fixture::new(DeclarationLookup::Pending);
     fixture.writers = Vec::new();
-    fixture.settings = DefaultWriter { create: true, spec: None };
     let decision = fixture.decide(&stream("", "", ""));
     assert_eq!(decision.step, StreamAction::Idle);
     assert_eq!(
         summary(&decision),
         [
-            ("Ready", "False", "NoObjectStorage"),
-            ("Accepted", "False", "NoObjectStorage"),
-            ("Programmed", "Unknown", "Pending"),
-            ("Stalled", "True", "NoObjectStorage")
+            ("Ready", "False", "NoDefaultWriter"),
+            ("Accepted", "False", "NoDefaultWriter"),
+            ("Programmed", "Unknown", "Pending")
         ]
     );
-    let command = "--reset-then-reuse-values --set defaultWriter.spec.objectStorage.bucket=";
-    assert!(decision.desired[0].message.contains(command));
-    let spec = json!({"objectStorage": {"bucket": "acme"}});
-    fixture.settings = DefaultWriter { create: true, spec: Some(spec) };
-    assert!(matches!(fixture.decide(&stream("", "", "")).step, StreamAction::CreateDefault(_)));
+    let values = "--set defaultWriter.create=true --set defaultWriter.spec.objectStorage.bucket=";
+    assert!(decision.desired[0].message.contains(values));
 }
 
 #[test]

@@ -47,7 +47,6 @@ fn condition_events(before: &WriterStatus, after: &WriterStatus) -> Vec<StatusEv
         (types::DEGRADED, False, EventType::Normal),
         (types::REPLICAS_SPREAD, False, EventType::Warning),
         (types::KEY_BACKED_UP, False, EventType::Warning),
-        (types::CHART_VALUES_APPLIED, False, EventType::Warning),
     ];
     // Every Writer is degraded while it is founded.
     let reported =
