@@ -107,7 +107,8 @@ impl WriterApi {
 
     /// Bootstraps a cluster with a single replica.
     pub async fn bootstrap(&self) -> anyhow::Result<()> {
-        let request = pb::BootstrapRequest { cluster_id: CLUSTER_ID.to_vec().into() };
+        let request =
+            pb::BootstrapRequest { cluster_id: CLUSTER_ID.to_vec().into(), ..Default::default() };
         let call = async |mut admin: AdminClient<_>| admin.bootstrap(request.clone()).await;
         self.call_admin(call).await.context("bootstrap the cluster").map(drop)
     }

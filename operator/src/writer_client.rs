@@ -349,7 +349,8 @@ impl ReplicaClient {
 
     /// Bootstraps a single-voter cluster and returns the node id. The call is idempotent.
     pub(crate) async fn bootstrap(&self, cluster_id: [u8; 16]) -> Result<u64, AdminError> {
-        let request = pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into() };
+        let request =
+            pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into(), ..Default::default() };
         Ok(self.call(AdminCall::Bootstrap, self.rpc().bootstrap(request)).await?.node_id)
     }
 

@@ -669,7 +669,8 @@ async fn provision(
         let mut cluster_id = [0; ClusterId::LEN];
         SystemEntropy.fill(&mut cluster_id);
         admin.cluster_id = cluster_id.to_vec().into();
-        let request = pb::BootstrapRequest { cluster_id: admin.cluster_id.clone() };
+        let request =
+            pb::BootstrapRequest { cluster_id: admin.cluster_id.clone(), ..Default::default() };
         let bootstrapped = admin.rpc.bootstrap(request).await.map_err(status_error);
         bootstrapped.context("bootstrap the cluster")?;
     }

@@ -100,7 +100,10 @@ pub async fn bootstrap(
         };
         return Err(Refusal::new(Reason::Foreign, problem).into());
     }
-    let request = pb::BootstrapRequest { cluster_id: Bytes::copy_from_slice(&cluster_id) };
+    let request = pb::BootstrapRequest {
+        cluster_id: Bytes::copy_from_slice(&cluster_id),
+        ..Default::default()
+    };
     first.admin.clone().bootstrap(request).await?;
     // A single replica gets its addresses when it grows, so it needs no Raft port until then.
     let add = if replicas.len() == 1 { Vec::new() } else { replicas.to_vec() };

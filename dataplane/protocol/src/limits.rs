@@ -90,3 +90,6 @@ pub const PRODUCER_IDLE_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The largest stream or producer id. Every language can represent it exactly.
 pub const ID_MAX: u64 = (1 << 53) - 1;
+
+/// The maximum number of clusters that an empty replica describes in `GetInfo`.
+pub const FOUND_CLUSTERS_MAX: usize = 16;

@@ -4,7 +4,7 @@
 //! at first. Once the directory has an identity, it loads the newest checkpoint and the log after
 //! it, starts Raft, applies the committed entries, wins an election, and accepts requests. An empty
 //! directory waits for `Admin.Bootstrap`, or for `Admin.Recover` if the cluster has lost its
-//! volume. It never guesses its identity, and founds no cluster beside an existing one.
+//! volume. It never guesses its identity, and founds no cluster beside an existing one unasked.
 //!
 //! A replica of a replicated Writer does not wait for an election. It redirects requests until it
 //! is the leader. All replicas but the first get their identity from `Admin.Adopt`.
@@ -21,6 +21,7 @@
 mod error;
 mod lifecycle;
 mod monitor;
+mod prefix;
 mod recovery;
 mod running;
 
@@ -45,8 +46,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::error::Error;
 use self::error::settings;
-pub use self::lifecycle::check_prefix_is_unused;
 use self::lifecycle::{Lifecycle, initial_phase};
+pub use self::prefix::check_prefix_is_unused;
 use self::running::{MemberParts, wait_for_failure};
 use crate::api::admin::Bootstrapper;
 use crate::api::ports;
@@ -159,14 +160,22 @@ async fn serve(
 
     let (requests, mut bootstrap_calls) = mpsc::channel(1);
     let (recovery, recoveries) = watch::channel(pb::Recovery::default());
+    let (found, found_clusters) = watch::channel(Vec::new());
     let instance_id = parts.config.instance_id.clone();
-    let boot = Bootstrapper { requests, recovery: recoveries, instance_id };
+    let boot = Bootstrapper { requests, recovery: recoveries, found_clusters, instance_id };
     let mut servers =
         ports::serve(phases, boot, &ops, [writer, admin], tls.clone(), &parts.memory, &shutdown);
     let mut watches = watch_certificate(tls, &shutdown);
 
-    let mut lifecycle =
-        Lifecycle { directory, parts, phase, recovery, running: None, shutdown: shutdown.clone() };
+    let mut lifecycle = Lifecycle {
+        directory,
+        parts,
+        phase,
+        recovery,
+        found,
+        running: None,
+        shutdown: shutdown.clone(),
+    };
     lifecycle.start().await?;
     on_ready();
     let outcome = loop {
@@ -177,6 +186,7 @@ async fn serve(
             error = wait_for_failure(lifecycle.running.as_mut()) => break Err(error),
             Some(served) = servers.join_next() => break server_exited(served),
             () = refuse_peers(&lifecycle.parts), if is_empty => {}
+            () = Box::pin(prefix::refresh(&lifecycle.parts, &lifecycle.found)), if is_empty => {}
             Some(call) = bootstrap_calls.recv() => {
                 if let Err(error) = lifecycle.handle(call, &mut bootstrap_calls).await {
                     break Err(error);

@@ -47,7 +47,7 @@ pub struct BootstrapCall {
 #[derive(Clone, Copy)]
 pub enum BootstrapKind {
     /// The replica starts a new cluster as its only voter.
-    NewCluster,
+    NewCluster { ignore_other_clusters: bool },
     /// The replica takes this node id and waits for a leader.
     Adopt(u64),
     /// The cluster already exists, and the replica recovers its data from the object store.
@@ -72,6 +72,8 @@ pub struct Bootstrapper {
     pub requests: mpsc::Sender<BootstrapCall>,
     /// The progress of the recovery that this process runs, if any.
     pub recovery: watch::Receiver<pb::Recovery>,
+    /// The clusters that have prevented a bootstrap.
+    pub found_clusters: watch::Receiver<Vec<pb::FoundCluster>>,
     /// Tells the operator which Pod it has reached.
     pub instance_id: String,
 }
@@ -142,15 +144,17 @@ impl Admin for AdminService {
         let recovery = Some(self.bootstrapper.recovery.borrow().clone());
         let recovery = recovery.filter(|recovery| *recovery != pb::Recovery::default());
         let instance_id = self.bootstrapper.instance_id.clone();
-        Ok(Response::new(pb::GetInfoResponse { recovery, instance_id, ..info }))
+        let found_clusters = self.bootstrapper.found_clusters.borrow().clone();
+        Ok(Response::new(pb::GetInfoResponse { recovery, found_clusters, instance_id, ..info }))
     }
 
     async fn bootstrap(
         &self,
         request: Request<pb::BootstrapRequest>,
     ) -> Result<Response<pb::BootstrapResponse>, Status> {
-        let pb::BootstrapRequest { cluster_id } = request.into_inner();
-        let identity = self.request_bootstrap(&cluster_id, BootstrapKind::NewCluster).await?;
+        let pb::BootstrapRequest { cluster_id, ignore_other_clusters } = request.into_inner();
+        let kind = BootstrapKind::NewCluster { ignore_other_clusters };
+        let identity = self.request_bootstrap(&cluster_id, kind).await?;
         let node_id = identity.map_or(0, |identity| identity.node_id);
         Ok(Response::new(pb::BootstrapResponse { node_id }))
     }

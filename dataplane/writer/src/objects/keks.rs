@@ -132,6 +132,18 @@ impl SharedKeks {
         })
     }
 
+    /// Switches to whatever keys the file has now. Only a replica without data may do that.
+    pub(crate) async fn reload_unchecked(&self, threads: Threads) {
+        let Some(path) = self.file.clone() else { return };
+        let loaded = threads.spawn_blocking(move || Keks::load(&path)).await;
+        match loaded.expect("reading a key file does not panic") {
+            Ok(keks) => *self.keks.write() = Arc::new(keks),
+            Err(error) => {
+                tracing::warn!(error = error_chain(&error), "reloading the key file failed");
+            }
+        }
+    }
+
     /// Reloads the key file periodically until `shutdown`. A file is ignored if it cannot be read,
     /// or if it lacks the active KEK or a KEK that a stream or its objects still need.
     pub(crate) async fn reload_periodically(

@@ -3,27 +3,20 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
 
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_runtime::text::error_chain;
-use pyramid_storage::object_store::check_access;
-use pyramid_storage::{ObjectStore, clusters};
+use pyramid_storage::ClusterId;
 use pyramid_wal::WalIdentity;
 use tokio::sync::{mpsc, watch};
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::admin::{BootstrapCall, BootstrapKind, FIRST_NODE_ID};
 use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::member::{Member, MemberPhase};
 use crate::replica::error::Error;
+use crate::replica::prefix;
 use crate::replica::recovery::{self, RecoveryRequest};
 use crate::replica::running::{MemberParts, RunningMember};
-
-/// How long a bootstrap waits for the object store's first responses. The operator waits 5 s for
-/// the call, and must get the refusal to show it.
-const STORE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A data directory, and the member that runs on it unless it is empty.
 pub(super) struct Lifecycle {
@@ -32,6 +25,8 @@ pub(super) struct Lifecycle {
     pub(super) phase: watch::Sender<MemberPhase>,
     /// The status of the latest recovery.
     pub(super) recovery: watch::Sender<pb::Recovery>,
+    /// The clusters that have prevented a bootstrap.
+    pub(super) found: watch::Sender<Vec<pb::FoundCluster>>,
     pub(super) running: Option<RunningMember>,
     pub(super) shutdown: CancellationToken,
 }
@@ -44,6 +39,7 @@ impl Lifecycle {
             return Ok(());
         };
         self.phase.send_replace(MemberPhase::Starting(identity));
+        self.found.send_replace(Vec::new());
         let running = RunningMember::start(&self.parts, identity, &self.shutdown).await?;
         self.phase.send_replace(MemberPhase::Serving(Arc::clone(&running.member)));
         self.running = Some(running);
@@ -57,11 +53,15 @@ impl Lifecycle {
         later: &mut mpsc::Receiver<BootstrapCall>,
     ) -> Result<(), Error> {
         let BootstrapCall { cluster_id, kind, reply } = call;
-        let MemberParts { config, store, .. } = &self.parts;
-        if matches!(kind, BootstrapKind::NewCluster)
-            && self.directory.contents() == DataDirState::Empty
-        {
-            let checking = Box::pin(check_prefix_is_unused(store, &config.object_prefix));
+        let is_empty = self.directory.contents() == DataDirState::Empty;
+        if is_empty {
+            // The keys of a lost Writer may have been restored since this process started.
+            self.parts.keks.reload_unchecked(self.parts.threads).await;
+        }
+        if is_empty && let BootstrapKind::NewCluster { ignore_other_clusters } = kind {
+            let (parts, new) = (&self.parts, ClusterId::new(cluster_id));
+            let checking =
+                Box::pin(prefix::check_bootstrap(parts, new, ignore_other_clusters, &self.found));
             let Some(checked) = self.shutdown.run_until_cancelled(checking).await else {
                 return Ok(());
             };
@@ -105,43 +105,6 @@ pub(super) fn initial_phase(contents: DataDirState) -> MemberPhase {
         DataDirState::Member(identity) => MemberPhase::Starting(identity),
         DataDirState::Empty => MemberPhase::Empty,
     }
-}
-
-/// Checks that no cluster has objects below `prefix`, before a new one is founded. An empty volume
-/// does not prove that the Writer is new, because its volumes may have been lost.
-///
-/// # Errors
-///
-/// Refuses with `ALREADY_EXISTS` if there is a cluster, and with `UNAVAILABLE` if the store cannot
-/// be listed.
-pub async fn check_prefix_is_unused(
-    store: &Arc<dyn ObjectStore>,
-    prefix: &str,
-) -> Result<(), Refusal> {
-    let unknown = |cause: &str| {
-        let message = format!(
-            "a new cluster is founded only once the object store has shown that it holds none: \
-             {cause}"
-        );
-        Refusal::new(Reason::Unavailable, message)
-    };
-    let access = timeout(STORE_RESPONSE_TIMEOUT, check_access(&**store, prefix)).await;
-    let access = access.map_err(|_| unknown("the object store did not respond in time"))?;
-    let is_empty = access.map_err(|error| unknown(&error_chain(&error)))?;
-    if is_empty {
-        return Ok(());
-    }
-    let clusters = clusters::find(Arc::clone(store), prefix).await;
-    let clusters = clusters.map_err(|error| unknown(&error_chain(&error)))?;
-    let Some(cluster) = clusters.first() else { return Ok(()) };
-    let message = format!(
-        "the object store already holds cluster {} below this prefix; to keep its records, restore \
-         its volumes, or run `pyramid recover` with its key (on Kubernetes, set \
-         recoverFrom.clusterID); to start afresh, use another --object-prefix (create the Writer \
-         with another objectStorage.prefix), or delete the objects in the directory of that cluster",
-        cluster.id
-    );
-    Err(Refusal::new(Reason::AlreadyExists, message))
 }
 
 /// Responds to the calls that arrive during a recovery.
@@ -199,7 +162,7 @@ fn bootstrap(
                     Bootstrapped::Recover(RecoveryRequest::Survivor { identity, allow_loss })
                 }))
             }
-            BootstrapKind::NewCluster
+            BootstrapKind::NewCluster { .. }
             | BootstrapKind::Adopt(_)
             | BootstrapKind::Recover(_)
             | BootstrapKind::Survive { .. } => Ok(Bootstrapped::Member(identity)),
@@ -219,7 +182,7 @@ fn bootstrap(
             );
         }
         BootstrapKind::Adopt(node_id) => node_id,
-        BootstrapKind::NewCluster => FIRST_NODE_ID,
+        BootstrapKind::NewCluster { .. } => FIRST_NODE_ID,
     };
     match directory.bootstrap(cluster_id, node_id, &*parts.entropy, &parts.wal) {
         Ok(identity) => Ok(Bootstrapped::Member(identity)),

@@ -39,7 +39,7 @@ async fn empty_replica_waits_and_bootstraps_once() {
     );
     let early = writer.admin.list_config(pb::ListConfigRequest::default()).await.unwrap_err();
     assert_eq!(refusal(early).reason(), Reason::Unavailable);
-    let short = pb::BootstrapRequest { cluster_id: vec![7; 15].into() };
+    let short = pb::BootstrapRequest { cluster_id: vec![7; 15].into(), ..Default::default() };
     let wrong = refusal(writer.admin.bootstrap(short).await.unwrap_err());
     assert_eq!(wrong.reason(), Reason::Invalid);
 

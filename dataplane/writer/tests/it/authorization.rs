@@ -192,7 +192,7 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
     };
     vec![
         code(admin.get_info(pb::GetInfoRequest {}).await),
-        code(admin.bootstrap(pb::BootstrapRequest { cluster_id }).await),
+        code(admin.bootstrap(pb::BootstrapRequest { cluster_id, ..Default::default() }).await),
         code(admin.recover(pb::RecoverRequest::default()).await),
         code(admin.put_streams(put).await),
         code(admin.delete_stream(delete).await),

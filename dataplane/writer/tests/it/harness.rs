@@ -201,7 +201,8 @@ impl Writer {
     }
 
     pub(crate) async fn bootstrap(&mut self, cluster_id: [u8; 16]) -> Result<u64, Refusal> {
-        let request = pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into() };
+        let request =
+            pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into(), ..Default::default() };
         let response = self.admin.bootstrap(request).await;
         response.map(|response| response.into_inner().node_id).map_err(refusal)
     }

@@ -533,7 +533,7 @@ impl WriterProcess {
         let to = |address: &str| channel(Arc::new(TcpConnect), address).unwrap();
         let mut operator = AdminClient::new(to(&admin));
         let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
-        let request = pb::BootstrapRequest { cluster_id: cluster_id.clone() };
+        let request = pb::BootstrapRequest { cluster_id: cluster_id.clone(), ..Default::default() };
         operator.bootstrap(request).await.unwrap();
         let object = Some(object_ref("u", 1));
         let stream = pb::PutStream { object, name: STREAM.into(), ..Default::default() };

@@ -431,7 +431,7 @@ impl WriterPod {
     /// Bootstraps the cluster, with a stream and a subscription that a whole namespace may use.
     async fn bootstrap(&mut self) {
         let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
-        let request = pb::BootstrapRequest { cluster_id: cluster_id.clone() };
+        let request = pb::BootstrapRequest { cluster_id: cluster_id.clone(), ..Default::default() };
         self.admin.bootstrap(request).await.unwrap();
         let every = || vec!["spiffe://td/ns/a/sa/*".to_owned()];
         let permissions =

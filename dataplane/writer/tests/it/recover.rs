@@ -5,6 +5,7 @@ mod duration;
 mod end;
 mod keys;
 mod losses;
+mod prefix;
 mod refused;
 mod verify;
 mod window;

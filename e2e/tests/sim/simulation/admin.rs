@@ -69,7 +69,8 @@ async fn try_bootstrap(
     let object = |name: &str| {
         Some(ObjectRef { uid: format!("uid-{name}"), generation: 1, ..Default::default() })
     };
-    let bootstrap = BootstrapRequest { cluster_id: cluster_id.clone().into() };
+    let bootstrap =
+        BootstrapRequest { cluster_id: cluster_id.clone().into(), ..Default::default() };
     if admin.bootstrap(bootstrap).await.is_err() {
         return Ok(false);
     }
