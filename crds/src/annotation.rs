@@ -33,8 +33,12 @@ pub const APPROVED_NAMESPACES: &str = "pyramid.dev/approved-namespaces";
 pub const PURGE_STREAMS: &str = "pyramid.dev/purge-streams";
 /// Writer annotation that approves a recovery from the bucket, which abandons the volumes and what is
 /// not archived. The value is `status.outage.token`, so it works once. [`ALLOW_LOSS`],
-/// [`FROM_CHUNKS`] and [`TAKE_OVER`] may follow it, each after a comma.
+/// [`FROM_CHUNKS`] and [`TAKE_OVER`] may follow it, each after a comma. So may a cluster id, if a
+/// new Writer has found several clusters.
 pub const RECOVER: &str = "pyramid.dev/recover";
+/// Writer annotation that approves founding a new Writer although its prefix holds other clusters. The
+/// value is the token of [`RECOVER`].
+pub const START_EMPTY: &str = "pyramid.dev/start-empty";
 /// The option of [`RECOVER`] that accepts missing objects and records that are left out.
 pub const ALLOW_LOSS: &str = "allow-loss";
 /// The option of [`RECOVER`] that rebuilds the streams from their chunks alone.

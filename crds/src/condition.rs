@@ -16,7 +16,7 @@ pub mod types {
     pub const READY: &str = "Ready";
     /// The object cannot progress without user action. The condition is absent otherwise.
     pub const STALLED: &str = "Stalled";
-    /// Fewer replicas of the Writer are healthy than its spec requests, or `recoverFrom` is ignored.
+    /// Fewer replicas of the Writer are healthy than its spec requests.
     pub const DEGRADED: &str = "Degraded";
     /// No node runs a majority of the Writer's replicas. The condition is absent with one replica.
     pub const REPLICAS_SPREAD: &str = "ReplicasSpread";
@@ -79,8 +79,8 @@ pub mod reasons {
     pub const RECOVERING: &str = "Recovering";
     /// `Ready`: the Writer's recovery failed and needs user action.
     pub const RECOVERY_FAILED: &str = "RecoveryFailed";
-    /// `Degraded`: `recoverFrom` names another cluster than the one that the Writer already has.
-    pub const RECOVER_FROM_IGNORED: &str = "RecoverFromIgnored";
+    /// `Ready`, `Stalled`: a new Writer has found the objects of another one below its prefix.
+    pub const PREFIX_IN_USE: &str = "PrefixInUse";
     /// `Drained`: appends are being stopped, or the last ones are being archived.
     pub const DRAINING: &str = "Draining";
     /// `Drained`: all acknowledged appends are archived.

@@ -202,11 +202,6 @@ pub struct WriterSpec {
     /// replicas one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
-    /// Recovers the data of a lost Writer from the bucket, using the objectStorage and encryption
-    /// settings of this Writer. It allows one attempt; another one needs the annotation
-    /// pyramid.dev/recover. Ignored once this Writer has been bootstrapped.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recover_from: Option<RecoverFrom>,
     /// Controls which Streams may bind to this Writer.
     #[serde(default)]
     pub allowed_streams: AllowedStreams,
@@ -445,22 +440,6 @@ pub struct Encryption {
     pub key_secret_ref: LocalRef,
 }
 
-/// A reference to a lost Writer.
-#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct RecoverFrom {
-    /// The "status.clusterID" of the lost Writer. It is also the name of its directory under the
-    /// prefix in the bucket.
-    #[serde(rename = "clusterID")]
-    #[schemars(length(max = 32), regex(pattern = "^[0-9a-f]{32}$"))]
-    pub cluster_id: String,
-    /// The "status.epoch" of the lost Writer. The recovery is refused if the bucket has another one,
-    /// so that this request cannot take over a Writer that was recovered since. Defaults to 0, the
-    /// epoch of a Writer that was never recovered.
-    #[serde(default)]
-    #[schemars(range(min = 0))]
-    pub epoch: i32,
-}
-
 /// Restricts the Streams that may bind to a Writer.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
@@ -570,8 +549,8 @@ pub struct WriterStatus {
     /// The number of Streams bound to the Writer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub streams: Option<i32>,
-    /// The identity of the Writer's data, as 32 hexadecimal digits. It is assigned before the first
-    /// replica starts and never changes.
+    /// The identity of the Writer's data, as 32 hexadecimal digits. It never changes once the Writer
+    /// has been bootstrapped or recovered.
     #[serde(default, rename = "clusterID", skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
     /// The epoch of the log, which increases with each recovery. Unset until the Writer has been
@@ -722,8 +701,8 @@ pub enum Role {
 pub struct Outage {
     /// When the operator first found no leader.
     pub since: Time,
-    /// The value that approves a recovery in the annotations pyramid.dev/recover and
-    /// pyramid.dev/continue-from. It changes after each use.
+    /// The value that approves a way out in the annotations pyramid.dev/recover,
+    /// pyramid.dev/continue-from and pyramid.dev/start-empty. It changes after each use.
     pub token: String,
     /// Why the last recovery from the bucket failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]

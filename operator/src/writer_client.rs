@@ -347,10 +347,15 @@ impl ReplicaClient {
             .map(drop)
     }
 
-    /// Bootstraps a single-voter cluster and returns the node id. The call is idempotent.
-    pub(crate) async fn bootstrap(&self, cluster_id: [u8; 16]) -> Result<u64, AdminError> {
+    /// Bootstraps a single-voter cluster and returns the node id. The call is idempotent. It
+    /// fails with [`AdminError::Conflict`] if the prefix is in use.
+    pub(crate) async fn bootstrap(
+        &self,
+        cluster_id: [u8; 16],
+        ignore_other_clusters: bool,
+    ) -> Result<u64, AdminError> {
         let request =
-            pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into(), ..Default::default() };
+            pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into(), ignore_other_clusters };
         Ok(self.call(AdminCall::Bootstrap, self.rpc().bootstrap(request)).await?.node_id)
     }
 

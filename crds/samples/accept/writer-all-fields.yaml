@@ -15,8 +15,6 @@ spec:
   encryption:
     keySecretRef:
       name: billing-kek
-  recoverFrom:
-    clusterID: "00112233445566778899aabbccddeeff"
   allowedStreams:
     from: All
   scheduling:

@@ -164,12 +164,8 @@ impl Recovery {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::OtherEpoch`] or [`Error::Loss`].
+    /// Returns [`Error::Loss`].
     pub fn check(&self) -> Result<(), Error> {
-        let found = self.state().epoch();
-        if let Some(expected) = self.options.expected_epoch.filter(|epoch| *epoch != found) {
-            return Err(Error::OtherEpoch { expected, found });
-        }
         if self.report().is_complete() || self.options.allow_loss {
             return Ok(());
         }

@@ -565,9 +565,9 @@ async fn stats_of_a_hostile_writer_are_bounded() {
 async fn refusals_map_to_error_variants() {
     let fixture = Fixture::new();
     let replica = fixture.replica();
-    assert_eq!(replica.bootstrap(CLUSTER_ID).await, Ok(1));
+    assert_eq!(replica.bootstrap(CLUSTER_ID, false).await, Ok(1));
     let message = "wrong cluster id".to_owned();
-    assert_eq!(replica.bootstrap([8; 16]).await, Err(AdminError::OtherCluster { message }));
+    assert_eq!(replica.bootstrap([8; 16], false).await, Err(AdminError::OtherCluster { message }));
 
     assert_eq!(replica.delete_stream(CLUSTER_ID, "shop/orders", 9).await, Ok(()));
     assert_eq!(replica.set_closed(CLUSTER_ID, "shop/orders", 9, true).await, Ok(()));

@@ -163,20 +163,13 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::RecoverRequest>,
     ) -> Result<Response<pb::RecoverResponse>, Status> {
-        let pb::RecoverRequest {
-            cluster_id,
-            release_streams,
-            expected_epoch,
-            allow_loss,
-            from_chunks,
-            take_over,
-        } = request.into_inner();
+        let pb::RecoverRequest { cluster_id, release_streams, allow_loss, from_chunks, take_over } =
+            request.into_inner();
         let options = recover::Options {
             take_over,
             allow_loss,
             from_chunks,
             release_streams,
-            expected_epoch,
             until_ms: None,
         };
         self.request_bootstrap(&cluster_id, BootstrapKind::Recover(options)).await?;

@@ -44,8 +44,6 @@ pub struct Options {
     pub from_chunks: bool,
     /// End at or before this log time, in milliseconds since the Unix epoch.
     pub until_ms: Option<u64>,
-    /// Fail unless the objects end in this epoch, so that a forgotten request fences no later Writer.
-    pub expected_epoch: Option<u32>,
     /// Detach the open streams from the Kubernetes objects that declared them, because that cluster is
     /// gone. Objects in namespaces with other uids may then declare the streams.
     pub release_streams: bool,
@@ -177,17 +175,6 @@ pub enum Error {
         .0.advice()
     )]
     IncompleteExport(Box<RecoveryReport>),
-    /// The objects have been recovered since the request was written, or it names the wrong epoch.
-    #[error(
-        "the objects are in epoch {found}, not in the expected epoch {expected}, so another Writer \
-         may be using them; if none is, set recoverFrom.epoch to {found}"
-    )]
-    OtherEpoch {
-        /// The epoch in the request.
-        expected: u32,
-        /// The epoch of the objects.
-        found: u32,
-    },
     /// An archive object that was applied cannot be read a second time.
     #[error("the archive has changed during the recovery: {0}; run it again")]
     Changed(String),

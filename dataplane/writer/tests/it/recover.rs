@@ -61,7 +61,6 @@ const DEFAULT: Options = Options {
     allow_loss: false,
     from_chunks: false,
     release_streams: false,
-    expected_epoch: None,
     until_ms: None,
 };
 const TAKE_OVER: Options = Options { take_over: true, ..DEFAULT };
@@ -375,8 +374,6 @@ async fn failed_recovery_changes_no_object() {
     let text = refusal(&machine, TAKE_OVER).await;
     assert!(text.contains("the data directory already belongs to node 1"), "{text}");
     let next = replacement_machine(&machine);
-    let text = refusal(&next, Options { expected_epoch: Some(1), ..TAKE_OVER }).await;
-    assert!(text.starts_with("the objects are in epoch 0, not in the expected epoch 1"), "{text}");
     machine.store.lose(&names().cluster_file());
     let text = refusal(&next, DEFAULT).await;
     assert!(text.contains("cluster.json is missing"), "{text}");

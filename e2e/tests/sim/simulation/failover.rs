@@ -58,7 +58,6 @@ const OPTIONS: Options = Options {
     allow_loss: false,
     from_chunks: false,
     release_streams: false,
-    expected_epoch: None,
     until_ms: None,
 };
 

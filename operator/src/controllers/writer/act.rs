@@ -29,7 +29,7 @@ use super::error::Error;
 use super::observe::{LiveObjects, PassProgress, now};
 use super::plan::{Eviction, WriterAction};
 use super::state::{ClusterId, ObservedState, Scale};
-use super::status::{StatusEvent, StatusInputs, UNKNOWN_ID, status_events};
+use super::status::{StatusEvent, StatusInputs, UNKNOWN_ID, new_outage_token, status_events};
 use crate::context::Context;
 use crate::controllers::status;
 use crate::kubernetes::FIELD_MANAGER;
@@ -59,9 +59,7 @@ impl ActionExecutor<'_> {
             | WriterAction::Deleted => Ok(()),
             WriterAction::AddFinalizer => self.set_finalizer(true).await,
             WriterAction::RemoveFinalizer => self.set_finalizer(false).await,
-            WriterAction::AssignClusterId { recover_from } => {
-                self.assign_cluster_id(*recover_from).await
-            }
+            WriterAction::AssignClusterId { recovered } => self.assign_cluster_id(*recovered).await,
             WriterAction::AdoptCluster { cluster_id, ordinals } => {
                 self.adopt_cluster(*cluster_id, ordinals).await
             }
@@ -76,7 +74,9 @@ impl ActionExecutor<'_> {
                 pass.applied = Some(*scale);
                 Ok(())
             }
-            WriterAction::Bootstrap { cluster_id } => self.bootstrap(*cluster_id).await,
+            WriterAction::Bootstrap { cluster_id, ignore_other_clusters } => {
+                self.bootstrap(*cluster_id, *ignore_other_clusters).await
+            }
             WriterAction::Recover { cluster_id, ordinal, is_in_place } => {
                 self.recover(*cluster_id, *ordinal, *is_in_place).await
             }
@@ -187,10 +187,10 @@ impl ActionExecutor<'_> {
         Ok(())
     }
 
-    async fn assign_cluster_id(&self, recover_from: Option<ClusterId>) -> Result<(), Error> {
+    async fn assign_cluster_id(&self, recovered: Option<ClusterId>) -> Result<(), Error> {
         let mut id = [0; 16];
         SystemEntropy.fill(&mut id);
-        let cluster_id = Some(recover_from.unwrap_or(ClusterId(id)).to_string());
+        let cluster_id = Some(recovered.unwrap_or(ClusterId(id)).to_string());
         let status =
             WriterStatus { cluster_id, members: Vec::new(), outage: None, ..self.status() };
         write_status(self.context, self.parent, &status).await
@@ -291,10 +291,24 @@ impl ActionExecutor<'_> {
         }
     }
 
-    async fn bootstrap(&self, cluster_id: ClusterId) -> Result<(), Error> {
-        self.replica(0)?.bootstrap(cluster_id.0).await?;
+    async fn bootstrap(
+        &self,
+        cluster_id: ClusterId,
+        ignore_other_clusters: bool,
+    ) -> Result<(), Error> {
+        let bootstrapped = self.replica(0)?.bootstrap(cluster_id.0, ignore_other_clusters).await;
+        if !ignore_other_clusters && matches!(bootstrapped, Err(AdminError::Conflict { .. })) {
+            // The next observation has the clusters that the replica has found.
+            return Ok(());
+        }
+        bootstrapped?;
         let note = "Bootstrapped the cluster on the first replica";
         self.publish_event(EventType::Normal, "Bootstrapped", note).await;
+        let mut status = self.status();
+        if status.outage.take().is_some() {
+            // An approval that was given for another cluster must not apply to this one.
+            write_status(self.context, self.parent, &status).await?;
+        }
         Ok(())
     }
 
@@ -303,7 +317,7 @@ impl ActionExecutor<'_> {
     async fn use_approval(&self) -> Result<(), Error> {
         let mut status = self.status();
         let since = status.outage.map_or_else(now, |outage| outage.since);
-        let token = self.parent.writer.resource_version().unwrap_or_default();
+        let token = new_outage_token(self.parent.writer);
         status.outage = Some(Outage { since, token, recovery_error: None });
         write_status(self.context, self.parent, &status).await
     }
@@ -315,14 +329,10 @@ impl ActionExecutor<'_> {
         is_in_place: bool,
     ) -> Result<(), Error> {
         let (writer, replica) = (self.parent.writer, self.replica(ordinal)?);
-        let approval = self.observed.approval.and(writer.annotations().get(annotation::RECOVER));
-        // The spec may be of any age, so even an approved attempt checks its epoch.
-        let lost = writer.spec.recover_from.as_ref().filter(|_| !is_in_place);
         let request = pb::RecoverRequest {
             cluster_id: cluster_id.0.to_vec().into(),
             release_streams: !is_in_place,
-            expected_epoch: lost.map(|lost| lost.epoch.cast_unsigned()),
-            ..approved_options(approval)
+            ..approved_options(writer.annotations().get(annotation::RECOVER))
         };
         self.use_approval().await?;
         let started = replica.recover(request).await;

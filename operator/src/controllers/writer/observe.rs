@@ -36,7 +36,7 @@ use super::keys::{self, KeyIdentity};
 use super::rollout;
 use super::state::{
     Approval, ClusterId, DeletionState, ForeignChild, KekState, ObservedState, ObservedStatefulSet,
-    SLOTS, Scale,
+    PrefixApproval, SLOTS, Scale,
 };
 use crate::context::Context;
 use crate::controllers::bootstrap::{CA_BUNDLE_BYTES_MAX, ca_bundle};
@@ -392,7 +392,6 @@ impl LiveObjects {
         let status = writer.status.as_ref();
         let annotated = |key: &str| writer.annotations().get(key).map(String::as_str);
         let cluster_id = status.and_then(|status| status.cluster_id.as_deref());
-        let recover_from = writer.spec.recover_from.as_ref().map(|lost| &*lost.cluster_id);
         let deletion = writer.metadata.deletion_timestamp.is_some().then(|| DeletionState {
             is_namespace_terminating: self.is_namespace_terminating,
             is_forced: annotated(annotation::FORCE_DELETE) == Some(annotation::TRUE),
@@ -417,8 +416,7 @@ impl LiveObjects {
             cluster_id: cluster_id.map(parse_cluster_id).transpose()?,
             epoch: status.and_then(|status| u32::try_from(status.epoch?).ok()),
             recorded_voters: recorded_voters(writer),
-            recover_from: recover_from.map(parse_cluster_id).transpose()?,
-            has_outage: outage.is_some(),
+            prefix_approval: outage.and_then(|outage| prefix_approval(writer, &outage.token)),
             wants_drain: annotated(annotation::DRAIN) == Some(annotation::TRUE),
             window_request: annotated(annotation::END_WINDOW).map(str::to_owned),
             is_outage_long: outage
@@ -513,6 +511,21 @@ fn approval(writer: &Writer, token: &str) -> Option<Approval> {
             let used = annotated(annotation::RECOVER)?.split(',').next();
             (used == Some(token)).then_some(Approval::Recover)
         }
+    }
+}
+
+/// Returns how an annotation with this token lets a new Writer start. A recovery is preferred.
+fn prefix_approval(writer: &Writer, token: &str) -> Option<PrefixApproval> {
+    let options_of = |key: &str| {
+        let mut parts = writer.annotations().get(key)?.split(',');
+        (parts.next() == Some(token)).then(|| parts.collect::<Vec<_>>())
+    };
+    match options_of(annotation::RECOVER) {
+        Some(options) => Some(PrefixApproval::Recover {
+            cluster_id: options.iter().find_map(|option| option.parse().ok()),
+            allows_loss: options.contains(&annotation::ALLOW_LOSS),
+        }),
+        None => options_of(annotation::START_EMPTY).map(|_| PrefixApproval::StartEmpty),
     }
 }
 

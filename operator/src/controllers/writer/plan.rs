@@ -8,6 +8,8 @@
 //! * A replica is bootstrapped only if the status has no epoch and no claim has a cluster id
 //!   annotation. After that, empty volumes can only join a leader, or be recovered with the user's
 //!   approval.
+//! * Empty volumes do not prove that a Writer is new. The replica refuses a bootstrap if its prefix
+//!   holds a cluster, and the user chooses between that cluster and an empty one.
 //! * All volumes are deleted only under the finalizer of a terminating Writer, after its
 //!   `StatefulSet`.
 
@@ -38,8 +40,8 @@ pub(crate) enum WriterAction {
     AddFinalizer,
     /// Remove the finalizer that protects the volumes.
     RemoveFinalizer,
-    /// Write a cluster id to the status: that of the lost cluster, or a random one.
-    AssignClusterId { recover_from: Option<ClusterId> },
+    /// Write a cluster id to the status: that of a recovered cluster, or a random one.
+    AssignClusterId { recovered: Option<ClusterId> },
     /// Write the cluster id of retained volumes to the status, and record them as its members.
     AdoptCluster { cluster_id: ClusterId, ordinals: Vec<usize> },
     /// Create the Secret with the key-encryption key.
@@ -49,12 +51,12 @@ pub(crate) enum WriterAction {
     /// Apply all child objects, the `StatefulSet` last.
     ApplyChildren(Scale),
     /// Bootstrap the Raft cluster on the empty replica with ordinal 0.
-    Bootstrap { cluster_id: ClusterId },
-    /// Use up the approval or `recoverFrom`, and start recovering the cluster's data from the bucket.
+    Bootstrap { cluster_id: ClusterId, ignore_other_clusters: bool },
+    /// Use up the approval, and start recovering the cluster's data from the bucket.
     Recover {
         cluster_id: ClusterId,
         ordinal: usize,
-        /// Whether the Kubernetes objects that declared the streams still exist.
+        /// Whether this Writer object had the cluster before, so that the owners of its streams are known.
         is_in_place: bool,
     },
     /// Use up the approval, and make this replica the only voter of the epoch after `epoch`.
@@ -121,6 +123,8 @@ pub(crate) enum StallReason {
     KekLost,
     /// The spec names a new KEK Secret that lacks a key of the Writer.
     KekMismatch,
+    /// The Writer is new, but its prefix holds other clusters.
+    PrefixInUse,
     /// Too few voters are left to elect a leader.
     QuorumLost,
     /// The volume of a member is damaged, and its replacement needs approval.
@@ -203,25 +207,20 @@ pub(crate) fn plan(state: &ObservedState) -> WriterAction {
         (false, true) => return WriterAction::RemoveFinalizer,
         (true, true) | (false, false) => {}
     }
-    // A mistyped `recoverFrom` id can be corrected until the Writer is bootstrapped.
-    let is_wrong = |id: ClusterId| state.recover_from.is_some_and(|lost| lost != id);
     match state.cluster_id {
-        Some(cluster_id) if state.epoch.is_some() || !is_wrong(cluster_id) => {
-            plan_cluster(state, cluster_id)
-        }
-        Some(_) | None => plan_identity(state),
+        Some(cluster_id) => plan_cluster(state, cluster_id),
+        None => plan_identity(state),
     }
 }
 
-/// Chooses the cluster id: that of a lost cluster, that of retained volumes, or a new one.
+/// Chooses the cluster id: that of retained volumes, or a new one.
 fn plan_identity(state: &ObservedState) -> WriterAction {
-    let recover_from = state.recover_from;
     if state.slots.iter().filter_map(|slot| slot.claim.as_ref()).any(|it| it.is_terminating) {
         return WriterAction::Wait(WaitReason::PreviousClaim);
     }
     let retained = state.slots.iter().find_map(|slot| Some((slot.ordinal, slot.stamp()?)));
-    let Some((ordinal, stamp)) = retained.filter(|_| recover_from.is_none()) else {
-        return WriterAction::AssignClusterId { recover_from };
+    let Some((ordinal, stamp)) = retained else {
+        return WriterAction::AssignClusterId { recovered: None };
     };
     match stamp.parse() {
         Ok(cluster_id) => {
@@ -253,7 +252,7 @@ fn plan_cluster(state: &ObservedState, cluster_id: ClusterId) -> WriterAction {
     match state.kek {
         // A new key could not decrypt the existing data.
         KekState::Absent | KekState::UserProvidedMissing
-            if state.is_bootstrapped() || state.recover_from.is_some() =>
+            if state.is_bootstrapped() || state.recovering_slot().is_some() =>
         {
             return renew_certificate_first(state, WriterAction::Stall(StallReason::KekLost));
         }
@@ -293,17 +292,18 @@ fn plan_cluster(state: &ObservedState, cluster_id: ClusterId) -> WriterAction {
 }
 
 /// Handles a volume with the data of another cluster. A Writer that was never bootstrapped adopts
-/// it, since the previous Writer may not have got to annotate it. With `recoverFrom`, it never does.
+/// it: the replica has just recovered that cluster, or the previous Writer did not get to annotate it.
 fn plan_other_cluster(state: &ObservedState, own: ClusterId, slot: &Slot) -> Option<WriterAction> {
     let DataStatus::Used(cluster_id) = slot.data() else { return None };
     if cluster_id == own {
         return None;
     }
-    let may_adopt = !state.is_bootstrapped() && state.recover_from.is_none();
-    Some(if may_adopt && slot.live_pod().is_some() {
-        WriterAction::AdoptCluster { cluster_id, ordinals: vec![slot.ordinal] }
-    } else {
+    Some(if state.is_bootstrapped() || slot.live_pod().is_none() {
         foreign_volume(slot, format!("it holds the data of cluster {cluster_id}"))
+    } else if slot.info.as_ref().is_some_and(|info| info.recovery.is_some()) {
+        WriterAction::AssignClusterId { recovered: Some(cluster_id) }
+    } else {
+        WriterAction::AdoptCluster { cluster_id, ordinals: vec![slot.ordinal] }
     })
 }
 

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use pyramid_crds::writer::DeletionPolicy;
 use pyramid_membership::plan as members;
+use pyramid_protocol::limits::FOUND_CLUSTERS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, DataState, FaultKind};
 
 use super::keys::KeyIdentity;
@@ -39,10 +40,8 @@ pub(crate) struct ObservedState {
     pub(crate) epoch: Option<u32>,
     /// The ordinals of the voters in the status, or just 0 while it lists none.
     pub(crate) recorded_voters: Vec<usize>,
-    /// The lost cluster that the spec names for recovery instead of a bootstrap.
-    pub(crate) recover_from: Option<ClusterId>,
-    /// Whether the status records an outage. Before the bootstrap, only a recovery attempt does that.
-    pub(crate) has_outage: bool,
+    /// What an annotation approves for a new Writer whose prefix is in use.
+    pub(crate) prefix_approval: Option<PrefixApproval>,
     /// Whether an annotation asks the Writer to stop all appends.
     pub(crate) wants_drain: bool,
     /// The token with which an annotation asks to end the recovery window.
@@ -87,6 +86,17 @@ pub(crate) struct Scale {
 pub(crate) enum Approval {
     Recover,
     ContinueFrom { ordinal: usize },
+}
+
+/// A way to start a new Writer whose prefix holds other clusters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PrefixApproval {
+    /// Recover the named cluster, or else the only one.
+    Recover {
+        cluster_id: Option<ClusterId>,
+        allows_loss: bool,
+    },
+    StartEmpty,
 }
 
 /// The state of a Writer that is being deleted.
@@ -242,6 +252,14 @@ impl Slot {
     /// Returns whether the replica has reported that it has no data.
     pub(crate) fn is_empty(&self) -> bool {
         matches!(self.data(), DataStatus::Empty | DataStatus::RecoveryFailed)
+    }
+
+    /// Returns the clusters for which the replica has refused a bootstrap.
+    pub(crate) fn found_clusters(&self) -> Vec<(ClusterId, &pb::FoundCluster)> {
+        let found = self.info.iter().flat_map(|info| &info.found_clusters).take(FOUND_CLUSTERS_MAX);
+        found
+            .filter_map(|it| Some((ClusterId(<[u8; 16]>::try_from(&*it.cluster_id).ok()?), it)))
+            .collect()
     }
 
     /// Returns the Pod, unless it is about to disappear.

@@ -7,12 +7,12 @@ mod stall;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::SignedDuration;
 use kube::ResourceExt;
-use pyramid_crds::annotation;
 use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{ConditionContext, find, reasons, types};
 use pyramid_crds::writer::{
     KeyStatus, Member, Outage, RecoveredStream, RecoverySummary, Role, WriterStatus,
 };
+use pyramid_crds::{Writer, annotation};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::text::truncate;
 
@@ -20,7 +20,7 @@ pub(crate) use self::events::{StatusEvent, status_events};
 use super::children::{self, ParentWriter, count};
 use super::keys::in_secret;
 use super::observe::{InputKind, LiveObjects};
-use super::plan::{WaitReason, WriterAction};
+use super::plan::{StallReason, WaitReason, WriterAction};
 use super::rollout;
 use super::state::{DataStatus, ObservedState, PodFailure, SizeState, Slot};
 use crate::controllers::pause;
@@ -63,10 +63,11 @@ impl StatusInputs<'_> {
             ConditionContext { previous: &previous.conditions, generation, now: now.clone() };
         let leader = self.observed.leader();
         let members = self.members(&previous.members);
-        let is_due = self.observed.is_bootstrapped() || previous.outage.is_some();
+        let is_due = self.observed.is_bootstrapped()
+            || previous.outage.is_some()
+            || self.step == &WriterAction::Stall(StallReason::PrefixInUse);
         let outage = (leader.is_none() && is_due).then(|| {
-            // A resource version is never repeated.
-            let token = writer.resource_version().unwrap_or_default();
+            let token = new_outage_token(writer);
             let new = Outage { since: now.clone(), token, recovery_error: None };
             Outage {
                 recovery_error: self.recovery_error(),
@@ -261,18 +262,6 @@ impl StatusInputs<'_> {
     fn degraded_condition(&self) -> ConditionValue {
         let (healthy, wanted) = (self.healthy_count(), self.observed.replicas);
         let summary = format!("{healthy} of {wanted} replicas are healthy");
-        let ObservedState { recover_from, cluster_id, .. } = *self.observed;
-        if let Some((lost, own)) = recover_from.zip(cluster_id)
-            && lost != own
-            && self.observed.is_bootstrapped()
-        {
-            let message = format!(
-                "recoverFrom names cluster {lost}, but this Writer was founded as cluster {own} and \
-                 has recovered nothing; delete the Writer and its volumes, and create it with \
-                 recoverFrom, or remove the field"
-            );
-            return (True, reasons::RECOVER_FROM_IGNORED, message);
-        }
         match self.hidden_replica() {
             Some(message) => (Unknown, reasons::ADMIN_UNREACHABLE, message),
             None if healthy >= wanted => (False, reasons::REPLICAS_HEALTHY, summary),
@@ -481,6 +470,13 @@ impl StatusInputs<'_> {
     fn describe_missing_inputs(&self) -> String {
         self.observed.missing_inputs.join(", and ")
     }
+}
+
+/// Returns a token that no Writer has had. A cluster that is rebuilt from Git repeats resource
+/// versions, and may apply the annotations of the lost one.
+pub(crate) fn new_outage_token(writer: &Writer) -> String {
+    let (uid, version) = (writer.uid(), writer.resource_version());
+    format!("{}.{}", uid.unwrap_or_default(), version.unwrap_or_default())
 }
 
 /// Returns the status of the newest keys.

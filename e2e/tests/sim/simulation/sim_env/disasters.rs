@@ -65,7 +65,6 @@ const OPTIONS: Options = Options {
     allow_loss: true,
     from_chunks: false,
     release_streams: false,
-    expected_epoch: None,
     until_ms: None,
 };
 

@@ -298,6 +298,25 @@ fn approval_needs_the_token_of_the_outage() {
 }
 
 #[test]
+fn prefix_approval_needs_the_token_and_prefers_a_recovery() {
+    let approval = |recover: &str, start_empty: &str| {
+        let mut one = Deployment::new(1);
+        let outage = json!({"since": "2030-01-01T00:00:00Z", "token": "w1.7"});
+        one.writer.status.as_mut().unwrap().outage = Some(from(outage));
+        one.annotate(annotation::RECOVER, recover);
+        one.annotate(annotation::START_EMPTY, start_empty);
+        one.observe().prefix_approval
+    };
+    assert_eq!(approval("w0.7", "w1.70"), None);
+    assert_eq!(approval("w1.6", "w1.7"), Some(PrefixApproval::StartEmpty));
+    let plain = PrefixApproval::Recover { cluster_id: None, allows_loss: false };
+    assert_eq!(approval("w1.7,take-over", "w1.7"), Some(plain));
+    let id = ClusterId([8; 16]);
+    let chosen = PrefixApproval::Recover { cluster_id: Some(id), allows_loss: true };
+    assert_eq!(approval(&format!("w1.7,allow-loss,{id}"), ""), Some(chosen));
+}
+
+#[test]
 fn outage_is_long_after_thirty_seconds() {
     let mut three = Deployment::new(3);
     let outage = json!({"since": "2030-01-01T00:00:00Z", "token": "7"});

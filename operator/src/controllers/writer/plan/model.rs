@@ -196,7 +196,7 @@ fn model_detects_unsafe_steps() {
     let state = model.observe().expect("the Writer exists");
     let cluster_id = state.cluster_id.expect("the Writer has a cluster id");
     for step in [
-        WriterAction::Bootstrap { cluster_id },
+        WriterAction::Bootstrap { cluster_id, ignore_other_clusters: false },
         WriterAction::Recover { cluster_id, ordinal: 2, is_in_place: true },
         WriterAction::DeleteClaim { ordinal: 2 },
         WriterAction::EvictPod { ordinal: 1, purpose: Eviction::Update },

@@ -16,8 +16,8 @@ use pyramid_protocol::pb::v1 as pb;
 
 use super::{Eviction, StallReason, WaitReason, WriterAction};
 use crate::controllers::writer::state::{
-    Approval, ClusterId, DataStatus, Leader, Member, ObservedState, PodFailure, SLOTS, Scale,
-    SizeState, Slot,
+    Approval, ClusterId, DataStatus, Leader, Member, ObservedState, PodFailure, PrefixApproval,
+    SLOTS, Scale, SizeState, Slot,
 };
 
 /// Returns how many Pods must exist, and how many of them are voters.
@@ -167,23 +167,14 @@ fn plan_without_quorum(state: &ObservedState, cluster_id: ClusterId) -> WriterAc
     }
     let is_fresh =
         |slot: &&Slot| slot.is_empty() && slot.live_pod().is_some() && slot.live_claim().is_some();
-    let failed = state.slots.iter().find(|slot| slot.data() == DataStatus::RecoveryFailed);
-    let failed = failed.map(|slot| StallReason::RecoveryFailed { ordinal: slot.ordinal });
     if !state.is_bootstrapped() {
-        // A replica forgets its failure when it restarts, and the other Writer may be down by then.
-        let may_recover = !state.has_outage || state.approval == Some(Approval::Recover);
-        return match (state.slots.first().filter(is_fresh), state.recover_from, failed) {
-            (Some(_), Some(_), _) if may_recover => {
-                WriterAction::Recover { cluster_id, ordinal: 0, is_in_place: false }
-            }
-            (_, _, Some(failed)) => WriterAction::Stall(failed),
-            (Some(_), Some(_), None) => {
-                WriterAction::Stall(StallReason::RecoveryFailed { ordinal: 0 })
-            }
-            (Some(_), None, None) => WriterAction::Bootstrap { cluster_id },
-            (None, _, None) => WriterAction::Wait(WaitReason::Replicas),
+        return match state.slots.first().filter(is_fresh) {
+            Some(first) => plan_founding(state, cluster_id, first),
+            None => WriterAction::Wait(WaitReason::Replicas),
         };
     }
+    let failed = state.slots.iter().find(|slot| slot.data() == DataStatus::RecoveryFailed);
+    let failed = failed.map(|slot| StallReason::RecoveryFailed { ordinal: slot.ordinal });
     if !state.is_quorum_lost() {
         return WriterAction::Wait(WaitReason::Replicas);
     }
@@ -202,6 +193,35 @@ fn plan_without_quorum(state: &ObservedState, cluster_id: ClusterId) -> WriterAc
             .map(|(_, info)| WriterAction::ContinueFrom { cluster_id, ordinal, epoch: info.epoch }),
     };
     approved.unwrap_or(WriterAction::Stall(failed.unwrap_or(StallReason::QuorumLost)))
+}
+
+/// Founds a new Writer on the empty volume of `first`, unless its prefix holds a cluster. The Writer
+/// keeps its `own` id until a recovery has succeeded, so it can still start empty after a failed one.
+fn plan_founding(state: &ObservedState, own: ClusterId, first: &Slot) -> WriterAction {
+    let found = first.found_clusters();
+    if found.is_empty() {
+        // This is also how a replica that has restarted finds the clusters again.
+        return WriterAction::Bootstrap { cluster_id: own, ignore_other_clusters: false };
+    }
+    if found.iter().any(|(id, _)| *id == own) {
+        // The volume was lost before the status had an epoch. An empty cluster needs another id.
+        return WriterAction::AssignClusterId { recovered: None };
+    }
+    let only = found.first().filter(|_| found.len() == 1).map(|(id, _)| *id);
+    let lacks_key =
+        |id: ClusterId| found.iter().any(|it| it.0 == id && !it.1.missing_kek_id.is_empty());
+    let approved = match state.prefix_approval {
+        None => None,
+        Some(PrefixApproval::StartEmpty) => {
+            Some(WriterAction::Bootstrap { cluster_id: own, ignore_other_clusters: true })
+        }
+        // A restored key takes a while to reach the Pod, and an attempt would use up the approval.
+        Some(PrefixApproval::Recover { cluster_id, allows_loss }) => cluster_id
+            .or(only)
+            .filter(|id| allows_loss || !lacks_key(*id))
+            .map(|cluster_id| WriterAction::Recover { cluster_id, ordinal: 0, is_in_place: false }),
+    };
+    approved.unwrap_or(WriterAction::Stall(StallReason::PrefixInUse))
 }
 
 /// Returns the next change of the members.

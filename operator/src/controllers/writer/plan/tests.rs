@@ -1,7 +1,9 @@
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 
 use super::super::fixture::{self, Deployment};
-use super::super::state::{ObservedClaim, ObservedPod, ParseClusterIdError, SizeState};
+use super::super::state::{
+    ObservedClaim, ObservedPod, ParseClusterIdError, PrefixApproval, SizeState,
+};
 use super::*;
 
 mod replicas;
@@ -11,6 +13,8 @@ const CLUSTER_ID: ClusterId =
 const OTHER_CLUSTER_ID: ClusterId = ClusterId([8; 16]);
 
 const WAIT: WriterAction = WriterAction::Wait(WaitReason::Replicas);
+const BOOTSTRAP: WriterAction =
+    WriterAction::Bootstrap { cluster_id: CLUSTER_ID, ignore_other_clusters: false };
 
 /// Returns the step that follows once the child objects have been applied.
 fn plan_applied(mut state: ObservedState) -> WriterAction {
@@ -81,7 +85,7 @@ fn cluster_id_has_one_canonical_form() {
 
 #[test]
 fn empty_replica_is_bootstrapped_only_once() {
-    assert_eq!(plan_unbootstrapped(|_| {}), WriterAction::Bootstrap { cluster_id: CLUSTER_ID });
+    assert_eq!(plan_unbootstrapped(|_| {}), BOOTSTRAP);
     let lost = WriterAction::Stall(StallReason::QuorumLost);
     assert_eq!(plan_unbootstrapped(|state| state.epoch = Some(0)), lost);
     let stamp = |state: &mut ObservedState| {
@@ -132,7 +136,7 @@ fn new_writer_adopts_retained_volumes() {
     let adopt = |ordinals| WriterAction::AdoptCluster { cluster_id: CLUSTER_ID, ordinals };
     assert_eq!(new(|_| {}), adopt(vec![0]));
     assert_eq!(new(|state| state.slots[2].claim = state.slots[0].claim.take()), adopt(vec![2]));
-    let draw = WriterAction::AssignClusterId { recover_from: None };
+    let draw = WriterAction::AssignClusterId { recovered: None };
     assert_eq!(new(|state| claim(state).cluster_id_annotation = None), draw);
     assert_eq!(new(|state| state.slots[0].claim = None), draw);
     assert_eq!(
@@ -144,68 +148,90 @@ fn new_writer_adopts_retained_volumes() {
     )));
 }
 
+const PREFIX_IN_USE: WriterAction = WriterAction::Stall(StallReason::PrefixInUse);
+const RECOVER_OTHER: WriterAction =
+    WriterAction::Recover { cluster_id: OTHER_CLUSTER_ID, ordinal: 0, is_in_place: false };
+
+/// Lets the replica report these clusters, each with the id of the key that it lacks.
+fn set_found(state: &mut ObservedState, found: &[(ClusterId, &str)]) {
+    let found = found.iter().map(|(id, key)| pb::FoundCluster {
+        cluster_id: id.0.to_vec().into(),
+        missing_kek_id: (*key).to_owned(),
+        ..pb::FoundCluster::default()
+    });
+    state.slots[0].info.as_mut().unwrap().found_clusters = found.collect();
+}
+
+fn plan_found(found: &[(ClusterId, &str)], approval: Option<PrefixApproval>) -> WriterAction {
+    plan_unbootstrapped(|state| {
+        set_found(state, found);
+        state.prefix_approval = approval;
+    })
+}
+
+const RECOVER_APPROVAL: PrefixApproval =
+    PrefixApproval::Recover { cluster_id: None, allows_loss: false };
+
 #[test]
-fn recover_from_is_tried_again_only_after_an_approval() {
-    let after_attempt = |approval| {
-        plan_unbootstrapped(|state| {
-            (state.recover_from, state.has_outage) = (Some(CLUSTER_ID), true);
-            state.approval = approval;
-        })
-    };
+fn used_prefix_stalls_until_a_way_is_approved() {
+    let found = [(OTHER_CLUSTER_ID, "")];
+    assert_eq!(plan_found(&found, None), PREFIX_IN_USE);
+    assert_eq!(plan_found(&found, Some(RECOVER_APPROVAL)), RECOVER_OTHER);
     assert_eq!(
-        after_attempt(None),
-        WriterAction::Stall(StallReason::RecoveryFailed { ordinal: 0 })
+        plan_found(&found, Some(PrefixApproval::StartEmpty)),
+        WriterAction::Bootstrap { cluster_id: CLUSTER_ID, ignore_other_clusters: true }
     );
+    // After a restart, the replica looks at the prefix again before an approval counts.
+    for approval in [RECOVER_APPROVAL, PrefixApproval::StartEmpty] {
+        assert_eq!(plan_found(&[], Some(approval)), BOOTSTRAP);
+    }
+}
+
+#[test]
+fn approved_recovery_waits_for_its_key() {
+    let found = [(OTHER_CLUSTER_ID, "1")];
+    assert_eq!(plan_found(&found, Some(RECOVER_APPROVAL)), PREFIX_IN_USE);
+    let with_loss = PrefixApproval::Recover { cluster_id: None, allows_loss: true };
+    assert_eq!(plan_found(&found, Some(with_loss)), RECOVER_OTHER);
+}
+
+#[test]
+fn approval_must_name_one_of_several_clusters() {
+    let locked = ClusterId([9; 16]);
+    let found = [(OTHER_CLUSTER_ID, ""), (locked, "1")];
+    let naming = |cluster_id| {
+        plan_found(&found, Some(PrefixApproval::Recover { cluster_id, allows_loss: false }))
+    };
+    assert_eq!(naming(None), PREFIX_IN_USE);
+    assert_eq!(naming(Some(locked)), PREFIX_IN_USE);
+    assert_eq!(naming(Some(OTHER_CLUSTER_ID)), RECOVER_OTHER);
+}
+
+#[test]
+fn empty_cluster_never_gets_the_id_of_a_found_one() {
     assert_eq!(
-        after_attempt(Some(super::super::state::Approval::Recover)),
-        WriterAction::Recover { cluster_id: CLUSTER_ID, ordinal: 0, is_in_place: false }
+        plan_found(&[(CLUSTER_ID, "")], Some(PrefixApproval::StartEmpty)),
+        WriterAction::AssignClusterId { recovered: None }
     );
 }
 
 #[test]
-fn recover_from_restores_cluster_id_and_data() {
-    let new = |change: fn(&mut ObservedState)| {
+fn new_writer_gets_the_id_of_a_cluster_once_it_is_recovered() {
+    let during = |recovery, kek| {
         plan_unbootstrapped(|state| {
-            state.recover_from = Some(CLUSTER_ID);
-            change(state);
+            set_empty(state, Some(recovery));
+            set_found(state, &[(OTHER_CLUSTER_ID, "")]);
+            state.kek = kek;
         })
     };
-    assert_eq!(
-        new(|_| {}),
-        WriterAction::Recover { cluster_id: CLUSTER_ID, ordinal: 0, is_in_place: false }
-    );
-    let name = WriterAction::AssignClusterId { recover_from: Some(CLUSTER_ID) };
-    assert_eq!(new(|state| state.cluster_id = None), name);
-    assert_eq!(
-        new(|state| state.cluster_id = Some(OTHER_CLUSTER_ID)),
-        name,
-        "the id was corrected"
-    );
-    assert_eq!(
-        new(|state| state.kek = KekState::Absent),
-        WriterAction::Stall(StallReason::KekLost)
-    );
-    assert_eq!(
-        new(|state| set_empty(state, Some(("reads", "")))),
-        WriterAction::Wait(WaitReason::Recovery)
-    );
-    assert_eq!(
-        new(|state| {
-            set_empty(state, Some(("", "another key")));
-            state.has_outage = true;
-        }),
-        WriterAction::Stall(StallReason::RecoveryFailed { ordinal: 0 })
-    );
-    // Another volume is never adopted in place of the lost one.
-    assert!(is_foreign_volume(&new(|state| set_data(state, OTHER_CLUSTER_ID))));
-    assert!(is_foreign_volume(&new(
-        |state| claim(state).cluster_id_annotation = Some(OTHER_CLUSTER_ID.to_string())
-    )));
-    assert_eq!(
-        plan_with(|state| state.recover_from = Some(OTHER_CLUSTER_ID)),
-        WriterAction::Stable,
-        "recoverFrom is ignored after bootstrap"
-    );
+    assert_eq!(during(("reads", ""), KekState::Present), WriterAction::Wait(WaitReason::Recovery));
+    assert_eq!(during(("reads", ""), KekState::Absent), WriterAction::Stall(StallReason::KekLost));
+    assert_eq!(during(("", "still running"), KekState::Present), PREFIX_IN_USE);
+    let recovered = plan_unbootstrapped(|state| {
+        set_data(state, OTHER_CLUSTER_ID);
+        state.slots[0].info.as_mut().unwrap().recovery = Some(pb::Recovery::default());
+    });
+    assert_eq!(recovered, WriterAction::AssignClusterId { recovered: Some(OTHER_CLUSTER_ID) });
 }
 
 #[test]
@@ -221,7 +247,7 @@ fn key_is_never_created_for_existing_data() {
         WriterAction::Stall(StallReason::KekLost)
     );
     let unbootstrapped = plan_unbootstrapped(|state| state.kek = KekState::UserProvidedMissing);
-    assert_eq!(unbootstrapped, WriterAction::Bootstrap { cluster_id: CLUSTER_ID });
+    assert_eq!(unbootstrapped, BOOTSTRAP);
 }
 
 #[test]

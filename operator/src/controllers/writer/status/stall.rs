@@ -2,11 +2,14 @@
 
 use pyramid_crds::annotation;
 use pyramid_crds::condition::reasons;
+use pyramid_protocol::limits::FOUND_CLUSTERS_MAX;
+use pyramid_protocol::pb::v1 as pb;
 
 use super::{StatusInputs, truncate_detail};
+use crate::controllers::status::log_time;
 use crate::controllers::writer::children::ParentWriter;
 use crate::controllers::writer::plan::StallReason;
-use crate::controllers::writer::state::{Approval, PodFailure, Slot};
+use crate::controllers::writer::state::{Approval, ClusterId, PodFailure, PrefixApproval, Slot};
 
 impl StatusInputs<'_> {
     /// Returns the condition reason and a message with the required action. `token` is that of
@@ -53,20 +56,11 @@ impl StatusInputs<'_> {
             }
             StallReason::KekLost => self.describe_lost_kek(),
             StallReason::KekMismatch => self.describe_kek_mismatch(),
+            StallReason::PrefixInUse => self.describe_used_prefix(token),
             StallReason::QuorumLost => self.describe_lost_quorum(token),
-            StallReason::VolumeDamaged { ordinal } => {
-                let problem =
-                    self.observed.slots.get(*ordinal).and_then(|it| self.replica_problem(it));
-                let message = format!(
-                    "PersistentVolumeClaim {namespace}/{} is damaged: {}{}",
-                    names.claim(*ordinal),
-                    problem.unwrap_or_default(),
-                    self.replacement_advice()
-                );
-                (reasons::VOLUME_DAMAGED, message)
-            }
+            StallReason::VolumeDamaged { ordinal } => self.describe_damaged_volume(*ordinal),
             StallReason::RecoveryFailed { .. } => {
-                (reasons::RECOVERY_FAILED, self.recovery_failure(token))
+                self.describe_failed_recovery(&self.describe_lost_quorum(token).1)
             }
             StallReason::ForeignVolume { ordinal, detail } => (
                 reasons::FOREIGN_VOLUME,
@@ -80,22 +74,83 @@ impl StatusInputs<'_> {
         }
     }
 
-    fn recovery_failure(&self, token: &str) -> String {
-        let again = if self.observed.is_quorum_lost() {
-            format!(". {}", self.describe_lost_quorum(token).1)
-        } else {
-            format!(": `{}`", self.annotate_command(annotation::RECOVER, token))
-        };
+    fn describe_damaged_volume(&self, ordinal: usize) -> (&'static str, String) {
+        let problem = self.observed.slots.get(ordinal).and_then(|it| self.replica_problem(it));
+        let message = format!(
+            "PersistentVolumeClaim {}/{} is damaged: {}{}",
+            self.parent.namespace,
+            self.parent.names().claim(ordinal),
+            problem.unwrap_or_default(),
+            self.replacement_advice()
+        );
+        (reasons::VOLUME_DAMAGED, message)
+    }
+
+    /// Describes the last recovery, followed by the `ways` to continue.
+    fn describe_failed_recovery(&self, ways: &str) -> (&'static str, String) {
         let error =
             self.recovery_error().unwrap_or_else(|| "the attempt was interrupted".to_owned());
-        format!(
-            "Failed to recover cluster {} from the bucket: {error}. Fix the cause, or append ,{} or \
-             ,{} or ,{} to the token for the flag of that name, and approve another attempt{again}",
-            self.observed.cluster_id.map(|id| id.to_string()).unwrap_or_default(),
+        let message = format!(
+            "Failed to recover from the bucket: {error}. Fix the cause, or append ,{} or ,{} or ,{} \
+             to the token for the flag of that name, and approve another attempt. {ways}",
             annotation::ALLOW_LOSS,
             annotation::FROM_CHUNKS,
             annotation::TAKE_OVER,
-        )
+        );
+        (reasons::RECOVERY_FAILED, message)
+    }
+
+    /// Lists the clusters that a new Writer has found, and offers to recover one or to start empty.
+    fn describe_used_prefix(&self, token: &str) -> (&'static str, String) {
+        let found = self.observed.slots.first().map(Slot::found_clusters).unwrap_or_default();
+        let mut clusters: Vec<_> =
+            found.iter().map(|(id, it)| self.describe_cluster(*id, it)).collect();
+        if found.len() == FOUND_CLUSTERS_MAX {
+            clusters.push("possibly others".to_owned());
+        }
+        let (which, value) = if found.len() == 1 {
+            ("it", token.to_owned())
+        } else {
+            ("one of them", format!("{token},CLUSTER_ID"))
+        };
+        let lacks_key = found.iter().any(|(_, it)| !it.missing_kek_id.is_empty());
+        let pending = match self.observed.prefix_approval {
+            Some(PrefixApproval::Recover { cluster_id: None, .. }) if found.len() > 1 => {
+                "The approved recovery names no cluster. "
+            }
+            Some(PrefixApproval::Recover { .. }) => {
+                "The approved recovery starts once the restored key has reached the Pod, which takes \
+                 a minute or two; to withdraw it, remove the annotation. "
+            }
+            Some(PrefixApproval::StartEmpty) | None => "",
+        };
+        let message = format!(
+            "{pending}The Writer has no volume with data, but its prefix in the bucket holds {}. \
+             Either {}recover {which}: `{}`; or start empty, without those records: `{}`",
+            clusters.join(", and "),
+            if lacks_key { "restore the key from your backup and " } else { "" },
+            self.annotate_command(annotation::RECOVER, &value),
+            self.annotate_command(annotation::START_EMPTY, token),
+        );
+        if pending.is_empty() && self.recovery_error().is_some() {
+            return self.describe_failed_recovery(&message);
+        }
+        (reasons::PREFIX_IN_USE, message)
+    }
+
+    fn describe_cluster(&self, id: ClusterId, found: &pb::FoundCluster) -> String {
+        let epoch = found.epoch.map_or_else(|| "unknown".to_owned(), |epoch| epoch.to_string());
+        let archive = match (log_time(found.archived_ms), &*found.missing_kek_id) {
+            (Some(time), _) => format!("last archived at {}", time.0),
+            (None, "") => "no readable archive".to_owned(),
+            (None, key) => format!(
+                "its key {} is not in Secret {}/{}",
+                truncate_detail(key),
+                self.parent.namespace,
+                self.parent.kek_secret_name()
+            ),
+        };
+        format!("cluster {id} (epoch {epoch}, {archive})")
     }
 
     /// Lists the ways out, starting with the one that loses least.

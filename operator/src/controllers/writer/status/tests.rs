@@ -129,12 +129,12 @@ fn refused_bootstrap_is_shown_in_the_ready_condition() {
     let mut new = Deployment::new(1);
     new.writer.spec.replicas = 3;
     new.writer.status.as_mut().unwrap().members.clear();
-    let refusal = "the object store already holds cluster 07".to_owned();
+    let refusal = "the object store did not respond in time".to_owned();
     let status = new.status_after(&WriterAction::Wait(WaitReason::Retry(refusal)));
     assert_eq!(state(&status, "Ready"), "False/Bootstrapping");
     assert_eq!(
         message(&status, "Ready"),
-        "Cannot found the Writer: the object store already holds cluster 07"
+        "Cannot found the Writer: the object store did not respond in time"
     );
 }
 
@@ -200,7 +200,10 @@ fn lost_quorum_names_the_ways_out() {
     let commands: Vec<_> = message(&status, "Stalled").split('`').skip(1).step_by(2).collect();
     assert_eq!(
         commands,
-        [format!("{ANNOTATE}/continue-from=billing-writer-2@10"), format!("{ANNOTATE}/recover=10")]
+        [
+            format!("{ANNOTATE}/continue-from=billing-writer-2@w1.10"),
+            format!("{ANNOTATE}/recover=w1.10")
+        ]
     );
     three.live = Deployment::new(3).live;
     assert_eq!(three.reconcile(), ["Ready", "ReplicasHealthy", "LeaderChanged"]);
@@ -216,7 +219,7 @@ fn only_replica_without_its_volume_offers_the_bucket() {
         let status = one.status();
         assert_eq!([state(&status, "Ready"), state(&status, "StorageReady")], [expected; 2]);
         let commands: Vec<_> = message(&status, "Stalled").split('`').skip(1).step_by(2).collect();
-        assert_eq!(commands, [format!("{ANNOTATE}/recover=10")]);
+        assert_eq!(commands, [format!("{ANNOTATE}/recover=w1.10")]);
     }
 }
 
@@ -295,11 +298,7 @@ fn stall_has_advice_and_leaves_a_serving_writer_ready() {
             "KeyLost",
             "restore it from your backup, and do not restart any Pod",
         ),
-        (
-            StallReason::RecoveryFailed { ordinal: 0 },
-            "RecoveryFailed",
-            "approve another attempt: `kubectl annotate",
-        ),
+        (StallReason::RecoveryFailed { ordinal: 0 }, "RecoveryFailed", "approve another attempt. "),
         (
             StallReason::ForeignVolume { ordinal: 2, detail: "odd".to_owned() },
             "ForeignVolume",
@@ -477,16 +476,77 @@ fn retirement_of_a_key_is_reported_without_churn() {
     assert_eq!((one.status().keys, one.status().window_token), (Vec::new(), None));
 }
 
+/// Returns a new Writer whose replica has found this many clusters. It lacks the key of the second.
+fn with_found_clusters(count: u8) -> Deployment {
+    let mut new = Deployment::new(1);
+    let status = new.writer.status.as_mut().unwrap();
+    (status.members, status.epoch) = (Vec::new(), None);
+    new.live.slots[0].claim.as_mut().unwrap().metadata.annotations = None;
+    new.wipe(0);
+    let cluster = |number: u8| pb::FoundCluster {
+        cluster_id: vec![number; 16].into(),
+        epoch: Some(number.into()),
+        archived_ms: if number == 1 { 1_893_456_000_999 } else { 0 },
+        missing_kek_id: if number == 2 { "1" } else { "" }.to_owned(),
+    };
+    new.info(0).found_clusters = (1..=count).map(cluster).collect();
+    new
+}
+
 #[test]
-fn recover_from_on_a_founded_writer_is_reported() {
-    let mut one = Deployment::new(1);
-    one.reconcile();
-    one.writer.spec.recover_from = Some(from(json!({"clusterID": "f".repeat(32)})));
-    let status = one.status();
+fn used_prefix_stalls_with_both_approvals() {
+    let mut new = with_found_clusters(1);
+    assert_eq!(new.reconcile(), ["PrefixInUse!"]);
+    let status = new.status();
     assert_eq!(
-        [state(&status, "Ready"), state(&status, "Degraded")],
-        ["True/Ready", "True/RecoverFromIgnored"]
+        [state(&status, "Ready"), state(&status, "Stalled")],
+        ["False/PrefixInUse", "True/PrefixInUse"]
     );
+    let offer = format!(
+        "The Writer has no volume with data, but its prefix in the bucket holds cluster {} (epoch \
+         1, last archived at 2030-01-01T00:00:00Z). Either recover it: \
+         `{ANNOTATE}/recover=w1.10`; or start empty, without those records: \
+         `{ANNOTATE}/start-empty=w1.10`",
+        "01".repeat(16)
+    );
+    assert_eq!(message(&status, "Stalled"), offer);
+
+    // The error of an attempt outlasts a restart of the replica.
+    let error = "it is still running".to_owned();
+    new.info(0).recovery = Some(pb::Recovery { error, ..pb::Recovery::default() });
+    assert_eq!(new.reconcile(), ["RecoveryFailed!"]);
+    new.info(0).recovery = None;
+    let status = new.status();
+    let text = message(&status, "Stalled");
+    assert!(text.contains(": it is still running. ") && text.ends_with(&offer), "{text}");
+}
+
+#[test]
+fn several_clusters_are_listed_with_their_missing_keys() {
+    let mut new = with_found_clusters(2);
+    new.reconcile();
+    let locked = "02".repeat(16);
+    let rest = format!(
+        ", and cluster {locked} (epoch 2, its key 1 is not in Secret shop/billing-writer-kek). \
+         Either restore the key from your backup and recover one of them: \
+         `{ANNOTATE}/recover=w1.10,CLUSTER_ID`"
+    );
+    for (value, start) in [
+        ("w1.9".to_owned(), "The Writer has no volume with data"),
+        ("w1.10".to_owned(), "The approved recovery names no cluster"),
+        (format!("w1.10,{locked}"), "The approved recovery starts once the restored key"),
+    ] {
+        new.annotate(annotation::RECOVER, &value);
+        let status = new.status();
+        let text = message(&status, "Stalled");
+        assert!(text.starts_with(start) && text.contains(&rest), "{text}");
+    }
+    for (count, listed, may_have_more) in [(15, 15, false), (16, 16, true), (17, 16, true)] {
+        let status = with_found_clusters(count).status();
+        let text = message(&status, "Stalled");
+        let found = (text.matches("(epoch ").count(), text.contains("possibly others"));
+        assert_eq!(found, (listed, may_have_more));
+    }
 }
 
 #[test]

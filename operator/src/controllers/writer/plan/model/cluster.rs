@@ -298,8 +298,7 @@ impl ClusterModel {
             cluster_id: writer.cluster_id,
             epoch: writer.epoch,
             recorded_voters: if writer.voters.is_empty() { vec![0] } else { writer.voters.clone() },
-            recover_from: None,
-            has_outage: false,
+            prefix_approval: None,
             uid: String::new(),
             wants_drain: false,
             window_request: None,
@@ -460,7 +459,7 @@ impl ClusterModel {
             WriterAction::CreateKek => self.kek = self.kek.or(Some(fresh)),
             WriterAction::ApplyTls => self.is_tls_applied = true,
             WriterAction::ApplyChildren(scale) => self.apply_children(scale, fresh),
-            WriterAction::Bootstrap { cluster_id } => self.found(cluster_id, 0, None),
+            WriterAction::Bootstrap { cluster_id, .. } => self.found(cluster_id, 0, None),
             WriterAction::Recover { cluster_id, ordinal, .. } if is_current => {
                 self.found(cluster_id, ordinal, None);
             }
