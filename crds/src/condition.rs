@@ -174,6 +174,8 @@ pub mod reasons {
     pub const PROGRAMMED: &str = "Programmed";
     /// `Programmed`: the Stream has adopted the records of a previous Stream with the same name.
     pub const REATTACHED: &str = "Reattached";
+    /// `Programmed`: the Writer no longer has the stream in the Stream's `status.streamID`.
+    pub const STREAM_LOST: &str = "StreamLost";
     /// `Programmed`: the Stream's Writer is not serving yet. `Ready`: the Writer is down.
     pub const WRITER_NOT_READY: &str = "WriterNotReady";
     /// `Programmed`: one of the Subscription's Streams is not programmed yet.

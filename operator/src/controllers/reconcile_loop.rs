@@ -29,13 +29,14 @@ use crate::metrics::Controller;
 use crate::writer_client::AdminError;
 
 /// The reasons that set the `Stalled` condition, because only a user can resolve them.
-const STALLED_REASONS: [&str; 7] = [
+const STALLED_REASONS: &[&str] = &[
     reasons::BOOTSTRAP_FULL,
     reasons::INVALID_SPEC,
     reasons::NAMESPACE_REPLACED,
     reasons::NOT_ALLOWED_BY_WRITER,
     reasons::REF_NOT_PERMITTED,
     reasons::REJECTED_BY_WRITER,
+    reasons::STREAM_LOST,
     reasons::MULTIPLE_WRITERS,
 ];
 

@@ -201,6 +201,11 @@ fn decide_accepted(
         }
         DeclarationLookup::Done(known) => known,
     };
+    let declared_id = known.declared.as_ref().map(|declared| declared.stream_id);
+    if let Some(lost) = known_id.filter(|_| known_id != declared_id) {
+        let text = lost_stream_message(&name, lost);
+        return outcome(StreamAction::Idle, known_id, False, reasons::STREAM_LOST, text);
+    }
     let uid = state.stream.metadata.uid.as_deref().unwrap_or_default();
     let namespace_uid = match (&known.declared, state.namespace_uid) {
         // An object's namespace never changes.
@@ -241,6 +246,16 @@ fn decide_accepted(
         (reasons::PROGRAMMED, format!("Stored as stream {stream_id} in Writer {name}"))
     };
     outcome(StreamAction::Idle, Some(stream_id), True, reason, text)
+}
+
+/// Returns the message for a Stream whose id would change. Declaring it again would make it ready at
+/// offset 0, or with other records.
+fn lost_stream_message(writer: &WriterName, stream_id: u64) -> String {
+    format!(
+        "Writer {writer} does not have stream {stream_id}, which held the records of this Stream; \
+         recover the Writer that had it, or delete this Stream and create it again to continue \
+         without those records"
+    )
 }
 
 /// Computes the decision for a Stream whose name refers to the records of a deleted namespace. A

@@ -472,6 +472,27 @@ fn adoption_across_namespaces_needs_approval() {
 }
 
 #[test]
+fn stream_whose_id_would_change_stalls() {
+    let had = |id: u64| stream("", BOUND_SPEC, &format!("streamID: '{id}'"));
+    let others = [RECOVERED_UID, "other", "mine"].map(|uid| declared_lookup(uid, 2, false));
+    for lookup in others.into_iter().chain([empty_lookup()]) {
+        let lost = Fixture::new(lookup).decide(&had(6));
+        assert_eq!((&lost.step, lost.stream_id), (&StreamAction::Idle, Some(6)));
+        assert_eq!(
+            summary(&lost),
+            [
+                ("Ready", "False", "StreamLost"),
+                ("Accepted", "True", "Accepted"),
+                ("Programmed", "False", "StreamLost"),
+                ("Stalled", "True", "StreamLost")
+            ]
+        );
+    }
+    let recovered = Fixture::new(declared_lookup(RECOVERED_UID, 0, false)).decide(&had(7));
+    assert!(matches!(recovered.step, StreamAction::Put { .. }), "{recovered:?}");
+}
+
+#[test]
 fn stream_that_is_being_purged_is_not_adopted() {
     let annotated = "pyramid-system, annotations: {pyramid.dev/purge-streams: '7'}}\nspec";
     let mut fixture = Fixture::new(declared_lookup("other", 2, true));
