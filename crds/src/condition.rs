@@ -169,6 +169,9 @@ pub mod reasons {
     /// `Accepted`: the Writer holds records of a deleted namespace with the same name, and its
     /// owner has not approved their adoption.
     pub const NAMESPACE_REPLACED: &str = "NamespaceReplaced";
+    /// `Accepted`: the Writer has rebuilt a stream with this name from its chunks, and its owner has
+    /// not approved its adoption.
+    pub const OWNER_UNKNOWN: &str = "OwnerUnknown";
 
     /// `Programmed`: the Writer has the current declaration.
     pub const PROGRAMMED: &str = "Programmed";

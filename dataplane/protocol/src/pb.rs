@@ -16,6 +16,10 @@ pub const LOCAL_DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("local"
 /// declaration of the stream replaces it.
 pub const RECOVERED_UID: &str = "recovered";
 
+/// The placeholder uid for a stream that was rebuilt from its chunks, which name no owner. It may be
+/// from a deleted namespace, so not every object with its name may declare it.
+pub const UNKNOWN_UID: &str = "unknown";
+
 /// The metadata key with which a `CheckLeader` call names the volume that it expects, or none for an
 /// empty replica. Any other replica refuses with `NOT_FOUND`.
 pub const DISK_ID_KEY: &str = "pyramid-disk-id-bin";

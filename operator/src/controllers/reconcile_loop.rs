@@ -34,6 +34,7 @@ const STALLED_REASONS: &[&str] = &[
     reasons::INVALID_SPEC,
     reasons::NAMESPACE_REPLACED,
     reasons::NOT_ALLOWED_BY_WRITER,
+    reasons::OWNER_UNKNOWN,
     reasons::REF_NOT_PERMITTED,
     reasons::REJECTED_BY_WRITER,
     reasons::STREAM_LOST,

@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::limits::STREAM_NAME_BYTES_MAX;
+use pyramid_protocol::pb::UNKNOWN_UID;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Offset, StreamId};
@@ -23,10 +24,6 @@ use super::replay::{self, Replay};
 use super::report::{Loss, RecoveryReport, SkippedObject};
 use super::scan::{BucketScanner, FoundKey, GETS_MAX, StreamObjects};
 use super::types::{Error, RecoveryPhase};
-
-/// The uid of a stream whose Kubernetes object is unknown. It may be from a deleted namespace, so the
-/// operator asks the Writer's owner before it hands the stream to a tenant.
-const UNKNOWN_UID: &str = "unknown";
 
 /// A stream as its objects show it.
 struct FoundStream {

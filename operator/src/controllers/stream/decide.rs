@@ -7,7 +7,7 @@ use pyramid_crds::condition::ConditionStatus::{False, True, Unknown};
 use pyramid_crds::condition::{reasons, types};
 use pyramid_crds::writer::DeletionPolicy;
 use pyramid_crds::{Stream, Writer, annotation, finalizer};
-use pyramid_protocol::pb::{RECOVERED_UID, v1 as pb};
+use pyramid_protocol::pb::{RECOVERED_UID, UNKNOWN_UID, v1 as pb};
 
 use super::bind::{WriterSelection, missing_writer_message, select_writer};
 use super::declaration::{permissions, settings};
@@ -216,13 +216,8 @@ fn decide_accepted(
             return pending(StreamAction::Idle);
         }
         (_, None) => return pending(StreamAction::ReadNamespace),
-        // Recovering the Writer counts as its owner's approval for the released streams.
-        (Some(left), Some(read))
-            if left.object.namespace_uid != read
-                && left.object.uid != RECOVERED_UID
-                && !approves_namespace(writer, read) =>
-        {
-            return decide_replaced_namespace(state, bootstrapped, left, read);
+        (Some(left), Some(read)) if !may_adopt(writer, left, read, known_id) => {
+            return decide_unapproved(state, bootstrapped, left, read);
         }
         (_, Some(read)) => read.to_owned(),
     };
@@ -258,9 +253,26 @@ fn lost_stream_message(writer: &WriterName, stream_id: u64) -> String {
     )
 }
 
-/// Computes the decision for a Stream whose name refers to the records of a deleted namespace. A
-/// new namespace with the same name may adopt them only with the approval of the Writer's owner.
-fn decide_replaced_namespace(
+/// Returns whether a Stream may adopt the records that it has not declared itself.
+fn may_adopt(
+    writer: &Writer,
+    left: &Declaration,
+    namespace_uid: &str,
+    known_id: Option<u64>,
+) -> bool {
+    let is_entitled = match &*left.object.uid {
+        // Recovering the Writer counts as its owner's approval for the released streams.
+        RECOVERED_UID => true,
+        // Only the operator writes the status, so the id proves that the records are this Stream's.
+        UNKNOWN_UID => known_id == Some(left.stream_id),
+        _ => left.object.namespace_uid == namespace_uid,
+    };
+    is_entitled || approves_namespace(writer, namespace_uid)
+}
+
+/// Computes the decision for a Stream whose name refers to records that are, or may be, from a deleted
+/// namespace. It may adopt them only with the approval of the Writer's owner.
+fn decide_unapproved(
     state: &StreamObservation<'_>,
     bootstrapped: WriterTarget,
     left: &Declaration,
@@ -270,14 +282,25 @@ fn decide_replaced_namespace(
     let stream_id = left.stream_id;
     let annotate =
         format!("kubectl annotate writers.pyramid.dev {name} -n {namespace} --overwrite");
-    let text = format!(
-        "Writer {namespace}/{name} holds records from a deleted namespace with the same name; \
-         the Writer's owner can approve adopting the records: {annotate} {}={namespace_uid}, or \
-         purge them: {annotate} {}={stream_id}",
-        annotation::APPROVED_NAMESPACES,
-        annotation::PURGE_STREAMS
+    let approve = format!(
+        "the Writer's owner can approve adopting the records: {annotate} {}={namespace_uid}",
+        annotation::APPROVED_NAMESPACES
     );
-    let desired = rejected_conditions(state, reasons::NAMESPACE_REPLACED, text);
+    let desired = if left.object.uid == UNKNOWN_UID {
+        // These records have just been rescued, and may be the only copy.
+        let text = format!(
+            "Writer {namespace}/{name} has recovered records with this name from their chunks, \
+             which do not show their owner; {approve}"
+        );
+        rejected_conditions(state, reasons::OWNER_UNKNOWN, text)
+    } else {
+        let text = format!(
+            "Writer {namespace}/{name} holds records from a deleted namespace with the same name; \
+             {approve}, or purge them: {annotate} {}={stream_id}",
+            annotation::PURGE_STREAMS
+        );
+        rejected_conditions(state, reasons::NAMESPACE_REPLACED, text)
+    };
     let step = match left.is_closed() {
         true => StreamAction::Idle,
         false => StreamAction::Close { writer: bootstrapped, stream_id },

@@ -511,6 +511,25 @@ fn recovered_records_are_adopted_without_approval() {
 }
 
 #[test]
+fn rescued_records_are_never_offered_for_purging() {
+    let mut fixture = Fixture::new(declared_lookup(UNKNOWN_UID, 0, true));
+    fixture.namespace_uid = Some("new");
+    let own = fixture.decide(&stream("", BOUND_SPEC, "streamID: '7'"));
+    assert!(matches!(own.step, StreamAction::Put { .. }), "{own:?}");
+
+    let without_status = stream("", BOUND_SPEC, "");
+    let waiting = fixture.decide(&without_status);
+    assert_eq!(waiting.step, StreamAction::Idle);
+    assert_eq!(summary(&waiting)[3], ("Stalled", "True", "OwnerUnknown"));
+    let text = &waiting.desired[3].message;
+    assert!(text.ends_with("approved-namespaces=new") && !text.contains("purge"), "{text}");
+
+    let approving = "pyramid-system, annotations: {pyramid.dev/approved-namespaces: new}}\nspec";
+    fixture.writers = vec![writer(&WRITER_YAML.replace("pyramid-system}\nspec", approving))];
+    assert!(matches!(fixture.decide(&without_status).step, StreamAction::Put { .. }));
+}
+
+#[test]
 fn records_of_another_stream_are_never_purged() {
     let stream = terminating_stream("", "streamID: '7'");
     assert!(matches!(
