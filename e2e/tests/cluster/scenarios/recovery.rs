@@ -15,13 +15,17 @@ use tokio::time::timeout;
 use super::metrics::PodMetrics;
 use super::remote::bootstrap;
 use super::replicas::ReplicatedWriter;
-use super::shop::{CONSUMER_DEPLOYMENT, Shop, example, is_complete, orders};
+use super::shop::{CONSUMER_DEPLOYMENT, Shop, dedicated_writer, example, is_complete, orders};
 use crate::quickstart::shell_blocks;
 
 const RECOVERY_DOC: &str = include_str!("../../../../docs/disaster-recovery.md");
 const CONFIGURATION_DOC: &str = include_str!("../../../../docs/configuration.md");
 
 const STREAM: &str = "streams.pyramid.dev/orders";
+const WRITER: &str = "writers.pyramid.dev/default";
+
+/// The release namespace after the cluster was lost.
+const NEW_NAMESPACE: &str = "pyramid-2";
 
 /// The claim for the application's database, whose volume survives the disaster.
 const DATABASE_CLAIM: &str = "
@@ -60,7 +64,8 @@ impl ShellUser<'_> {
         let programs = pyramid.parent().context("the binary has no parent directory")?.display();
         let home = self.home.display();
         let lines = format!(
-            "export HOME={home} BACKUP={home}/backup PATH={programs}:$PATH\nmkdir -p $HOME\n{lines}"
+            "export HOME={home} BACKUP={home}/backup NAMESPACE={NEW_NAMESPACE} \
+             PATH={programs}:$PATH\nmkdir -p $HOME\n{lines}"
         );
         self.cluster.shell(&lines).await
     }
@@ -83,12 +88,25 @@ impl ShellUser<'_> {
     }
 }
 
-/// Returns the guide's commands that back up the key, install Pyramid again, and declare the stream.
-fn guide() -> anyhow::Result<[String; 3]> {
+/// The commands of the guide.
+struct Guide {
+    keep: String,
+    install: String,
+    /// Restores the key, and approves the recovery.
+    approve: String,
+    declare: String,
+    forget_ca: String,
+    restart_pushers: String,
+}
+
+fn guide() -> anyhow::Result<Guide> {
     let blocks =
         shell_blocks(RECOVERY_DOC).into_iter().filter(|step| step.heading == "On Kubernetes");
     let blocks: Vec<String> = blocks.map(|step| step.lines).collect();
-    <[String; 3]>::try_from(blocks).map_err(|found| anyhow!("expected three blocks, got {found:?}"))
+    let [keep, install, approve, declare, forget_ca, restart_pushers] =
+        <[String; 6]>::try_from(blocks)
+            .map_err(|found| anyhow!("expected six blocks: {found:?}"))?;
+    Ok(Guide { keep, install, approve, declare, forget_ca, restart_pushers })
 }
 
 /// Rotates the key by the guide and ends the recovery window, so that a recovery needs the new key.
@@ -135,7 +153,7 @@ async fn create_shop(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
 /// another namespace with a new CA, and the application resumes at its position.
 async fn recover_from_lost_cluster(user: &ShellUser<'_>) -> anyhow::Result<()> {
     let cluster = user.cluster;
-    let [keep, install, declare] = &guide()?;
+    let Guide { keep, install, approve, declare, .. } = &guide()?;
     user.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND}")).await?;
     let shop = create_shop(cluster).await?;
     shop.apply_examples(&["stream", "subscription"]).await?;
@@ -157,6 +175,10 @@ async fn recover_from_lost_cluster(user: &ShellUser<'_>) -> anyhow::Result<()> {
     cluster.kubectl(&patch).await?;
     let shop = create_shop(cluster).await?;
     user.shell(install).await?;
+    // A sync from Git applies the Streams before the recovery is approved.
+    shop.apply_examples(&["stream", "subscription"]).await?;
+    shop.wait_condition(STREAM, "Ready", "False/WriterNotReady", "").await?;
+    user.shell(approve).await?;
     let recovery = recovery_status(&user.shell(declare).await?)?;
     let stream = &recovery["streams"][0];
     let is_whole = stream["name"] == "shop/orders" && stream["nextOffset"] == 2;
@@ -176,7 +198,7 @@ async fn recover_from_lost_cluster(user: &ShellUser<'_>) -> anyhow::Result<()> {
 
 /// All replicas get empty volumes, and are recovered with the command that the condition suggests.
 async fn recover_from_lost_volumes(user: &ShellUser<'_>) -> anyhow::Result<()> {
-    let home = Shop { cluster: user.cluster, namespace: "pyramid-2" };
+    let home = Shop { cluster: user.cluster, namespace: NEW_NAMESPACE };
     let writer = ReplicatedWriter { home, name: "default" };
     writer.wait_healthy(3).await?;
     writer.destroy_volumes(&[0, 1, 2]).await?;
@@ -190,11 +212,69 @@ async fn recover_from_lost_volumes(user: &ShellUser<'_>) -> anyhow::Result<()> {
     user.append_and_ship(&shop, "bread", 4).await
 }
 
+/// The release namespace is deleted, while the Streams stay bound. Neither they nor the new Stream of
+/// another team get an empty Writer.
+async fn recover_from_lost_namespace(user: &ShellUser<'_>) -> anyhow::Result<()> {
+    let cluster = user.cluster;
+    let Guide { install, approve, declare, forget_ca, restart_pushers, .. } = &guide()?;
+    let home = Shop { cluster, namespace: NEW_NAMESPACE };
+    let shop = Shop { cluster, namespace: "shop" };
+    let cluster_id = home.get(&[WRITER], "{.status.clusterID}").await?;
+    let stream_id = shop.stream_id().await?;
+    cluster.kubectl(&["delete", "namespace", NEW_NAMESPACE, "--timeout=600s"]).await?;
+
+    user.shell(forget_ca).await?;
+    let stall = user.shell(install).await?;
+    let found = format!("cluster {cluster_id} (epoch 2, its key 2 is not in Secret");
+    ensure!(stall.contains(&found), "{stall}");
+    let other = Shop::new(cluster, "other-team").await?;
+    other.apply_examples(&["stream"]).await?;
+    for team in [&shop, &other] {
+        team.wait_condition(STREAM, "Ready", "False/WriterNotReady", "").await?;
+    }
+    user.shell(approve).await?;
+    let recovery = recovery_status(&user.shell(declare).await?)?;
+    ensure!(recovery["streams"][0]["nextOffset"] == 4, "{recovery}");
+    user.shell(restart_pushers).await?;
+
+    let now = home.get(&[WRITER], "{.status.clusterID}").await?;
+    ensure!(now == cluster_id, "the cluster id has changed from {cluster_id} to {now}");
+    ensure!(shop.stream_id().await? == stream_id, "the stream id has changed from {stream_id}");
+    other.wait_ready(&[STREAM]).await?;
+    user.append_and_ship(&shop, "butter", 5).await
+}
+
+/// A Writer is deleted with its volume, and its successor starts empty. Its Stream stalls until it is
+/// created again.
+async fn start_empty(cluster: &Cluster) -> anyhow::Result<()> {
+    let home = Shop { cluster, namespace: NEW_NAMESPACE };
+    let shop = Shop::new(cluster, "start-empty").await?;
+    let bound = format!("spec: {{writerRef: {{name: brief, namespace: {NEW_NAMESPACE}}}}}\n");
+    let (writer, stream) = (dedicated_writer("brief"), format!("{}{bound}", example("stream")?));
+    home.apply(&writer).await?;
+    shop.apply(&stream).await?;
+    shop.wait_ready(&[STREAM]).await?;
+    let lost = format!("does not have stream {}", shop.stream_id().await?);
+    home.kubectl(&["delete", "writers.pyramid.dev/brief"]).await?;
+    home.wait(&["--for=delete", "pod/brief-writer-0"]).await?;
+    home.kubectl(&["delete", "pvc/data-brief-writer-0"]).await?;
+
+    home.apply(&writer).await?;
+    let successor = ReplicatedWriter { home, name: "brief" };
+    successor.follow_advice("Stalled", "True/PrefixInUse", "pyramid.dev/start-empty=").await?;
+    shop.wait_condition(STREAM, "Stalled", "True/StreamLost", &lost).await?;
+    shop.kubectl(&["delete", STREAM]).await?;
+    shop.apply(&stream).await?;
+    shop.wait_ready(&[STREAM]).await
+}
+
 pub(crate) async fn writer_is_recovered_from_its_bucket(cluster: &Cluster) -> anyhow::Result<()> {
     let dir = TestDir::new()?;
     let user = ShellUser { cluster, home: dir.join("home") };
     recover_from_lost_cluster(&user).await?;
-    recover_from_lost_volumes(&user).await
+    recover_from_lost_volumes(&user).await?;
+    Box::pin(recover_from_lost_namespace(&user)).await?;
+    Box::pin(start_empty(cluster)).await
 }
 
 /// Waits until the Writer's bucket has `count` more objects with this suffix, and returns all keys.
@@ -251,12 +331,12 @@ async fn copy_object(
     Ok(())
 }
 
-/// Follows "Move to another region" while a producer is running. The recovery needs no approval, and
+/// Follows "Move to another region" while a producer is running. The recovery needs no option, and
 /// a consumer with an empty database gets every order up to its end, and then the new ones.
 pub(crate) async fn writer_fails_over_to_a_lagging_bucket(cluster: &Cluster) -> anyhow::Result<()> {
     let dir = TestDir::new()?;
     let user = ShellUser { cluster, home: dir.join("home") };
-    let [keep, install, declare] = &guide()?;
+    let Guide { keep, install, approve, declare, .. } = &guide()?;
     let small_chunks = "--set defaultWriter.spec.chunks.maxAgeSeconds=5";
     user.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND} {small_chunks}")).await?;
     let shop = Shop::new(cluster, "shop").await?;
@@ -276,6 +356,7 @@ pub(crate) async fn writer_fails_over_to_a_lagging_bucket(cluster: &Cluster) -> 
     // Step 4.
     let shop = Shop::new(cluster, "shop").await?;
     user.shell(&format!("S3_BUCKET={REPLICA_BUCKET}\n{install}")).await?;
+    user.shell(approve).await?;
     let recovery = recovery_status(&user.shell(declare).await?)?;
     let streams = recovery["streams"].as_array().context("the status has no streams")?;
     let next_offset = streams.iter().find(|stream| stream["name"] == "shop/orders");
