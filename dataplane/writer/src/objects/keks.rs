@@ -12,7 +12,6 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -43,7 +42,7 @@ const ANNOUNCED_KEKS_MAX: usize = 8;
 pub struct SharedKeks {
     keks: Arc<RwLock<Arc<Keks>>>,
     file: Option<PathBuf>,
-    is_refused: Arc<AtomicBool>,
+    rejection: Arc<RwLock<Option<String>>>,
     /// The fingerprint that was confirmed last, or `None` if new keys need no confirmation.
     confirmed: Option<Arc<RwLock<Vec<u8>>>>,
 }
@@ -53,7 +52,7 @@ impl SharedKeks {
     #[must_use]
     pub fn new(keks: Keks) -> Self {
         let keks = Arc::new(RwLock::new(Arc::new(keks)));
-        Self { keks, file: None, is_refused: Arc::default(), confirmed: None }
+        Self { keks, file: None, rejection: Arc::default(), confirmed: None }
     }
 
     /// Loads the keys from a key file or a directory of keys. This call blocks.
@@ -106,10 +105,10 @@ impl SharedKeks {
         check_active(&keks, state).map(|()| keks.with_newest(state.kek_id()))
     }
 
-    /// Returns whether the last reload was refused, so that the keys in use exist only in memory.
+    /// Returns why the last reload was rejected, in which case the keys in use exist only in memory.
     #[must_use]
-    pub fn is_refused(&self) -> bool {
-        self.is_refused.load(Ordering::Relaxed)
+    pub fn rejection(&self) -> Option<String> {
+        self.rejection.read().clone()
     }
 
     /// Returns the command that activates the last key of the file, or `None` if it is active.
@@ -159,7 +158,7 @@ impl SharedKeks {
             let loaded = threads.spawn_blocking(move || Keks::load(&path)).await;
             let rejection =
                 self.try_switch(loaded.expect("reading a key file does not panic"), &view);
-            self.is_refused.store(rejection.is_some(), Ordering::Relaxed);
+            self.rejection.write().clone_from(&rejection);
             let Some(error) = rejection else {
                 log_limiter = LogLimiter::new();
                 continue;

@@ -222,7 +222,7 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
             "Free space on the volume of the data directory";
         "log_timestamp" in Seconds = log_time_ms.map(seconds),
             "Current log time as a Unix timestamp; reported by the leader only";
-        "key_file_refused" = member.map(|member| u64::from(member.chunks.keks.is_refused())),
+        "key_file_refused" = member.map(|member| u64::from(member.chunks.keks.rejection().is_some())),
             "1 if the key file is unreadable or lacks a key that is in use";
         "keys_in_use" = member.map(keys_in_use),
             "Number of keys in the key file that stored objects depend on";

@@ -369,6 +369,10 @@ async fn full_log_accepts_only_commands_that_free_space() {
         }
     };
     assert_wal_full(&full);
+    assert_eq!(
+        writer.get_info().await.append_refusal,
+        "the write-ahead log is full until more records are shipped to the object store"
+    );
     assert!(wal_percent(&mut writer).await >= 90);
     assert_wal_full(&writer.init_producer("a", "p", None).await.unwrap_err());
     assert_wal_full(&writer.put_subscription(subscription("t", 1, &["a"])).await.unwrap_err());

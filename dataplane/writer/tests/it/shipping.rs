@@ -312,10 +312,20 @@ async fn missing_kek_is_reported_and_does_not_stop_reads() {
     let path = machine.dir.path().join("kek");
     let key = fs::read(&path).unwrap();
     let other = Keks::generate("other", &SystemEntropy);
-    for (content, refused) in [(other.as_bytes(), 1.0), (&key, 0.0)] {
+    let keks = Keks::load(&path).unwrap();
+    let hazard = format!(
+        "its keys exist only in memory, because it has rejected the key file: the active KEK {:?} \
+         is missing from the key file",
+        keks.newest_id()
+    );
+    for (content, refused, hazard) in [(other.as_bytes(), 1.0, hazard.as_str()), (&key, 0.0, "")] {
         fs::write(&path, content).unwrap();
         sleep(KEY_RELOAD_INTERVAL).await;
         wait_for_metric(&writer, "key_file_refused", refused).await;
+        let info = writer.get_info().await;
+        assert_eq!(info.restart_hazard, hazard);
+        let active = info.keks.iter().find(|kek| kek.active).unwrap();
+        assert_eq!(active.fingerprint[..], keks.fingerprint(keks.newest_id()).unwrap()[..]);
         assert_eq!(writer.values("a", 0).await, [(0, "x".to_owned())]);
     }
     writer.stop().await;

@@ -1,6 +1,6 @@
 //! Builds the response of `Admin.GetInfo`, which is available in every phase.
 
-use pyramid_protocol::pb::v1::{self as pb, DataState};
+use pyramid_protocol::pb::v1::{self as pb, DataState, FaultKind};
 use pyramid_runtime::millis;
 use pyramid_state::State;
 use pyramid_tls::Tls;
@@ -56,12 +56,16 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
         Some(_) => pb::DrainState::Draining,
     };
     let highest_id = members.nodes.keys().last().copied().unwrap_or(0);
+    let leader = member.check_serving().is_ok();
+    let restart_hazard = member.chunks.keks.rejection().map(|error| {
+        format!("its keys exist only in memory, because it has rejected the key file: {error}")
+    });
     pb::GetInfoResponse {
         cluster_id: member.cluster_id.to_vec().into(),
         node_id: member.node_id,
         disk_id: member.disk_id.to_vec().into(),
         data_state: data_state.into(),
-        leader: member.check_serving().is_ok(),
+        leader,
         leader_id: raft.leader.unwrap_or(0),
         term: raft.term,
         epoch: state.epoch(),
@@ -92,8 +96,33 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
         window_ended_index: state.recovery_window().ended_index.unwrap_or(0),
         drain_state: drain_state.into(),
         drain_error: drain_error.unwrap_or_default(),
+        append_refusal: append_refusal(member, &state).filter(|_| leader).unwrap_or_default(),
+        restart_hazard: restart_hazard.unwrap_or_default(),
         ..Default::default()
     }
+}
+
+/// Returns why a leader stores no append, whatever its stream.
+fn append_refusal(member: &Member, state: &State) -> Option<String> {
+    let (consensus, usage) = (&member.consensus, member.usage());
+    let (peers, faults) = (consensus.peers(), consensus.report().faults);
+    let acknowledges = |id: u64| {
+        id == member.node_id || peers.iter().any(|it| it.node_id == id && it.can_acknowledge())
+    };
+    let text = if state.drained_index().is_some() {
+        "the Writer is drained; finish the move, or run `pyramid drain --undo`"
+    } else if let Some(fault) = faults.iter().find(|it| it.kind() == FaultKind::Disk) {
+        fault.message.as_str()
+    } else if usage.is_disk_full {
+        "a volume that it needs is full"
+    } else if usage.refuses_appends() {
+        "the write-ahead log is full until more records are shipped to the object store"
+    } else if consensus.members().is_quorum(acknowledges) {
+        return None;
+    } else {
+        "no majority of the replicas stores new entries"
+    };
+    Some(text.to_owned())
 }
 
 /// Names the first known loss that is not accepted, if there is one.

@@ -148,8 +148,10 @@ async fn drain_stops_appends_and_archives_the_rest() {
     set_drained(&mut writer, false).await;
     sleep(Duration::from_secs(1)).await;
     writer.append("a", &["0"]).await;
+    assert_eq!(writer.get_info().await.append_refusal, "");
     machine.store.fail_at_random(STORE_DOWN, 1);
     set_drained(&mut writer, true).await;
+    assert!(writer.get_info().await.append_refusal.starts_with("the Writer is drained"));
     sleep(Duration::from_secs(30)).await;
     assert_eq!(writer.get_info().await.drain_state(), DrainState::Draining);
     machine.store.clear_faults();
