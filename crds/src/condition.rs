@@ -91,7 +91,7 @@ pub mod reasons {
     pub const ADOPTING_VOLUMES: &str = "AdoptingVolumes";
     /// `Ready`, `Stalled`: a majority of the Writer's replicas is lost or has been down for long.
     pub const QUORUM_LOST: &str = "QuorumLost";
-    /// `Ready`: the Writer has a leader, but no majority that can store appends.
+    /// `Ready`: the Writer's leader reports that it stores no appends.
     pub const APPENDS_REFUSED: &str = "AppendsRefused";
     /// `Ready`: an object with the name of one of the Writer's children has a different owner.
     pub const FOREIGN_CHILD: &str = "ForeignChild";
@@ -101,6 +101,8 @@ pub mod reasons {
     pub const REFUSED_BY_SERVER: &str = "RefusedByServer";
     /// `Ready`: the Secret with the Writer's key-encryption key is missing.
     pub const KEY_LOST: &str = "KeyLost";
+    /// `Stalled`: a replica has a key that it would lose in a restart.
+    pub const RESTART_UNSAFE: &str = "RestartUnsafe";
     /// `Stalled`: `encryption` was changed to a Secret that lacks a key of the Writer.
     pub const KEY_MISMATCH: &str = "KeyMismatch";
     /// `KeyBackedUp`: the user has confirmed the backup of every key.

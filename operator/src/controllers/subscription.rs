@@ -92,7 +92,7 @@ impl<'a> SubscriptionReconciliation<'a> {
         Self {
             cache,
             subscription,
-            availability: cache.availability(resolution.writer()),
+            availability: cache.availability(resolution.writer()).for_reads(),
             resolution,
             bootstrapped_writers: cache.bootstrapped_writers(),
             name: ObjectKey::subscription(&namespace, &subscription.name_any()),

@@ -92,6 +92,9 @@ pub(crate) enum WriterAvailability {
     /// The Writer is unavailable. The text includes the reason of its `Ready` condition but not the
     /// message, which may change with every Pod restart.
     Down(String),
+    /// The Writer serves reads, but has refused appends for the whole grace period. The text is like
+    /// that of `Down`.
+    RefusesAppends(String),
     /// The operator cannot reach the Writer, although clients may.
     Unreachable(String),
 }
@@ -116,9 +119,16 @@ impl WriterAvailability {
         } else if ready.is_some_and(|ready| ready.status == Unknown.as_str()) {
             let text = format!("The operator cannot reach Writer {name}: {reason}");
             Self::Unreachable(format!("{text}; see its conditions"))
+        } else if reason == reasons::APPENDS_REFUSED {
+            Self::RefusesAppends(format!("Writer {name} refuses appends; see its conditions"))
         } else {
             Self::Down(format!("Writer {name} is not ready: {reason}; see its conditions"))
         }
+    }
+
+    /// Returns the availability for a Subscription, which needs no appends.
+    pub(crate) fn for_reads(self) -> Self {
+        if matches!(self, Self::RefusesAppends(_)) { Self::Up } else { self }
     }
 
     /// Returns the `Ready` condition if something blocks readiness. The object's own errors come
@@ -131,15 +141,17 @@ impl WriterAvailability {
         let failing = [accepted, programmed].into_iter().find(|c| c.status != True);
         let is_own = accepted.status != True || programmed.status == False;
         match self {
-            Self::Down(text) if !is_own => {
+            Self::Down(text) | Self::RefusesAppends(text) if !is_own => {
                 Some(DesiredCondition::new(types::READY, False, reasons::WRITER_NOT_READY, text))
             }
             Self::Unreachable(text) if !is_own => {
                 Some(DesiredCondition::new(types::READY, Unknown, reasons::ADMIN_UNREACHABLE, text))
             }
-            Self::Up | Self::Restarting(_) | Self::Down(_) | Self::Unreachable(_) => {
-                failing.map(|c| c.with_type(types::READY))
-            }
+            Self::Up
+            | Self::Restarting(_)
+            | Self::Down(_)
+            | Self::RefusesAppends(_)
+            | Self::Unreachable(_) => failing.map(|c| c.with_type(types::READY)),
         }
     }
 
@@ -148,16 +160,17 @@ impl WriterAvailability {
     pub(crate) fn requeue_after(&self, resync: Duration) -> Duration {
         match self {
             Self::Restarting(remaining) => *remaining,
-            Self::Up | Self::Down(_) | Self::Unreachable(_) => resync,
+            Self::Up | Self::Down(_) | Self::RefusesAppends(_) | Self::Unreachable(_) => resync,
         }
     }
 }
 
-/// Returns the `Ready` reason of a bootstrapped Writer that has no leader.
+/// Returns the `Ready` reason of a bootstrapped Writer that has no leader, or refuses appends.
 pub(crate) fn outage_reason(writer: &Writer) -> Option<&str> {
     let status = writer.status.as_ref().filter(|status| !status.members.is_empty())?;
     let ready = find(&status.conditions, types::READY)?;
-    let is_stopped = ready.status != True.as_str() && status.leader.is_none();
+    let is_stopped = ready.status != True.as_str()
+        && (status.leader.is_none() || ready.reason == reasons::APPENDS_REFUSED);
     is_stopped.then_some(ready.reason.as_str())
 }
 
@@ -355,10 +368,24 @@ status:
         assert_eq!(outage_reason(&writer_with_ready("True", "Ready", LEADER_YAML)), None);
         let unreachable = writer_with_ready("Unknown", "AdminUnreachable", "");
         assert_eq!(outage_reason(&unreachable), Some("AdminUnreachable"));
-        assert_eq!(outage_reason(&writer_with_ready("False", "AppendsRefused", LEADER_YAML)), None);
+        assert_eq!(outage_reason(&writer_with_ready("False", "Starting", LEADER_YAML)), None);
         let mut unbootstrapped = writer_with_ready("False", "Bootstrapping", "");
         unbootstrapped.status.as_mut().unwrap().members.clear();
         assert_eq!(outage_reason(&unbootstrapped), None);
+    }
+
+    #[test]
+    fn refused_appends_block_streams_but_not_subscriptions() {
+        let writer = writer_with_ready("False", "AppendsRefused", LEADER_YAML);
+        let availability =
+            WriterAvailability::from_status(&writer, "2030-01-01T00:00:30Z".parse().unwrap());
+        let good = DesiredCondition::new(types::ACCEPTED, True, reasons::ACCEPTED, "");
+        let text = "Writer a/w refuses appends; see its conditions";
+        assert_eq!(
+            availability.ready_blocker(&good, &good),
+            Some(DesiredCondition::new(types::READY, False, reasons::WRITER_NOT_READY, text))
+        );
+        assert_eq!(availability.for_reads(), WriterAvailability::Up);
     }
 
     #[test]

@@ -69,6 +69,7 @@ impl ActionExecutor<'_> {
                 pass.is_tls_applied = true;
                 Ok(())
             }
+            WriterAction::ApplyBudget { voters } => self.apply_budget(*voters).await,
             WriterAction::ApplyChildren(scale) => {
                 self.apply_children(*scale).await?;
                 pass.applied = Some(*scale);
@@ -261,8 +262,7 @@ impl ActionExecutor<'_> {
         self.apply(&children::client_service(parent, uid(service)), service).await?;
         let service = live.peers_service.as_ref();
         self.apply(&children::peers_service(parent, uid(service)), service).await?;
-        let budget = live.disruption_budget.as_ref();
-        self.apply(&children::disruption_budget(parent, scale.voters, uid(budget)), budget).await?;
+        self.apply_budget(scale.voters).await?;
         self.apply_network_policy().await?;
         let Some(volume) = live.volume(parent.writer) else {
             // The planner stalls before this point. Leave a running Writer unchanged.
@@ -276,6 +276,13 @@ impl ActionExecutor<'_> {
             uid(live.stateful_set.as_ref()),
         );
         self.apply(&set, live.stateful_set.as_ref()).await
+    }
+
+    async fn apply_budget(&self, voters: usize) -> Result<(), Error> {
+        let (budget, is_closed) =
+            (self.live.disruption_budget.as_ref(), self.observed.blocks_drains());
+        let wanted = children::disruption_budget(self.parent, voters, is_closed, uid(budget));
+        self.apply(&wanted, budget).await
     }
 
     async fn apply_network_policy(&self) -> Result<(), Error> {

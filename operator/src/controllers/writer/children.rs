@@ -229,22 +229,38 @@ fn port(name: &str, port: i32) -> ServicePort {
 }
 
 /// Builds the budget that lets a drain stop one voter at a time. It counts voters rather than Pods,
-/// so that learners, which are not ready, block nothing.
+/// so that learners, which are not ready, block nothing. A closed budget protects every running Pod,
+/// even an unready one.
 pub(crate) fn disruption_budget(
     parent: ParentWriter<'_>,
     voters: usize,
+    is_closed: bool,
     existing_uid: Option<&str>,
 ) -> PodDisruptionBudget {
+    let (min_available, policy) = if is_closed {
+        (every_pod(), "IfHealthyBudget")
+    } else {
+        (IntOrString::Int(count(voters.saturating_sub(1))), "AlwaysAllow")
+    };
     PodDisruptionBudget {
         metadata: parent.metadata(parent.names().base(), existing_uid),
         spec: Some(PodDisruptionBudgetSpec {
-            min_available: Some(IntOrString::Int(count(voters.saturating_sub(1)))),
+            min_available: Some(min_available),
             selector: Some(label_selector(parent.name)),
-            unhealthy_pod_eviction_policy: Some("AlwaysAllow".to_owned()),
+            unhealthy_pod_eviction_policy: Some(policy.to_owned()),
             ..PodDisruptionBudgetSpec::default()
         }),
         ..PodDisruptionBudget::default()
     }
+}
+
+/// Returns whether the budget allows no eviction.
+pub(crate) fn is_closed(budget: &PodDisruptionBudget) -> bool {
+    budget.spec.as_ref().is_some_and(|spec| spec.min_available == Some(every_pod()))
+}
+
+fn every_pod() -> IntOrString {
+    IntOrString::String("100%".to_owned())
 }
 
 /// Converts a number of objects to the type of the Kubernetes API.
@@ -758,11 +774,22 @@ mod tests {
             to_json(&service_account(parent, None)),
             to_json(&client_service(parent, Some("u1"))),
             to_json(&peers_service(parent, None)),
-            to_json(&disruption_budget(parent, 3, None)),
+            to_json(&disruption_budget(parent, 3, false, None)),
             to_json(&network_policy(parent, &NetworkPolicySettings::default(), None)),
         ]);
         let expected = parse_yaml(include_str!("../../../tests/golden/writer_others.yaml"));
         assert_eq!(children, expected);
+    }
+
+    #[test]
+    fn closed_budget_protects_all_pods() {
+        let writer = writer();
+        let [open, closed] =
+            [false, true].map(|it| disruption_budget(parent(&writer), 1, it, None));
+        assert_eq!((is_closed(&open), is_closed(&closed)), (false, true));
+        let spec = to_json(&closed.spec);
+        assert_eq!(spec["minAvailable"], "100%");
+        assert_eq!(spec["unhealthyPodEvictionPolicy"], "IfHealthyBudget");
     }
 
     /// The test cluster enforces no policy, so nothing else would notice a forgotten port.

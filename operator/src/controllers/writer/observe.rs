@@ -429,17 +429,19 @@ impl LiveObjects {
             kek: self.kek_state(writer),
             backed_up_keys: keys::backed_up(writer),
             mismatched_keys: Vec::new(),
+            stored_keys: Vec::new(),
             missing_inputs: self
                 .missing_inputs
                 .iter()
                 .map(|missing| missing.text.clone())
                 .collect(),
+            is_budget_closed: self.disruption_budget.as_ref().is_some_and(children::is_closed),
             applied: pass.applied,
             is_tls_applied: pass.is_tls_applied || pass.applied.is_some(),
             set: set.map(|set| observe_stateful_set(set, parent)),
             slots: self.slots.iter().map(|slot| slot.observe(parent, set, self.read_at)).collect(),
         };
-        Ok(ObservedState { mismatched_keys: self.mismatched_keys(parent, &state), ..state })
+        Ok(self.with_keys(parent, state))
     }
 
     fn kek_state(&self, writer: &Writer) -> KekState {
@@ -458,12 +460,18 @@ impl LiveObjects {
         (mounted != parent.kek_secret_name()).then(|| mounted.to_owned())
     }
 
-    fn mismatched_keys(&self, parent: ParentWriter<'_>, state: &ObservedState) -> Vec<KeyIdentity> {
-        if !state.is_bootstrapped() || self.old_kek_name(parent).is_none() {
-            return Vec::new();
-        }
-        let leader = state.leader().map(|leader| leader.info);
-        keys::lost_by_switch(leader, self.old_kek.as_ref(), self.kek.as_ref())
+    /// Adds the keys that a new Pod would get, and those that the Writer would lose by switching to
+    /// another Secret.
+    fn with_keys(&self, parent: ParentWriter<'_>, state: ObservedState) -> ObservedState {
+        let (old, new) = (self.old_kek.as_ref(), self.kek.as_ref());
+        let mismatched_keys = if state.is_bootstrapped() && self.old_kek_name(parent).is_some() {
+            keys::lost_by_switch(state.leader().map(|leader| leader.info), old, new)
+        } else {
+            Vec::new()
+        };
+        // After a mismatch, the Pods keep their Secret.
+        let stored_keys = keys::in_secret(if mismatched_keys.is_empty() { new } else { old });
+        ObservedState { mismatched_keys, stored_keys, ..state }
     }
 
     fn find_foreign_child(&self, parent: ParentWriter<'_>) -> Option<ForeignChild> {

@@ -48,6 +48,8 @@ pub(crate) enum WriterAction {
     CreateKek,
     /// Apply only the certificate Secret.
     ApplyTls,
+    /// Apply only the disruption budget, to close or open it.
+    ApplyBudget { voters: usize },
     /// Apply all child objects, the `StatefulSet` last.
     ApplyChildren(Scale),
     /// Bootstrap the Raft cluster on the empty replica with ordinal 0.
@@ -123,6 +125,8 @@ pub(crate) enum StallReason {
     KekLost,
     /// The spec names a new KEK Secret that lacks a key of the Writer.
     KekMismatch,
+    /// A restart would lose what this text names.
+    RestartUnsafe(String),
     /// The Writer is new, but its prefix holds other clusters.
     PrefixInUse,
     /// Too few voters are left to elect a leader.
@@ -259,6 +263,9 @@ fn plan_cluster(state: &ObservedState, cluster_id: ClusterId) -> WriterAction {
         KekState::Absent => return WriterAction::CreateKek,
         KekState::Present | KekState::UserProvided | KekState::UserProvidedMissing => {}
     }
+    if let Some(stall) = state.restart_hazard().map(StallReason::RestartUnsafe) {
+        return renew_certificate_first(state, WriterAction::Stall(stall));
+    }
     if !state.missing_inputs.is_empty()
         && state.slots.iter().all(|slot| slot.pod.is_none())
         && state.set.is_none()
@@ -317,13 +324,17 @@ fn foreign_volume(slot: &Slot, detail: String) -> WriterAction {
 }
 
 /// Renews the certificate of a running Writer before returning `last`. A blocked Writer must still
-/// be able to authenticate.
+/// be able to authenticate, and its disruption budget must still follow the danger of a restart.
 fn renew_certificate_first(state: &ObservedState, last: WriterAction) -> WriterAction {
     let is_running = state.set.as_ref().is_some_and(|set| set.is_owned);
-    if is_running && !state.is_tls_applied && state.foreign_child.is_none() {
-        WriterAction::ApplyTls
-    } else {
+    if !is_running || state.foreign_child.is_some() {
         last
+    } else if !state.is_tls_applied {
+        WriterAction::ApplyTls
+    } else if state.blocks_drains() == state.is_budget_closed {
+        last
+    } else {
+        WriterAction::ApplyBudget { voters: replicas::scale(state).voters }
     }
 }
 

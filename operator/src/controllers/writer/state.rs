@@ -6,7 +6,7 @@ use std::str::FromStr;
 use pyramid_crds::writer::DeletionPolicy;
 use pyramid_membership::plan as members;
 use pyramid_protocol::limits::FOUND_CLUSTERS_MAX;
-use pyramid_protocol::pb::v1::{self as pb, DataState, FaultKind};
+use pyramid_protocol::pb::v1::{self as pb, DataState};
 
 use super::keys::KeyIdentity;
 use crate::controllers::cache::writers::WriterName;
@@ -63,6 +63,10 @@ pub(crate) struct ObservedState {
     pub(crate) backed_up_keys: Vec<String>,
     /// The keys that the Writer would lose, because the spec names another Secret than it mounts.
     pub(crate) mismatched_keys: Vec<KeyIdentity>,
+    /// The keys that a new Pod would get.
+    pub(crate) stored_keys: Vec<KeyIdentity>,
+    /// Whether the disruption budget allows no eviction.
+    pub(crate) is_budget_closed: bool,
     /// Descriptions of the missing Secrets and ConfigMaps that the spec references.
     pub(crate) missing_inputs: Vec<String>,
     /// The size with which this reconciliation has applied the child objects.
@@ -364,8 +368,37 @@ impl ObservedState {
 
     /// Returns whether the Writer accepts appends.
     pub(crate) fn is_serving(&self) -> bool {
-        self.leader().is_some_and(|leader| leader.can_append())
+        self.leader().is_some_and(|leader| leader.info.append_refusal.is_empty())
             && self.slots.iter().any(Slot::is_pod_ready)
+    }
+
+    /// Returns what a restart would lose, and on which Pod.
+    pub(crate) fn restart_hazard(&self) -> Option<String> {
+        // A fenced replica judges the key file by an outdated state.
+        let reported = self
+            .replicas_with_data()
+            .find(|(_, info)| !info.restart_hazard.is_empty() && info.fence.is_empty());
+        if let Some((slot, info)) = reported {
+            return Some(format!("{}: {}", slot.pod_name, info.restart_hazard));
+        }
+        // The kubelet takes a minute or two to show a changed Secret to the replicas.
+        let Leader { slot, info, .. } = self.leader()?;
+        let key = KeyIdentity::from(info.keks.iter().find(|kek| kek.active)?);
+        (!self.stored_keys.contains(&key))
+            .then(|| format!("{}: its active key {:?} is not in the Secret", slot.pod_name, key.id))
+    }
+
+    /// Returns whether the disruption budget must allow no eviction. Replicas that do not respond
+    /// have not withdrawn their warning.
+    pub(crate) fn blocks_drains(&self) -> bool {
+        let is_kek_lost = matches!(self.kek, KekState::Absent | KekState::UserProvidedMissing);
+        let is_silent =
+            |slot: &Slot| slot.info.is_none() && slot.pod.as_ref().is_some_and(|it| it.is_running);
+        let is_unknown =
+            self.replicas_with_data().next().is_none() && self.slots.iter().any(is_silent);
+        self.restart_hazard().is_some()
+            || (is_kek_lost && self.is_bootstrapped())
+            || (self.is_budget_closed && is_unknown)
     }
 
     /// Returns the slot of each voter while there is no leader, as far as a replica or else the status
@@ -489,12 +522,6 @@ impl<'a> Leader<'a> {
         let own = identity(slot.info.as_ref()?);
         let is_original = |member: &&Member<'_>| member.info().map(identity).as_ref() == Some(&own);
         self.members.iter().find(is_original)?.slot.filter(|it| it.ordinal != slot.ordinal)
-    }
-
-    /// Returns whether the leader and a majority can store new entries.
-    pub(crate) fn can_append(&self) -> bool {
-        !self.info.faults.iter().any(|fault| fault.kind() == FaultKind::Disk)
-            && self.is_majority(Member::can_acknowledge)
     }
 
     /// Returns the feature level that all members support, if it is above the current one.

@@ -201,6 +201,11 @@ impl StatusInputs<'_> {
         if self.observed.is_serving() && !members.is_empty() {
             return (True, reasons::READY, "The Writer accepts appends".to_owned());
         }
+        let refusal = self.observed.leader().map_or("", |leader| &*leader.info.append_refusal);
+        if !refusal.is_empty() && !members.is_empty() {
+            let summary = format!("The leader refuses appends: {}", truncate_detail(refusal));
+            return no(reasons::APPENDS_REFUSED, &summary);
+        }
         if let Some((reason, message)) = stall {
             return (False, reason, message);
         }
@@ -236,9 +241,6 @@ impl StatusInputs<'_> {
             return (Unknown, reasons::ADMIN_UNREACHABLE, message);
         }
         match self.observed.leader() {
-            Some(leader) if !leader.can_append() => {
-                no(reasons::APPENDS_REFUSED, "The leader and a majority cannot store appends")
-            }
             Some(_) => no(reasons::STARTING, "No replica is ready yet"),
             None => no(reasons::NO_LEADER, "No replica is the leader"),
         }

@@ -18,6 +18,7 @@ const BOOTSTRAP: WriterAction =
 
 /// Returns the step that follows once the child objects have been applied.
 fn plan_applied(mut state: ObservedState) -> WriterAction {
+    state.is_budget_closed = state.blocks_drains();
     if let WriterAction::ApplyChildren(scale) = plan(&state) {
         state.applied = Some(scale);
     }

@@ -7,7 +7,7 @@ use pyramid_protocol::pb::v1 as pb;
 
 use super::{StatusInputs, truncate_detail};
 use crate::controllers::status::log_time;
-use crate::controllers::writer::children::ParentWriter;
+use crate::controllers::writer::children::{ParentWriter, mounted_kek_secret};
 use crate::controllers::writer::plan::StallReason;
 use crate::controllers::writer::state::{Approval, ClusterId, PodFailure, PrefixApproval, Slot};
 
@@ -56,6 +56,7 @@ impl StatusInputs<'_> {
             }
             StallReason::KekLost => self.describe_lost_kek(),
             StallReason::KekMismatch => self.describe_kek_mismatch(),
+            StallReason::RestartUnsafe(hazard) => self.describe_unsafe_restart(hazard),
             StallReason::PrefixInUse => self.describe_used_prefix(token),
             StallReason::QuorumLost => self.describe_lost_quorum(token),
             StallReason::VolumeDamaged { ordinal } => self.describe_damaged_volume(*ordinal),
@@ -266,5 +267,18 @@ impl StatusInputs<'_> {
             truncate_detail(&keys.join(", "))
         );
         (reasons::KEY_MISMATCH, message)
+    }
+
+    fn describe_unsafe_restart(&self, hazard: &str) -> (&'static str, String) {
+        // The spec may name another Secret, which the Pods do not get until the hazard is gone.
+        let mounted = self.live.stateful_set.as_ref().and_then(mounted_kek_secret);
+        let message = format!(
+            "Do not restart any Pod; {}. Restore the keys in Secret {}/{} under their original \
+             numbers. Until then, updates and node drains wait",
+            truncate_detail(hazard),
+            self.parent.namespace,
+            mounted.map_or_else(|| self.parent.kek_secret_name(), str::to_owned)
+        );
+        (reasons::RESTART_UNSAFE, message)
     }
 }

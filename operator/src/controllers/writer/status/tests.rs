@@ -2,7 +2,6 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::runtime::events::EventType;
 use pyramid_crds::annotation;
-use pyramid_protocol::pb::v1::FaultKind;
 use serde_json::{Value, json};
 
 use super::super::fixture::{CLUSTER_ID, Deployment, container, from, parent, settings};
@@ -33,6 +32,7 @@ impl Deployment {
     /// Returns the status after the step that the planner chooses.
     fn status(&self) -> WriterStatus {
         let mut state = ObservedState { is_tls_applied: true, ..self.observe() };
+        state.is_budget_closed = state.blocks_drains();
         if let WriterAction::ApplyChildren(scale) = plan(&state) {
             state.applied = Some(scale);
         }
@@ -266,14 +266,13 @@ fn node_with_a_majority_is_reported() {
 }
 
 #[test]
-fn leader_that_cannot_store_appends_is_not_ready() {
+fn ready_repeats_why_the_leader_refuses_appends() {
     let mut one = Deployment::new(1);
-    let fault =
-        pb::ReplicaFault { kind: FaultKind::Disk.into(), message: "the disk is full".to_owned() };
-    one.info(0).faults.push(fault);
-    let status = one.status();
-    assert_eq!(state(&status, "Ready"), "False/AppendsRefused");
-    assert!(message(&status, "Ready").ends_with("billing-writer-0: the disk is full"));
+    one.info(0).append_refusal = "the log is full".to_owned();
+    for status in [one.status(), one.status_after(&WriterAction::Stall(StallReason::KekLost))] {
+        assert_eq!(state(&status, "Ready"), "False/AppendsRefused");
+        assert_eq!(message(&status, "Ready"), "The leader refuses appends: the log is full");
+    }
 }
 
 #[test]
@@ -297,6 +296,11 @@ fn stall_has_advice_and_leaves_a_serving_writer_ready() {
             StallReason::KekLost,
             "KeyLost",
             "restore it from your backup, and do not restart any Pod",
+        ),
+        (
+            StallReason::RestartUnsafe("why".to_owned()),
+            "RestartUnsafe",
+            "any Pod; why. Restore the keys in Secret shop/billing-writer-kek",
         ),
         (StallReason::RecoveryFailed { ordinal: 0 }, "RecoveryFailed", "approve another attempt. "),
         (
@@ -432,7 +436,13 @@ fn new_secret_must_have_the_keys_in_use() {
     assert_eq!(state(&status, "Stalled"), "True/KeyMismatch");
     let text = message(&status, "Stalled");
     assert!(text.contains(&format!("for them: 1 ({});", FINGERPRINTS[0])), "{text}");
-    one.info(0).keks[0].unused = true;
+    // The Pods keep the old Secret, so that one decides whether they may restart.
+    one.info(0).keks[0].active = true;
+    for (old, is_unsafe) in [(1, false), (3, true)] {
+        one.live.old_kek = Some(key_secret(&[old, 2]));
+        assert_eq!(one.observe().blocks_drains(), is_unsafe);
+    }
+    one.info(0).keks[0] = pb::KekInfo { unused: true, ..kek_info(1) };
     assert!(!is_refused(&mut one, &[3, 2]));
 
     // Without a leader, the old Secret decides.

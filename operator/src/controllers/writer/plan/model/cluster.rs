@@ -135,6 +135,7 @@ pub(super) struct ClusterModel {
     last_uid: u64,
     applied: Option<Scale>,
     is_tls_applied: bool,
+    is_budget_closed: bool,
     pub(super) executed_steps: Vec<WriterAction>,
 }
 
@@ -317,6 +318,8 @@ impl ClusterModel {
             kek: if self.kek.is_some() { KekState::Present } else { KekState::Absent },
             backed_up_keys: Vec::new(),
             mismatched_keys: Vec::new(),
+            stored_keys: Vec::new(),
+            is_budget_closed: self.is_budget_closed,
             missing_inputs: Vec::new(),
             applied: self.applied,
             is_tls_applied: self.is_tls_applied || self.applied.is_some(),
@@ -458,7 +461,11 @@ impl ClusterModel {
             _ if step.is_final() => self.apply_event(ModelEvent::Crash),
             WriterAction::CreateKek => self.kek = self.kek.or(Some(fresh)),
             WriterAction::ApplyTls => self.is_tls_applied = true,
-            WriterAction::ApplyChildren(scale) => self.apply_children(scale, fresh),
+            WriterAction::ApplyBudget { .. } => self.is_budget_closed = state.blocks_drains(),
+            WriterAction::ApplyChildren(scale) => {
+                self.is_budget_closed = state.blocks_drains();
+                self.apply_children(scale, fresh);
+            }
             WriterAction::Bootstrap { cluster_id, .. } => self.found(cluster_id, 0, None),
             WriterAction::Recover { cluster_id, ordinal, .. } if is_current => {
                 self.found(cluster_id, ordinal, None);

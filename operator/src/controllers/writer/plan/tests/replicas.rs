@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::super::super::fixture::from;
 use super::*;
+use crate::controllers::writer::keys::KeyIdentity;
 use crate::controllers::writer::state::Approval;
 
 fn next(writer: &Deployment) -> WriterAction {
@@ -80,6 +81,55 @@ fn new_chart_values_wait_unless_the_pod_is_broken() {
     assert_eq!(next(&three), WriterAction::Wait(WaitReason::Rollout { writer }));
     three.crash(1, 78);
     assert_eq!(next(&three), evict(1, Eviction::Update));
+}
+
+#[test]
+fn unsafe_restart_closes_the_budget_and_evicts_nothing() {
+    for (voters, holder) in [(1, 0), (3, 0), (3, 2)] {
+        let mut writer = Deployment::new(voters);
+        outdate(&mut writer, &[voters - 1]);
+        writer.info(holder).restart_hazard = "why".to_owned();
+        let mut state = ObservedState { is_tls_applied: true, ..writer.observe() };
+        assert!(state.blocks_drains());
+        assert_eq!(plan(&state), WriterAction::ApplyBudget { voters });
+        state.is_budget_closed = true;
+        let hazard = format!("billing-writer-{holder}: why");
+        assert_eq!(plan(&state), WriterAction::Stall(StallReason::RestartUnsafe(hazard)));
+
+        let mut silent = state.clone();
+        silent.slots.iter_mut().for_each(|slot| slot.info = None);
+        assert!(silent.blocks_drains());
+        state.slots[holder].info.as_mut().unwrap().restart_hazard.clear();
+        assert!(!state.blocks_drains());
+        assert_eq!(plan_applied(state), evict(voters - 1, Eviction::Update));
+    }
+}
+
+/// One commit changes the Secret and the spec, and the replica still sees the old key file.
+#[test]
+fn overwritten_key_stops_an_update_at_once() {
+    let update = |stored: &str| {
+        let mut one = Deployment::new(1);
+        outdate(&mut one, &[0]);
+        let (id, fingerprint) = ("1".to_owned(), vec![0xaa].into());
+        one.info(0).keks =
+            vec![pb::KekInfo { id, fingerprint, active: true, ..Default::default() }];
+        let stored_keys = vec![KeyIdentity { id: "1".to_owned(), fingerprint: stored.to_owned() }];
+        plan_applied(ObservedState { is_tls_applied: true, stored_keys, ..one.observe() })
+    };
+    assert_eq!(update("aa"), evict(0, Eviction::Update));
+    let hazard = "billing-writer-0: its active key \"1\" is not in the Secret".to_owned();
+    assert_eq!(update("bb"), WriterAction::Stall(StallReason::RestartUnsafe(hazard)));
+}
+
+#[test]
+fn deleted_key_closes_the_budget_even_while_paused() {
+    let mut three = Deployment::new(3);
+    three.live.kek = None;
+    for is_paused in [false, true] {
+        let state = ObservedState { is_paused, is_tls_applied: true, ..three.observe() };
+        assert_eq!(plan(&state), WriterAction::ApplyBudget { voters: 3 });
+    }
 }
 
 #[test]
