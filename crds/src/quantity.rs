@@ -30,6 +30,12 @@ impl Quantity {
         Some(Self(nanos.div_ceil(divisor.checked_mul(fraction_divisor)?)))
     }
 
+    /// Returns the amount in billionths.
+    #[must_use]
+    pub fn nanos(self) -> u128 {
+        self.0
+    }
+
     /// Returns whether the quantity is 0.
     #[must_use]
     pub fn is_zero(self) -> bool {

@@ -79,6 +79,10 @@ rules:
   - apiGroups: ["networking.k8s.io"]
     resources: ["networkpolicies"]
     verbs: {{ .Values.networkPolicy.enabled | ternary (list "get" "create" "patch") (list "get" "delete") | toJson }}
+  # Pods are only created as a dry run. The right to create StatefulSets implies this one.
+  - apiGroups: [""]
+    resources: ["pods"]
+    verbs: ["create"]
   # Pods are evicted rather than deleted, so that disruption budgets are respected.
   - apiGroups: [""]
     resources: ["pods/eviction"]

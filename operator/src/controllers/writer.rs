@@ -5,6 +5,7 @@
 
 mod act;
 mod children;
+mod dry_run;
 mod error;
 #[cfg(test)]
 mod fixture;

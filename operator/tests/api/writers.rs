@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{Namespace, Pod, Secret, ServiceAccount};
+use k8s_openapi::api::core::v1::{Namespace, Pod, ResourceQuota, Secret, ServiceAccount};
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
@@ -198,6 +198,60 @@ async fn pod_with_every_setting_is_restricted() {
     let error = create(pod).await.unwrap_err().to_string();
     assert!(error.contains("violates PodSecurity"), "{error}");
     env.delete::<Writer>("billing").await;
+}
+
+#[tokio::test]
+async fn template_of_refused_pods_is_not_applied() {
+    let _exclusive = WEBHOOK_LOCK.write().await;
+    let (env, directory) = (new_env("refused-pods").await, TestDir::new().unwrap());
+    let _operator = start_operator(&env, &directory);
+    env.create::<Writer>(object("a", &json!({"objectStorage": {"bucket": "abc"}}))).await;
+    let set = wait_for::<StatefulSet>(&env, "a-writer", |_| true).await;
+    let apply = async |image: &str| {
+        env.patch::<Writer>("a", json!({"spec": {"image": image, "scheduling": null}})).await;
+        let is_applied =
+            |it: &Value| it["spec"]["template"]["spec"]["containers"][0]["image"] == image;
+        wait_for::<StatefulSet>(&env, "a-writer", is_applied).await;
+        wait_for::<Writer>(&env, "a", |it| condition(it, "Stalled").is_null()).await;
+    };
+    let refuse = async |spec: Value, cause: &str| {
+        let before = json!(env.get::<StatefulSet>("a-writer").await);
+        env.patch::<Writer>("a", json!({"spec": spec})).await;
+        let writer = wait_for::<Writer>(&env, "a", |it| has_message(it, "Stalled", cause)).await;
+        assert_eq!(condition(&writer, "Stalled")["reason"], "RefusedByServer");
+        assert_eq!(json!(env.get::<StatefulSet>("a-writer").await)["spec"], before["spec"]);
+    };
+
+    // The name of an existing Pod hides no refusal, and is none itself.
+    let mut pod = set["spec"]["template"].clone();
+    pod["metadata"]["name"] = json!("a-writer-0");
+    pod["spec"]["volumes"].as_array_mut().unwrap().push(json!({"name": "data", "emptyDir": {}}));
+    env.create::<Pod>(pod).await;
+    let class = json!({"scheduling": {"priorityClassName": "missing"}});
+    refuse(class, "no PriorityClass with name missing").await;
+    apply("other:1").await;
+
+    // The test plays the quota controller. The Pod has used up the quota.
+    let full = json!({"pods": "1", "limits.memory": "1Gi"});
+    env.create::<ResourceQuota>(object("tight", &json!({"hard": full}))).await;
+    let status = Patch::Merge(json!({"status": {"hard": full, "used": full}}));
+    env.api::<ResourceQuota>()
+        .patch_status("tight", &PatchParams::default(), &status)
+        .await
+        .unwrap();
+    let quota_applies = async || {
+        let pod = json!({"metadata": {"name": "b"}, "spec": {
+            "serviceAccountName": "a-writer",
+            "containers": [{"name": "b", "image": "b", "resources": {"limits": {"memory": "1Mi"}}}],
+        }});
+        let created = env.api::<Pod>().create(&DRY_RUN, &serde_json::from_value(pod)?).await;
+        Ok(created.is_err_and(|error| error.to_string().contains("exceeded quota")))
+    };
+    wait_until("the quota applies", DEADLINE, quota_applies).await.unwrap();
+    apply("other:2").await;
+    refuse(json!({"resources": {"limits": {"memory": "2Gi"}}}), "exceeded quota: tight").await;
+    env.delete::<Pod>("a-writer-0").await;
+    env.delete::<Writer>("a").await;
 }
 
 #[tokio::test]

@@ -25,9 +25,10 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use super::children::{self, KEK_BYTES, ParentWriter};
+use super::dry_run;
 use super::error::Error;
 use super::observe::{LiveObjects, PassProgress, now};
-use super::plan::{Eviction, WriterAction};
+use super::plan::{Eviction, WriterAction, plan};
 use super::state::{ClusterId, ObservedState, Scale};
 use super::status::{StatusEvent, StatusInputs, UNKNOWN_ID, new_outage_token, status_events};
 use crate::context::Context;
@@ -71,7 +72,7 @@ impl ActionExecutor<'_> {
             }
             WriterAction::ApplyBudget { voters } => self.apply_budget(*voters).await,
             WriterAction::ApplyChildren(scale) => {
-                self.apply_children(*scale).await?;
+                pass.pod_refusal = self.apply_children(*scale).await?;
                 pass.applied = Some(*scale);
                 Ok(())
             }
@@ -252,8 +253,9 @@ impl ActionExecutor<'_> {
     }
 
     /// Applies the `StatefulSet` last, because a Pod whose Secret or service account is missing is
-    /// only retried after a delay.
-    async fn apply_children(&self, scale: Scale) -> Result<(), Error> {
+    /// only retried after a delay. If the API server would refuse its Pods, an existing one is left
+    /// unchanged, and the server's message is returned.
+    async fn apply_children(&self, scale: Scale) -> Result<Option<String>, Error> {
         let Self { context, parent, live, .. } = *self;
         let account = live.service_account.as_ref();
         self.apply(&children::service_account(parent, uid(account)), account).await?;
@@ -266,7 +268,7 @@ impl ActionExecutor<'_> {
         self.apply_network_policy().await?;
         let Some(volume) = live.volume(parent.writer) else {
             // The planner stalls before this point. Leave a running Writer unchanged.
-            return Ok(());
+            return Ok(None);
         };
         let set = children::stateful_set(
             parent,
@@ -275,7 +277,30 @@ impl ActionExecutor<'_> {
             scale.pods,
             uid(live.stateful_set.as_ref()),
         );
-        self.apply(&set, live.stateful_set.as_ref()).await
+        let refusal = Box::pin(self.try_pod(&set, scale)).await?;
+        if refusal.is_none() {
+            self.apply(&set, live.stateful_set.as_ref()).await?;
+        }
+        Ok(refusal)
+    }
+
+    /// Returns why the API server would refuse the next Pod of `set`. It is not asked while the
+    /// Writer is stable, or has no `StatefulSet` to protect.
+    async fn try_pod(&self, set: &StatefulSet, scale: Scale) -> Result<Option<String>, Error> {
+        let Self { parent, live, observed, applied, .. } = *self;
+        let Some(current) = &observed.set else { return Ok(None) };
+        let next = plan(&ObservedState { applied: Some(scale), ..observed.clone() });
+        if next == WriterAction::Stable && applied.is_current(set, live.stateful_set.as_ref()) {
+            return Ok(None);
+        }
+        // A missing Pod comes first, then an outdated one.
+        let slot = observed.slots.iter().take(scale.pods).min_by_key(|slot| {
+            slot.pod.as_ref().map(|pod| pod.revision == current.update_revision)
+        });
+        let ordinal = slot.map_or(0, |slot| slot.ordinal);
+        let old = live.slots.get(ordinal).and_then(|slot| slot.pod.as_ref());
+        let (api, pod) = (self.api::<Pod>(), dry_run::pod(set, &parent.names(), ordinal));
+        dry_run::refusal(&api, &pod, old).await
     }
 
     async fn apply_budget(&self, voters: usize) -> Result<(), Error> {

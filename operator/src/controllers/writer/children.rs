@@ -347,7 +347,7 @@ const STORE_CREDENTIALS_PATH: &str = "/etc/pyramid/store";
 const STORE_CA_PATH: &str = "/etc/pyramid/store-ca";
 
 /// The name of the claim template, which is also the prefix of the claim's name.
-const DATA_CLAIM: &str = "data";
+pub(crate) const DATA_CLAIM: &str = "data";
 
 const KEK_VOLUME: &str = "kek";
 

@@ -53,6 +53,8 @@ const QUORUM_LOSS_DELAY: Duration = Duration::from_secs(30);
 pub(crate) struct PassProgress {
     pub(crate) applied: Option<Scale>,
     pub(crate) is_tls_applied: bool,
+    /// Why the API server would refuse a Pod of the wanted template.
+    pub(crate) pod_refusal: Option<String>,
     /// The error of each replica that was unreachable. Asking again would delay every step.
     pub(crate) unreachable: [Option<AdminError>; SLOTS],
 }
@@ -437,6 +439,7 @@ impl LiveObjects {
                 .collect(),
             is_budget_closed: self.disruption_budget.as_ref().is_some_and(children::is_closed),
             applied: pass.applied,
+            pod_refusal: pass.pod_refusal.clone(),
             is_tls_applied: pass.is_tls_applied || pass.applied.is_some(),
             set: set.map(|set| observe_stateful_set(set, parent)),
             slots: self.slots.iter().map(|slot| slot.observe(parent, set, self.read_at)).collect(),

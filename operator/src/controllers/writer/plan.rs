@@ -212,9 +212,24 @@ pub(crate) fn plan(state: &ObservedState) -> WriterAction {
         (true, true) | (false, false) => {}
     }
     match state.cluster_id {
-        Some(cluster_id) => plan_cluster(state, cluster_id),
+        Some(cluster_id) => unless_pods_are_refused(state, plan_cluster(state, cluster_id)),
         None => plan_identity(state),
     }
+}
+
+/// Stalls instead of stopping a replica whose next Pod the API server would refuse, and instead of
+/// waiting for such a Pod. Steps that need no new Pod continue.
+fn unless_pods_are_refused(state: &ObservedState, step: WriterAction) -> WriterAction {
+    let stops_replica = matches!(
+        step,
+        WriterAction::EvictPod { .. }
+            | WriterAction::DeleteClaim { .. }
+            | WriterAction::RecreateStatefulSet { .. }
+    );
+    let is_idle = matches!(step, WriterAction::Stable | WriterAction::Wait(_))
+        && state.recovering_slot().is_none();
+    let refusal = state.pod_refusal.clone().filter(|_| stops_replica || is_idle);
+    refusal.map_or(step, |message| WriterAction::Stall(StallReason::Refused(message)))
 }
 
 /// Chooses the cluster id: that of retained volumes, or a new one.

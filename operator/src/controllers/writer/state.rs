@@ -71,6 +71,9 @@ pub(crate) struct ObservedState {
     pub(crate) missing_inputs: Vec<String>,
     /// The size with which this reconciliation has applied the child objects.
     pub(crate) applied: Option<Scale>,
+    /// Why the API server would refuse a Pod of the wanted template. The `StatefulSet` was then left
+    /// unchanged.
+    pub(crate) pod_refusal: Option<String>,
     /// Whether this reconciliation has checked and, if needed, renewed the certificate.
     pub(crate) is_tls_applied: bool,
     pub(crate) set: Option<ObservedStatefulSet>,
@@ -413,6 +416,22 @@ impl ObservedState {
         let ids = std::cmp::max_by_key(&info.outgoing_voters, &info.voters, |ids| ids.len());
         let members = Leader::new(slot, info, &self.slots).members.into_iter();
         members.filter(|member| ids.contains(&member.node_id)).map(|voter| voter.slot).collect()
+    }
+
+    /// Returns whether a majority of the voters have their volumes, with no sign of a fault. Their
+    /// replicas then only need to run.
+    pub(crate) fn is_majority_intact(&self) -> bool {
+        let votes = |info: &pb::GetInfoResponse| {
+            info.fence.is_empty() && (info.starting || info.voters.contains(&info.node_id))
+        };
+        let is_intact = |slot: &Slot| {
+            self.is_stamped(slot)
+                && slot.claim.as_ref().is_some_and(|claim| claim.is_bound)
+                && slot.failure().is_none()
+                && slot.info.as_ref().is_none_or(votes)
+        };
+        let known = self.known_voters();
+        2 * known.iter().filter(|slot| slot.is_some_and(is_intact)).count() > known.len()
     }
 
     /// Returns whether the Writer has no leader, and will get none unless replicas return or the

@@ -87,7 +87,12 @@ impl StatusInputs<'_> {
     /// Returns what Kubernetes or the replica itself reports as wrong in a slot.
     pub(super) fn replica_problem(&self, slot: &Slot) -> Option<String> {
         let live = self.live.slots.get(slot.ordinal)?;
-        let Some(pod) = &slot.pod else { return Some("its Pod does not exist".to_owned()) };
+        let Some(pod) = &slot.pod else {
+            return Some(match &self.observed.pod_refusal {
+                Some(refusal) => format!("its Pod is refused: {}", truncate_detail(refusal)),
+                None => "its Pod does not exist".to_owned(),
+            });
+        };
         let problem = match (&slot.info, slot.failure()) {
             (_, Some(PodFailure::Stranded)) => match self.placement(Some(slot)).0 {
                 Some(node) => format!("its node {node} does not respond"),

@@ -168,6 +168,11 @@ impl StatusInputs<'_> {
             }
             Some(_) | None => (reasons::QUORUM_LOST, "Too few replicas are left to elect a leader"),
         };
+        if observed.is_majority_intact() {
+            let advice = "A majority of the volumes show no fault, so fix what keeps their replicas \
+                          from running, which loses nothing";
+            return (reason, format!("{}. {advice}", self.with_problems(summary)));
+        }
         let mut ways =
             vec!["bring the replicas back with their volumes, which loses nothing".to_owned()];
         let survivors =

@@ -211,6 +211,35 @@ fn lost_quorum_names_the_ways_out() {
 }
 
 #[test]
+fn intact_majority_is_offered_no_destructive_way_out() {
+    let mut three = Deployment::new(3);
+    let outage = from(json!({"since": "1960-01-01T00:00:00Z", "token": "7"}));
+    three.writer.status.as_mut().unwrap().outage = Some(outage);
+    three.stop(0, json!({}));
+    three.live.slots[0].pod = None;
+    three.crash(1, 75);
+    let stalled = |three: &Deployment| {
+        let mut observed = ObservedState { pod_refusal: Some("why".to_owned()), ..three.observe() };
+        if let WriterAction::ApplyChildren(scale) = plan(&observed) {
+            observed.applied = Some(scale);
+        }
+        let inputs = StatusInputs {
+            parent: parent(&three.writer),
+            settings: &settings(),
+            live: &three.live,
+            observed: &observed,
+            step: &plan(&observed),
+        };
+        message(&inputs.status(&from(json!(NOW))), "Stalled").to_owned()
+    };
+    let text = stalled(&three);
+    assert!(text.contains("billing-writer-0: its Pod is refused: why;"), "{text}");
+    assert!(text.ends_with("which loses nothing") && !text.contains("kubectl"), "{text}");
+    three.live.slots[0].claim = None;
+    assert!(stalled(&three).contains("/continue-from=billing-writer-2@7"));
+}
+
+#[test]
 fn only_replica_without_its_volume_offers_the_bucket() {
     let (mut empty, mut damaged) = (Deployment::new(1), Deployment::new(1));
     empty.wipe(0);

@@ -322,6 +322,7 @@ impl ClusterModel {
             is_budget_closed: self.is_budget_closed,
             missing_inputs: Vec::new(),
             applied: self.applied,
+            pod_refusal: None,
             is_tls_applied: self.is_tls_applied || self.applied.is_some(),
             set: set.map(|set| ObservedStatefulSet {
                 uid: set.uid.to_string(),

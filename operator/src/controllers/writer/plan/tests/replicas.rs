@@ -133,6 +133,38 @@ fn deleted_key_closes_the_budget_even_while_paused() {
 }
 
 #[test]
+fn refused_template_stops_no_replica() {
+    let changes: [fn(&mut Deployment); 6] = [
+        |_| {},
+        |three| outdate(three, &[0, 1, 2]),
+        |three| delete_claim(three, 1),
+        |three| three.annotate(annotation::REPLACE, "c2"),
+        |three| {
+            outdate(three, &[1]);
+            three.crash(1, 78);
+        },
+        |three| {
+            three.stop(2, json!({}));
+            three.live.slots[2].pod = None;
+        },
+    ];
+    let refused = |three: &Deployment| {
+        plan_applied(ObservedState { pod_refusal: Some("why".to_owned()), ..three.observe() })
+    };
+    for change in changes {
+        let mut three = Deployment::new(3);
+        change(&mut three);
+        assert_eq!(refused(&three), WriterAction::Stall(StallReason::Refused("why".to_owned())));
+    }
+    let mut draining = Deployment::new(3);
+    draining.annotate(annotation::DRAIN, annotation::TRUE);
+    assert_eq!(
+        refused(&draining),
+        WriterAction::SetDrained { cluster_id: CLUSTER_ID, drained: true }
+    );
+}
+
+#[test]
 fn without_quorum_only_stuck_pods_are_replaced() {
     let mut three = Deployment::new(3);
     outdate(&mut three, &[0, 1, 2]);
