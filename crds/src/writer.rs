@@ -168,11 +168,6 @@ const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[serde(rename_all = "camelCase")]
-#[x_kube(
-    validation = Rule::new("has(oldSelf.storage.storageClassName) == has(self.storage.storageClassName)")
-        .message("storage.storageClassName cannot be added or removed")
-        .field_path(".storage.storageClassName")
-)]
 pub struct WriterSpec {
     /// The number of replicas that store the log: 1, 3 or 5. With 3, appends continue while one
     /// replica is down, and with 5 while two are. It can be changed while the Writer serves.
@@ -228,22 +223,20 @@ fn one_replica() -> i32 {
 #[serde(rename_all = "camelCase")]
 pub struct Storage {
     /// The size of each volume, from 1Gi to 64Ti. It can be increased if the StorageClass allows
-    /// expansion, but never decreased.
+    /// expansion. After a decrease, existing volumes keep their size.
     #[serde(default = "default_size")]
     #[schemars(length(min = 1, max = 32))]
     #[x_kube(
         validation = Rule::new("isQuantity(self) && quantity(self).compareTo(quantity('1Gi')) >= 0")
             .message("storage.size must be a quantity of at least 1Gi"),
-        validation = Rule::new(SIZE_LIMIT_RULE).message("storage.size must be at most 64Ti"),
-        validation = Rule::new("!isQuantity(self) || !isQuantity(oldSelf) || quantity(self).compareTo(quantity(oldSelf)) >= 0")
-            .message("storage.size cannot be decreased")
+        validation = Rule::new(SIZE_LIMIT_RULE).message("storage.size must be at most 64Ti")
     )]
     pub size: String,
-    /// The StorageClass of the volumes. Defaults to the cluster's default class. Immutable. Volumes
-    /// store records unencrypted, so choose an encrypting class if you need encryption at rest.
+    /// The StorageClass of the volumes. Defaults to the cluster's default class. Naming another
+    /// class replaces the volumes one at a time, which needs at least 3 replicas. Volumes store
+    /// records unencrypted, so choose an encrypting class if you need encryption at rest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
-    #[x_kube(validation = Rule::new("self == oldSelf").message("storage.storageClassName is immutable"))]
     pub storage_class_name: Option<String>,
     /// Determines what happens to the volumes when the Writer is deleted. Retain keeps them, and a
     /// new Writer with the same name adopts them. Delete removes them once no Stream is bound to

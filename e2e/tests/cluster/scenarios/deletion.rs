@@ -265,6 +265,8 @@ pub(crate) async fn deleted_writer_loses_its_volume(cluster: &Cluster) -> anyhow
     patch(r#"[{"op": "replace", "path": "/spec/storage/size", "value": "2Gi"}]"#).await?;
     let refused = async || reports("StorageClass does not allow expansion").await;
     cluster.wait_for("the Writer reports that it cannot grow", DEADLINE, refused).await?;
+    patch(r#"[{"op": "replace", "path": "/spec/storage/size", "value": "1Gi"}]"#).await?;
+    system.wait_condition(name, "StorageReady", "True/VolumesBound", "").await?;
     let volumes = async || system.kubectl(&["get", "pvc", "-o", "name"]).await;
     ensure!(volumes().await?.contains("data-brief-writer-0"), "the Writer has no volume");
     system.kubectl(&["delete", name, TIMEOUT_FLAG]).await?;

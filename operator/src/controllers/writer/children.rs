@@ -358,12 +358,14 @@ const WAL_BYTES_MAX: u64 = 32 << 30;
 /// The share of the volume that the WAL may use.
 const WAL_PERCENT: u64 = 60;
 
-/// The size of each replica's volume.
+/// The size and the class of each replica's volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct VolumeSize<'a> {
     /// The size in the claim template. It is immutable, so an existing `StatefulSet` keeps its
     /// value.
     pub(crate) claim_size: &'a str,
+    /// The `StorageClass` in the claim template, which is immutable too.
+    pub(crate) claim_class: Option<&'a str>,
     /// The usable capacity of the smallest volume.
     pub(crate) bytes: u64,
 }
@@ -403,7 +405,7 @@ pub(crate) fn stateful_set(
             ),
             selector: label_selector(parent.name),
             template: PodTemplateSpec { metadata: Some(metadata), spec: Some(spec) },
-            volume_claim_templates: Some(vec![claim(parent, volume.claim_size)]),
+            volume_claim_templates: Some(vec![claim(volume)]),
             ..StatefulSetSpec::default()
         }),
         ..StatefulSet::default()
@@ -418,13 +420,13 @@ fn pod_labels(writer: &str) -> BTreeMap<String, String> {
     labels
 }
 
-fn claim(parent: ParentWriter<'_>, size: &str) -> PersistentVolumeClaim {
-    let requests = [("storage".to_owned(), Quantity(size.to_owned()))].into();
+fn claim(volume: VolumeSize<'_>) -> PersistentVolumeClaim {
+    let requests = [("storage".to_owned(), Quantity(volume.claim_size.to_owned()))].into();
     PersistentVolumeClaim {
         metadata: ObjectMeta { name: Some(DATA_CLAIM.to_owned()), ..ObjectMeta::default() },
         spec: Some(PersistentVolumeClaimSpec {
             access_modes: Some(vec!["ReadWriteOnce".to_owned()]),
-            storage_class_name: parent.writer.spec.storage.storage_class_name.clone(),
+            storage_class_name: volume.claim_class.map(str::to_owned),
             resources: Some(VolumeResourceRequirements {
                 requests: Some(requests),
                 ..VolumeResourceRequirements::default()
@@ -708,7 +710,7 @@ mod tests {
     }
 
     fn build(writer: &Writer, settings: &Settings) -> Value {
-        let volume = VolumeSize { claim_size: "10Gi", bytes: 10 * GIB };
+        let volume = VolumeSize { claim_size: "10Gi", claim_class: None, bytes: 10 * GIB };
         to_json(&stateful_set(parent(writer), settings, volume, 1, None))
     }
 
@@ -724,7 +726,6 @@ mod tests {
         let reference = |name: &str| LocalRef { name: name.to_owned() };
         let spec = &mut writer.spec;
         spec.image = Some("example.com/writer:2".to_owned());
-        spec.storage.storage_class_name = Some("fast".to_owned());
         spec.object_storage.prefix = Some("events".to_owned());
         spec.object_storage.region = Some("eu-north-1".to_owned());
         spec.object_storage.endpoint = Some("https://s3.example.com".to_owned());
@@ -742,7 +743,7 @@ mod tests {
             image_pull_secrets: vec!["registry".to_owned()],
             ..settings()
         };
-        let volume = VolumeSize { claim_size: "5Gi", bytes: 100 * GIB };
+        let volume = VolumeSize { claim_size: "5Gi", claim_class: Some("fast"), bytes: 100 * GIB };
         let set = stateful_set(parent(&writer), &settings, volume, 1, Some("s1"));
         let expected = parse_yaml(include_str!("../../../tests/golden/writer_full.yaml"));
         assert_eq!(to_json(&set), expected);
@@ -832,7 +833,7 @@ mod tests {
     fn wal_uses_60_percent_up_to_32_gib() {
         let wal = |bytes: u64| {
             let writer = writer();
-            let volume = VolumeSize { claim_size: "10Gi", bytes };
+            let volume = VolumeSize { claim_size: "10Gi", claim_class: None, bytes };
             let set = to_json(&stateful_set(parent(&writer), &settings(), volume, 1, None));
             let container = &set["spec"]["template"]["spec"]["containers"][0];
             let mut variables = container["env"].as_array().unwrap().iter();

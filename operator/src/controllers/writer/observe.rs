@@ -75,6 +75,8 @@ pub(crate) struct LiveObjects {
     pub(crate) old_kek: Option<Secret>,
     pub(crate) missing_inputs: Vec<MissingInput>,
     pub(crate) stateful_set: Option<StatefulSet>,
+    /// Whether the spec names a `StorageClass` that does not exist. No volume is replaced for it.
+    pub(crate) is_class_missing: bool,
     pub(crate) disruption_budget: Option<PodDisruptionBudget>,
     pub(crate) network_policy: Option<NetworkPolicy>,
     /// [`SLOTS`] slots in the order of their ordinals, or none if the namespace is not enabled.
@@ -145,6 +147,7 @@ pub(crate) async fn read(
         old_kek: None,
         missing_inputs: missing,
         stateful_set: set,
+        is_class_missing: reader.is_class_missing(parent.writer).await?,
         disruption_budget,
         network_policy,
         slots,
@@ -312,6 +315,12 @@ impl InputReader<'_> {
         Ok(missing)
     }
 
+    async fn is_class_missing(&self, writer: &Writer) -> Result<bool, Error> {
+        let Some(class) = &writer.spec.storage.storage_class_name else { return Ok(false) };
+        let api = Api::<StorageClass>::all(self.context.client.clone());
+        Ok(api.get_opt(class).await.map_err(Error::kube("read the StorageClass"))?.is_none())
+    }
+
     async fn is_expandable(&self, claim: Option<&PersistentVolumeClaim>) -> Result<bool, Error> {
         let class = claim.and_then(|claim| claim.spec.as_ref()?.storage_class_name.clone());
         let Some(class) = class.filter(|class| !class.is_empty()) else { return Ok(false) };
@@ -380,8 +389,10 @@ impl LiveObjects {
         let slots = self.slots.iter().take(wanted_replicas(writer));
         let smallest = slots.filter_map(LiveSlot::capacity).min();
         let current = smallest.or_else(|| quantity::bytes(claim_size)).unwrap_or(wanted);
+        let class = writer.spec.storage.storage_class_name.as_deref();
+        let claim_class = self.stateful_set.as_ref().map_or(class, claim_template_class);
         // A local volume reports the size of the whole disk, which is shared.
-        Some(VolumeSize { claim_size, bytes: current.min(wanted) })
+        Some(VolumeSize { claim_size, claim_class, bytes: current.min(wanted) })
     }
 
     /// Reduces the objects to the inputs of the planner.
@@ -402,6 +413,8 @@ impl LiveObjects {
         let outage = status.and_then(|status| status.outage.as_ref());
         let rises_at = status.and_then(|status| status.feature_level_rises_at.as_ref());
         let set = self.stateful_set.as_ref();
+        let observe_slot =
+            |it: &LiveSlot| it.observe(parent, set, self.is_class_missing, self.read_at);
         let state = ObservedState {
             uid: writer.uid().unwrap_or_default(),
             replicas: wanted_replicas(writer),
@@ -441,8 +454,8 @@ impl LiveObjects {
             applied: pass.applied,
             pod_refusal: pass.pod_refusal.clone(),
             is_tls_applied: pass.is_tls_applied || pass.applied.is_some(),
-            set: set.map(|set| observe_stateful_set(set, parent)),
-            slots: self.slots.iter().map(|slot| slot.observe(parent, set, self.read_at)).collect(),
+            set: set.map(|set| observe_stateful_set(set, parent, self.is_class_missing)),
+            slots: self.slots.iter().map(observe_slot).collect(),
         };
         Ok(self.with_keys(parent, state))
     }
@@ -580,7 +593,15 @@ fn controller_owner(
     metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
 }
 
-fn observe_stateful_set(set: &StatefulSet, parent: ParentWriter<'_>) -> ObservedStatefulSet {
+fn observe_stateful_set(
+    set: &StatefulSet,
+    parent: ParentWriter<'_>,
+    is_class_missing: bool,
+) -> ObservedStatefulSet {
+    let storage = &parent.writer.spec.storage;
+    let wanted_bytes = quantity::bytes(&storage.size);
+    let bytes = claim_template_size(set).and_then(quantity::bytes);
+    let has_other_class = claim_template_class(set) != storage.storage_class_name.as_deref();
     let status = set.status.as_ref();
     let is_current = status
         .and_then(|status| status.observed_generation)
@@ -591,15 +612,19 @@ fn observe_stateful_set(set: &StatefulSet, parent: ParentWriter<'_>) -> Observed
         is_owned: foreign_child("StatefulSet", &set.metadata, parent).is_none(),
         is_terminating: set.metadata.deletion_timestamp.is_some(),
         replicas: replicas.and_then(|count| usize::try_from(count).ok()).unwrap_or_default(),
-        is_claim_template_too_small: claim_template_size(set)
-            .and_then(quantity::bytes)
-            .is_some_and(|bytes| Some(bytes) < quantity::bytes(&parent.writer.spec.storage.size)),
+        is_claim_template_too_small: bytes.is_some() && bytes < wanted_bytes,
+        is_claim_template_wrong: (has_other_class || bytes > wanted_bytes) && !is_class_missing,
         // Immediately after an apply, the status still has the revision of the old template.
         update_revision: status
             .filter(|_| is_current)
             .and_then(|status| status.update_revision.clone())
             .filter(|revision| !revision.is_empty()),
     }
+}
+
+fn claim_template_class(set: &StatefulSet) -> Option<&str> {
+    let template = set.spec.as_ref()?.volume_claim_templates.as_ref()?.first()?;
+    template.spec.as_ref()?.storage_class_name.as_deref()
 }
 
 fn claim_template_size(set: &StatefulSet) -> Option<&str> {

@@ -150,6 +150,8 @@ pub(crate) struct ObservedStatefulSet {
     pub(crate) replicas: usize,
     /// Whether new claims would be smaller than the spec requests.
     pub(crate) is_claim_template_too_small: bool,
+    /// Whether new claims would be larger than the spec requests, or have another class.
+    pub(crate) is_claim_template_wrong: bool,
     /// The revision of the latest template, or `None` until the `StatefulSet` controller has
     /// observed it.
     pub(crate) update_revision: Option<String>,
@@ -208,7 +210,7 @@ pub(crate) struct ObservedClaim {
     pub(crate) is_from_set: bool,
     pub(crate) is_bound: bool,
     pub(crate) is_terminating: bool,
-    /// Whether an annotation approves deleting it.
+    /// Whether an annotation or a change of `spec.storage` approves deleting it.
     pub(crate) is_replacement_approved: bool,
     pub(crate) size: SizeState,
 }
@@ -317,12 +319,14 @@ impl ObservedState {
         self.epoch.is_some() || self.slots.iter().any(|slot| self.is_stamped(slot))
     }
 
-    /// Returns whether the claim template should get the size from the spec. A volume must have
-    /// reached that size first, or new claims might never be bound.
+    /// Returns whether the claim template should follow the spec. A volume must have reached a
+    /// larger size first, or new claims might never be bound.
     pub(crate) fn is_claim_template_outdated(&self) -> bool {
         let mut claims = self.wanted_slots().iter().filter_map(Slot::live_claim);
-        self.set.as_ref().is_some_and(|set| set.is_claim_template_too_small)
-            && claims.any(|claim| claim.size == SizeState::Sufficient)
+        let is_size_proven = claims.any(|claim| claim.size == SizeState::Sufficient);
+        self.set.as_ref().is_some_and(|set| {
+            set.is_claim_template_wrong || (set.is_claim_template_too_small && is_size_proven)
+        })
     }
 
     /// Returns whether the `StatefulSet` has been deleted without its Pods, and no new one has

@@ -387,8 +387,10 @@ impl StatusInputs<'_> {
         if let Some((reason, message)) = stall.filter(|(reason, _)| of_volumes.contains(reason)) {
             return (False, reason, message);
         }
+        // A new claim that stays pending explains why the others are not replaced.
+        let last = [reasons::VOLUME_TERMINATING, reasons::EXPANSION_UNSUPPORTED];
         let problems = self.observed.wanted_slots().iter().filter_map(|it| self.volume_problem(it));
-        match problems.min_by_key(|(reason, _)| *reason == reasons::EXPANSION_UNSUPPORTED) {
+        match problems.min_by_key(|(reason, _)| last.iter().position(|it| it == reason)) {
             Some((reason, message)) => (False, reason, message),
             None if self.observed.slots.is_empty() => (Unknown, reasons::PENDING, String::new()),
             None => (True, reasons::VOLUMES_BOUND, String::new()),
@@ -399,6 +401,13 @@ impl StatusInputs<'_> {
         let name = self.parent.names().claim(slot.ordinal);
         let describe =
             |reason, text: &str| Some((reason, format!("PersistentVolumeClaim {name} {text}")));
+        let writer = self.parent.writer;
+        let moves = self.live.slots.get(slot.ordinal).is_some_and(|it| it.has_other_class(writer));
+        let class = writer.spec.storage.storage_class_name.as_deref().unwrap_or_default();
+        if moves && self.live.is_class_missing {
+            let text = format!("is not replaced, because StorageClass {class} does not exist");
+            return describe(reasons::INPUT_MISSING, &text);
+        }
         let Some(claim) = slot.claim.as_ref().filter(|claim| claim.is_bound) else {
             let problem =
                 self.replica_problem(slot).map(|it| format!(": {it}")).unwrap_or_default();
@@ -409,6 +418,13 @@ impl StatusInputs<'_> {
             Some(PodFailure::Stranded) => describe(
                 reasons::VOLUME_STRANDED,
                 "is on a node that is unavailable; see the Degraded condition",
+            ),
+            _ if moves && !claim.is_terminating && self.observed.replicas == 1 => describe(
+                reasons::VOLUME_TERMINATING,
+                &format!(
+                    "holds the only replica; to move it to StorageClass {class}, set spec.replicas \
+                     to 3 until it is replaced"
+                ),
             ),
             _ if slot.is_marked_for_replacement() && self.observed.replicas == 1 => describe(
                 reasons::VOLUME_TERMINATING,
@@ -424,7 +440,8 @@ impl StatusInputs<'_> {
                 let size = &self.parent.writer.spec.storage.size;
                 let text = format!(
                     "is smaller than storage.size {size}, and its StorageClass does not allow \
-                     expansion; the Writer keeps running with the current size"
+                     expansion; the Writer keeps running with the current size, so set \
+                     storage.size back, or name another class"
                 );
                 describe(reasons::EXPANSION_UNSUPPORTED, &text)
             }

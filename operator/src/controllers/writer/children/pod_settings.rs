@@ -111,7 +111,7 @@ mod tests {
     fn template(changes: &Value) -> Value {
         let mut writer = json!(writer());
         json_patch::merge(&mut writer["spec"], changes);
-        let volume = VolumeSize { claim_size: "10Gi", bytes: 10 << 30 };
+        let volume = VolumeSize { claim_size: "10Gi", claim_class: None, bytes: 10 << 30 };
         let set = stateful_set(parent(&from(writer)), &settings(), volume, 1, None);
         json!(set.spec.unwrap().template)
     }

@@ -13,7 +13,7 @@ use pyramid_crds::{Writer, annotation};
 use pyramid_protocol::ExitCode;
 use pyramid_protocol::pb::v1 as pb;
 
-use super::{controller_owner, elapsed};
+use super::{controller_owner, elapsed, wanted_replicas};
 use crate::controllers::cache::writers::split_annotation;
 use crate::controllers::writer::children::{CLIENT_PORT, ParentWriter, RAFT_PORT, selector};
 use crate::controllers::writer::state::{ObservedClaim, ObservedPod, PodFailure, SizeState, Slot};
@@ -48,17 +48,45 @@ impl LiveSlot {
         &self,
         parent: ParentWriter<'_>,
         set: Option<&StatefulSet>,
+        is_class_missing: bool,
         now: Timestamp,
     ) -> Slot {
+        let mut claim = self.claim.as_ref().map(|claim| self.observe_claim(claim, parent, now));
+        if let Some(claim) = claim.as_mut().filter(|_| !is_class_missing) {
+            claim.is_replacement_approved |= self.is_replaced_by_spec(claim, parent.writer);
+        }
         Slot {
             ordinal: self.ordinal,
             pod_name: parent.names().pod(self.ordinal),
             raft_address: format!("{}:{RAFT_PORT}", self.host),
             writer_address: format!("{}:{CLIENT_PORT}", self.host),
             pod: self.pod.as_ref().map(|pod| self.observe_pod(pod, set, now)),
-            claim: self.claim.as_ref().map(|claim| self.observe_claim(claim, parent, now)),
+            claim,
             info: self.response.clone().and_then(Result::ok),
         }
+    }
+
+    /// Returns whether a change of `spec.storage` asks for another claim. That covers the Writer's own
+    /// volumes, and claims that have never had a volume.
+    fn is_replaced_by_spec(&self, claim: &ObservedClaim, writer: &Writer) -> bool {
+        let cluster_id = writer.status.as_ref().and_then(|status| status.cluster_id.as_ref());
+        let is_outdated = match &claim.cluster_id_annotation {
+            Some(stamp) => Some(stamp) == cluster_id && self.has_other_class(writer),
+            None => {
+                let is_too_large = self.requested() > quantity::bytes(&writer.spec.storage.size);
+                claim.is_from_set
+                    && !claim.is_bound
+                    && (is_too_large || self.has_other_class(writer))
+            }
+        };
+        is_outdated && self.ordinal < wanted_replicas(writer)
+    }
+
+    /// Returns whether the spec names a `StorageClass`, and the claim has another one.
+    pub(crate) fn has_other_class(&self, writer: &Writer) -> bool {
+        let wanted = &writer.spec.storage.storage_class_name;
+        let spec = self.claim.as_ref().and_then(|claim| claim.spec.as_ref());
+        wanted.is_some() && spec.is_some_and(|spec| spec.storage_class_name != *wanted)
     }
 
     fn observe_pod(&self, pod: &Pod, set: Option<&StatefulSet>, now: Timestamp) -> ObservedPod {
@@ -138,13 +166,17 @@ impl LiveSlot {
         parent: ParentWriter<'_>,
         now: Timestamp,
     ) -> ObservedClaim {
-        let is_expanding = self.capacity().is_some_and(|bytes| Some(bytes) < self.requested());
+        let is_below = |size: Option<u64>| self.capacity().is_some_and(|it| Some(it) < size);
+        let wanted = quantity::bytes(&parent.writer.spec.storage.size);
+        let is_expanding = is_below(self.requested());
         let size = match (self.is_too_small(parent.writer), is_expanding) {
             (true, _) if self.is_expandable => SizeState::Expandable,
             (true, _) => SizeState::NotExpandable,
             (false, true) if self.needs_restart(claim, now) => SizeState::NeedsRestart,
-            (false, true) => SizeState::Expanding,
-            (false, false) => SizeState::Sufficient,
+            (false, true) if self.requested() == wanted => SizeState::Expanding,
+            // The size was lowered. A request can follow only while it stays above the capacity.
+            (false, true) if is_below(wanted) => SizeState::Expandable,
+            (false, _) => SizeState::Sufficient,
         };
         let uid = claim.uid().unwrap_or_default();
         let has_label = |(key, value): (&String, &String)| claim.labels().get(key) == Some(value);

@@ -89,6 +89,9 @@ fn claim_size_is_compared_with_the_spec() {
     assert_eq!(size("20Gi", "10Gi", "10Gi", false), (SizeState::NotExpandable, 10));
     assert_eq!(size("20Gi", "20Gi", "10Gi", true), (SizeState::Expanding, 10));
     assert_eq!(size("20Gi", "20Gi", "20Gi", true), (SizeState::Sufficient, 20));
+    // An expansion that never ends is taken back, wholly or in part.
+    assert_eq!(size("10Gi", "99Gi", "10Gi", true), (SizeState::Sufficient, 10));
+    assert_eq!(size("20Gi", "99Gi", "10Gi", true), (SizeState::Expandable, 10));
 }
 
 #[test]
@@ -104,7 +107,9 @@ fn offline_expansion_needs_one_restart() {
             "lastTransitionTime": "2030-01-01T12:00:00Z",
         }]);
         live.slots[0].claim = Some(from(claim));
-        observe_fixture(&live).slots[0].claim.as_ref().unwrap().size
+        let mut one = Deployment { writer: writer(), live };
+        one.writer.spec.storage.size = "20Gi".to_owned();
+        one.observe().slots[0].claim.as_ref().unwrap().size
     };
     let (before, after) = ("2030-01-01T11:00:00Z", "2030-01-01T12:00:01Z");
     assert_eq!(size(before, "2030-01-01T12:09:59Z"), SizeState::Expanding);
@@ -156,8 +161,10 @@ fn existing_claim_template_is_preserved() {
     let mut writer = writer();
     writer.spec.storage.size = "20Gi".to_owned();
     assert_eq!(live_objects().volume(&writer).unwrap().claim_size, "10Gi");
+    writer.spec.storage.storage_class_name = Some("slow".to_owned());
+    assert_eq!(live_objects().volume(&writer).unwrap().claim_class, None);
     let new = LiveObjects { stateful_set: None, slots: Vec::new(), ..live_objects() };
-    let volume = VolumeSize { claim_size: "20Gi", bytes: 20 << 30 };
+    let volume = VolumeSize { claim_size: "20Gi", claim_class: Some("slow"), bytes: 20 << 30 };
     assert_eq!(new.volume(&writer), Some(volume));
 }
 

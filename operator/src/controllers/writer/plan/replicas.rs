@@ -141,10 +141,16 @@ fn update_stuck_pod(state: &ObservedState, revision: &str) -> Option<WriterActio
     Some(WriterAction::EvictPod { ordinal: slot.ordinal, purpose: Eviction::Update })
 }
 
-/// Lets go of a deleted claim that holds nothing. A bootstrap or a recovery could not use it.
+/// Lets go of a deleted or replaced claim that holds nothing. A bootstrap or a recovery could not use
+/// it.
 fn release_empty_volume(state: &ObservedState) -> Option<WriterAction> {
     let is_deleted = |slot: &Slot| slot.claim.as_ref().is_some_and(|claim| claim.is_terminating);
-    state.slots.iter().filter(|slot| slot.is_empty() && is_deleted(slot)).find_map(delete_volume)
+    let was_never_bound = |slot: &Slot| {
+        let claim = slot.claim.as_ref().filter(|_| slot.stamp().is_none());
+        claim.is_some_and(|claim| claim.is_replacement_approved && !claim.is_bound)
+    };
+    let is_released = |slot: &&Slot| (slot.is_empty() && is_deleted(slot)) || was_never_bound(slot);
+    state.slots.iter().filter(is_released).find_map(delete_volume)
 }
 
 /// Expands one volume at a time, the leader's last. This needs no quorum, because full volumes may

@@ -712,6 +712,34 @@ fn volume_warnings_do_not_affect_readiness() {
 }
 
 #[test]
+fn size_that_was_never_applied_can_be_taken_back() {
+    let mut one = Deployment::new(1);
+    for (size, expected) in [("100Gi", "False/ExpansionUnsupported"), ("10Gi", "True/VolumesBound")]
+    {
+        one.writer.spec.storage.size = size.to_owned();
+        let status = one.status();
+        assert_eq!(
+            [state(&status, "StorageReady"), state(&status, "Progressing")],
+            [expected, "False/Stable"]
+        );
+    }
+}
+
+#[test]
+fn class_that_cannot_be_applied_is_reported() {
+    let mut one = Deployment::new(1);
+    one.writer.spec.storage.storage_class_name = Some("slow".to_owned());
+    for (is_class_missing, advice) in [
+        (false, "to move it to StorageClass slow, set spec.replicas to 3"),
+        (true, "StorageClass slow does not exist"),
+    ] {
+        one.live.is_class_missing = is_class_missing;
+        let status = one.status();
+        assert!(message(&status, "StorageReady").contains(advice), "{status:?}");
+    }
+}
+
+#[test]
 fn deletion_reports_bound_streams() {
     let mut one = Deployment::new(1);
     one.writer.metadata.deletion_timestamp = Some(from(json!(NOW)));

@@ -330,6 +330,7 @@ impl ClusterModel {
                 is_terminating: false,
                 replicas: set.replicas,
                 is_claim_template_too_small: false,
+                is_claim_template_wrong: false,
                 update_revision: set.is_observed.then(|| set.template.to_string()),
             }),
             slots: (0..SLOTS).map(|ordinal| self.slot(ordinal)).collect(),

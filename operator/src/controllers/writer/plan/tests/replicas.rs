@@ -317,6 +317,85 @@ fn volumes_grow_one_at_a_time_with_the_template() {
     assert_eq!(grow([small, done, done]), WriterAction::ExpandClaim { ordinal: 0 });
 }
 
+/// Names a `StorageClass` in the spec and in the claim template. The fixture's claims have `fast`.
+fn set_class(writer: &mut Deployment, class: &str) {
+    writer.writer.spec.storage.storage_class_name = Some(class.to_owned());
+    let mut set = json!(writer.live.stateful_set);
+    set["spec"]["volumeClaimTemplates"][0]["spec"]["storageClassName"] = json!(class);
+    writer.live.stateful_set = from(set);
+}
+
+fn set_claim_class(writer: &mut Deployment, ordinal: usize, class: &str) {
+    let claim = writer.live.slots[ordinal].claim.as_mut().unwrap();
+    claim.spec.as_mut().unwrap().storage_class_name = Some(class.to_owned());
+}
+
+#[test]
+fn claim_template_follows_another_class_or_a_lower_size() {
+    let changes: [fn(&mut Deployment); 2] = [
+        |three| three.writer.spec.storage.storage_class_name = Some("slow".to_owned()),
+        |three| three.writer.spec.storage.size = "9Gi".to_owned(),
+    ];
+    for change in changes {
+        let mut three = Deployment::new(3);
+        change(&mut three);
+        assert_eq!(next(&three), WriterAction::AddFinalizer);
+        three.writer.metadata.finalizers = Some(vec![finalizer::PROTECT_VOLUMES.to_owned()]);
+        assert_eq!(next(&three), WriterAction::RecreateStatefulSet { uid: "s1".to_owned() });
+    }
+}
+
+#[test]
+fn another_class_replaces_the_volumes_one_at_a_time() {
+    let mut three = Deployment::new(3);
+    set_class(&mut three, "slow");
+    assert_eq!(next(&three), WriterAction::DeleteClaim { ordinal: 1 });
+    set_claim_class(&mut three, 1, "slow");
+    let mut joining = three.clone();
+    joining.crash(1, 70);
+    assert!(is_waiting(&next(&joining)), "{:?}", next(&joining));
+    assert_eq!(next(&three), WriterAction::DeleteClaim { ordinal: 2 });
+    set_claim_class(&mut three, 2, "slow");
+    assert_eq!(next(&three), WriterAction::ChangeMembers(Step::Transfer(2)));
+    set_claim_class(&mut three, 0, "slow");
+    assert_eq!(next(&three), WriterAction::Stable);
+}
+
+#[test]
+fn another_class_spares_volumes_that_it_cannot_replace() {
+    let [mut one, mut missing, mut foreign] = [1, 3, 3].map(Deployment::new);
+    set_class(&mut one, "slow");
+    missing.writer.spec.storage.storage_class_name = Some("typo".to_owned());
+    missing.live.is_class_missing = true;
+    assert_eq!([next(&one), next(&missing)], [WriterAction::Stable, WriterAction::Stable]);
+    set_class(&mut foreign, "slow");
+    let stamp = [(annotation::CLUSTER_ID.to_owned(), OTHER_CLUSTER_ID.to_string())];
+    foreign.live.slots[1].claim.as_mut().unwrap().metadata.annotations = Some(stamp.into());
+    let step = plan_applied(ObservedState { is_tls_applied: true, ..foreign.observe() });
+    assert!(is_foreign_volume(&step), "{step:?}");
+}
+
+#[test]
+fn pending_claim_follows_a_correction_without_a_quorum() {
+    let pending = |class: &str, size: &str| {
+        let mut one = Deployment::new(1);
+        set_class(&mut one, "fast");
+        one.writer.status.as_mut().unwrap().epoch = None;
+        one.stop(0, json!({}));
+        let labels = super::super::super::children::selector("billing");
+        one.live.slots[0].claim = Some(from(json!({
+            "metadata": {"uid": "c1", "labels": labels},
+            "spec": {"storageClassName": class, "resources": {"requests": {"storage": size}}},
+        })));
+        next(&one)
+    };
+    let delete = WriterAction::DeleteClaim { ordinal: 0 };
+    assert_eq!(
+        [pending("fast", "10Gi"), pending("typo", "10Gi"), pending("fast", "11Gi")],
+        [WAIT, delete.clone(), delete]
+    );
+}
+
 #[test]
 fn feature_level_rises_when_it_is_due_and_supported() {
     let level = |is_feature_level_due, levels: [u32; 2]| {

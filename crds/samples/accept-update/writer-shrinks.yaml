@@ -1,9 +1,10 @@
-# rejected by a rule: storage.storageClassName cannot be added or removed
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:
   name: billing
 spec:
+  storage:
+    size: 10Gi
   objectStorage:
     bucket: acme-events
 ---
@@ -13,6 +14,6 @@ metadata:
   name: billing
 spec:
   storage:
-    storageClassName: slow
+    size: 9Gi
   objectStorage:
     bucket: acme-events

@@ -1,4 +1,3 @@
-# rejected by a rule: storage.storageClassName is immutable
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:

@@ -1,4 +1,3 @@
-# rejected by a rule: storage.storageClassName cannot be added or removed
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:

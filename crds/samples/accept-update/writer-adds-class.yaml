@@ -1,11 +1,8 @@
-# rejected by a rule: storage.size cannot be decreased
 apiVersion: pyramid.dev/v1alpha1
 kind: Writer
 metadata:
   name: billing
 spec:
-  storage:
-    size: 10Gi
   objectStorage:
     bucket: acme-events
 ---
@@ -15,6 +12,6 @@ metadata:
   name: billing
 spec:
   storage:
-    size: 9Gi
+    storageClassName: slow
   objectStorage:
     bucket: acme-events
