@@ -135,6 +135,8 @@ pub mod reasons {
     pub const SPREAD: &str = "Spread";
     /// `ReplicasSpread`: one node runs a majority of the replicas.
     pub const SHARED_NODE: &str = "SharedNode";
+    /// `ReplicasSpread`: one zone runs a majority of the replicas, although there are more zones.
+    pub const SHARED_ZONE: &str = "SharedZone";
 
     /// `StorageReady`: all volume claims are bound.
     pub const VOLUMES_BOUND: &str = "VolumesBound";

@@ -275,7 +275,7 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: One node runs a majority of a Writer's replicas; appends stop if it fails.
+            summary: One node or zone runs a majority of a Writer's replicas; appends stop if it fails.
             runbook_url: {{ $runbooks }}#pyramidreplicassharenode
         - alert: PyramidObjectsStalled
           expr: max by (kind) (pyramid_objects{type="Stalled",status="True"}) > 0

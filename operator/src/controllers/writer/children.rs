@@ -351,6 +351,7 @@ pub(crate) const DATA_CLAIM: &str = "data";
 
 const KEK_VOLUME: &str = "kek";
 
+pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
 /// The upper limit for the WAL size. A WAL of this size is replayed in minutes.
@@ -460,9 +461,7 @@ fn pod(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> PodS
             ..settings.writer_security_context.clone()
         }),
         topology_spread_constraints: Some(
-            ["topology.kubernetes.io/zone", HOSTNAME_LABEL]
-                .map(|key| spread_constraint(parent.name, key))
-                .into(),
+            [ZONE_LABEL, HOSTNAME_LABEL].map(|key| spread_constraint(parent.name, key)).into(),
         ),
         containers: vec![container(parent, settings, volume_bytes)],
         volumes: Some(volumes(parent)),

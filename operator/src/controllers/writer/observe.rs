@@ -5,6 +5,7 @@
 //! Writer that is not being deleted, which comes from the watch and is only displayed.
 
 mod slot;
+mod zones;
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -30,6 +31,7 @@ use pyramid_runtime::{Clock as _, SystemClock};
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::slot::LiveSlot;
+pub(crate) use self::zones::Zones;
 use super::children::{self, ParentWriter, VolumeSize};
 use super::error::Error;
 use super::keys::{self, KeyIdentity};
@@ -57,6 +59,8 @@ pub(crate) struct PassProgress {
     pub(crate) pod_refusal: Option<String>,
     /// The error of each replica that was unreachable. Asking again would delay every step.
     pub(crate) unreachable: [Option<AdminError>; SLOTS],
+    /// The zones, which are only displayed, and therefore read once.
+    pub(crate) zones: Option<Zones>,
 }
 
 /// The current objects of one Writer.
@@ -81,6 +85,7 @@ pub(crate) struct LiveObjects {
     pub(crate) network_policy: Option<NetworkPolicy>,
     /// [`SLOTS`] slots in the order of their ordinals, or none if the namespace is not enabled.
     pub(crate) slots: Vec<LiveSlot>,
+    pub(crate) zones: Zones,
     pub(crate) streams: usize,
     pub(crate) rollout_blocker: Option<WriterName>,
     /// Why the Writer may not use the service account that its spec names.
@@ -135,6 +140,9 @@ pub(crate) async fn read(
         reader.find_rollout_blocker(parent.writer),
     )?;
     let slots = try_join_all((0..SLOTS).map(|ordinal| reader.read_slot(parent, ordinal))).await?;
+    if pass.zones.is_none() {
+        pass.zones = Some(zones::read(&context.client, &slots).await?);
+    }
     let mut live = LiveObjects {
         read_at: now().0,
         is_enabled: true,
@@ -151,6 +159,7 @@ pub(crate) async fn read(
         disruption_budget,
         network_policy,
         slots,
+        zones: pass.zones.clone().unwrap_or_default(),
         streams: 0,
         rollout_blocker,
         account_refusal: reader.check_service_account(parent.writer).await?,

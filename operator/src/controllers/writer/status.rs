@@ -19,7 +19,7 @@ use pyramid_runtime::text::truncate;
 pub(crate) use self::events::{StatusEvent, status_events};
 use super::children::{self, ParentWriter, count};
 use super::keys::in_secret;
-use super::observe::{InputKind, LiveObjects};
+use super::observe::{InputKind, LiveObjects, Zones};
 use super::plan::{StallReason, WaitReason, WriterAction};
 use super::rollout;
 use super::state::{DataStatus, ObservedState, PodFailure, SizeState, Slot};
@@ -176,7 +176,7 @@ impl StatusInputs<'_> {
             (types::PROGRESSING, Some(self.progressing_condition(members))),
             (types::STORAGE_READY, Some(self.storage_condition(stall.clone()))),
             (types::OBJECT_STORAGE_READY, Some(self.object_storage_condition())),
-            (types::REPLICAS_SPREAD, spread_condition(members)),
+            (types::REPLICAS_SPREAD, spread_condition(members, &self.live.zones)),
             (types::KEY_BACKED_UP, self.backup_condition()),
             (types::DRAINED, self.drained_condition()),
             (types::PAUSED, self.observed.is_paused.then(paused)),
@@ -532,8 +532,8 @@ fn recovery_progress(slot: &Slot) -> String {
     format!("{} is recovering the Writer: {}", slot.pod_name, truncate_detail(&progress))
 }
 
-/// Warns if the failure of one node would stop a Writer that has several replicas.
-fn spread_condition(members: &[Member]) -> Option<ConditionValue> {
+/// Warns if the failure of one node or zone would stop a Writer that has several replicas.
+fn spread_condition(members: &[Member], zones: &Zones) -> Option<ConditionValue> {
     let voters = members.iter().filter(|member| member.role != Role::Learner);
     let nodes: Vec<Option<&str>> = voters.map(|voter| voter.node.as_deref()).collect();
     if nodes.len() < 3 {
@@ -554,8 +554,29 @@ fn spread_condition(members: &[Member]) -> Option<ConditionValue> {
         None if nodes.contains(&None) => {
             (Unknown, reasons::PENDING, "A replica has no node".to_owned())
         }
-        None => (True, reasons::SPREAD, String::new()),
+        None => match crowded_zone(&nodes, zones) {
+            Some((zone, count)) => {
+                let message = format!(
+                    "Zone {zone} runs {count} of {} replicas, so appends stop if it fails; once \
+                     another zone has room, delete the PersistentVolumeClaim of one of them to move it",
+                    nodes.len()
+                );
+                (False, reasons::SHARED_ZONE, message)
+            }
+            None => (True, reasons::SPREAD, String::new()),
+        },
     })
+}
+
+/// Returns the zone with a majority of the voters' `nodes`, and their number, if moving one of them
+/// would spread them better. With only two zones, one always has a majority.
+fn crowded_zone<'a>(nodes: &[Option<&str>], zones: &'a Zones) -> Option<(&'a str, usize)> {
+    let used: Vec<&String> = nodes.iter().filter_map(|node| zones.by_node.get((*node)?)).collect();
+    let count_in = |zone: &str| used.iter().filter(|other| other.as_str() == zone).count();
+    let zone = used.iter().copied().find(|zone| 2 * count_in(zone) > nodes.len())?;
+    let count = count_in(zone);
+    let can_improve = zones.has_unused || used.iter().any(|other| count_in(other) + 1 < count);
+    can_improve.then_some((zone.as_str(), count))
 }
 
 fn truncate_detail(text: &str) -> &str {

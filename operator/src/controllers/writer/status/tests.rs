@@ -295,6 +295,25 @@ fn node_with_a_majority_is_reported() {
 }
 
 #[test]
+fn zone_with_a_majority_is_reported_if_a_move_helps() {
+    for (zones, has_unused, expected) in [
+        ("abc", true, "True/Spread"),
+        ("aab", true, "False/SharedZone"),
+        ("aab", false, "True/Spread"),
+        ("aaa", true, "False/SharedZone"),
+        ("aaa", false, "True/Spread"),
+        ("aabbc", true, "True/Spread"),
+        ("aaabc", false, "False/SharedZone"),
+        ("aaabb", false, "True/Spread"),
+    ] {
+        let mut writer = Deployment::new(zones.len());
+        let nodes = zones.char_indices().map(|(at, zone)| (format!("node-{at}"), zone.to_string()));
+        writer.live.zones = Zones { by_node: nodes.collect(), has_unused };
+        assert_eq!(state(&writer.status(), "ReplicasSpread"), expected, "{zones} {has_unused}");
+    }
+}
+
+#[test]
 fn ready_repeats_why_the_leader_refuses_appends() {
     let mut one = Deployment::new(1);
     one.info(0).append_refusal = "the log is full".to_owned();

@@ -1,0 +1,68 @@
+//! Reads the zones of a Writer's nodes. It never lists all nodes, of which there may be thousands.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{Node, PodSpec};
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt as _};
+
+use super::LiveSlot;
+use crate::controllers::writer::children::ZONE_LABEL;
+use crate::controllers::writer::error::Error;
+
+/// The zones that a Writer uses, and could use.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Zones {
+    /// The zone of each node that has one and runs a replica.
+    pub(crate) by_node: BTreeMap<String, String>,
+    /// Whether the Pods' node selector allows a zone without a replica. It is only read if one zone
+    /// has most of the Pods.
+    pub(crate) has_unused: bool,
+}
+
+pub(super) async fn read(client: &Client, slots: &[LiveSlot]) -> Result<Zones, Error> {
+    let pods: Vec<&PodSpec> =
+        slots.iter().filter_map(|it| it.pod.as_ref()?.spec.as_ref()).collect();
+    let mut zones = Zones::default();
+    let [first, _, _, ..] = pods[..] else { return Ok(zones) };
+    let api = Api::<Node>::all(client.clone());
+    let mut counts = BTreeMap::<String, usize>::new();
+    for pod in &pods {
+        let Some(node) = &pod.node_name else { continue };
+        let params = ListParams::default().fields(&format!("metadata.name={node}"));
+        let found = api.list_metadata(&params).await.map_err(Error::kube("read the node"))?;
+        if let Some(zone) = found.items.first().and_then(|it| it.labels().get(ZONE_LABEL)) {
+            *counts.entry(zone.clone()).or_default() += 1;
+            zones.by_node.insert(node.clone(), zone.clone());
+        }
+    }
+    if counts.values().any(|count| 2 * count > pods.len()) {
+        let used: Vec<&str> = counts.keys().map(String::as_str).collect();
+        let params = ListParams::default().labels(&unused_zone_selector(first, &used)).limit(1);
+        let found = api.list_metadata(&params).await.map_err(Error::kube("list nodes"))?;
+        zones.has_unused = !found.items.is_empty();
+    }
+    Ok(zones)
+}
+
+/// Selects the nodes that `pod` may run on, in other zones than the `used` ones.
+fn unused_zone_selector(pod: &PodSpec, used: &[&str]) -> String {
+    let mut terms = vec![ZONE_LABEL.to_owned(), format!("{ZONE_LABEL} notin ({})", used.join(","))];
+    terms.extend(pod.node_selector.iter().flatten().map(|(key, value)| format!("{key}={value}")));
+    terms.join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unused_zone_must_match_the_node_selector() {
+        let node_selector = Some([("disk".to_owned(), "nvme".to_owned())].into());
+        let pod = PodSpec { node_selector, ..PodSpec::default() };
+        assert_eq!(
+            unused_zone_selector(&pod, &["a", "b"]),
+            "topology.kubernetes.io/zone,topology.kubernetes.io/zone notin (a,b),disk=nvme"
+        );
+    }
+}
