@@ -69,7 +69,7 @@ pub const SKIP_ROLLOUT_WAIT: &str = "pyramid.dev/skip-rollout-wait";
 /// Annotation on a terminating Stream or Writer that, if [`TRUE`], removes the finalizer and
 /// retains the data.
 pub const FORCE_DELETE: &str = "pyramid.dev/force-delete";
-/// Annotation on a Writer, Stream or Subscription that stops its reconciliation while it is [`TRUE`].
+/// Writer annotation that stops its reconciliation while it is [`TRUE`].
 pub const PAUSED: &str = "pyramid.dev/paused";
 /// Subscription annotation. Whenever its value changes, rejected records are delivered again.
 pub const RETRY: &str = "pyramid.dev/retry";

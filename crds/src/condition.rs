@@ -62,7 +62,7 @@ pub mod reasons {
     pub const ADMIN_UNREACHABLE: &str = "AdminUnreachable";
     /// `Programmed`: the Writer rejected the declaration for the reason given in the message.
     pub const REJECTED_BY_WRITER: &str = "RejectedByWriter";
-    /// `Paused`, `Progressing`: the object has the annotation `pyramid.dev/paused`.
+    /// `Paused`, `Progressing`: the Writer has the annotation `pyramid.dev/paused`.
     pub const RECONCILIATION_PAUSED: &str = "ReconciliationPaused";
 
     /// `Ready`: the object is ready.

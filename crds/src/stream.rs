@@ -215,8 +215,8 @@ pub struct StreamStatus {
     /// All records appended before this time are archived in the bucket. Unset if all records are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_point: Option<Time>,
-    /// The current conditions of the Stream. Known types are Ready, Accepted, Programmed, Paused,
-    /// Deleting and Stalled.
+    /// The current conditions of the Stream. Known types are Ready, Accepted, Programmed, Deleting
+    /// and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 16),

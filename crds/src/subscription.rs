@@ -441,7 +441,7 @@ pub struct SubscriptionStatus {
     )]
     pub streams: Vec<StreamLag>,
     /// The current conditions of the Subscription. Known types are Ready, ResolvedRefs, Programmed,
-    /// Delivering, CaughtUp, ParkingReady, Paused and Stalled.
+    /// Delivering, CaughtUp, ParkingReady and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 16),

@@ -251,7 +251,7 @@ pub(crate) fn watch_backoff() -> impl utils::Backoff {
     WatchBackoff(WATCH_BACKOFF)
 }
 
-/// Removes all metadata except for the identity and lifecycle state of the object, and its pause.
+/// Removes all metadata except for the identity and lifecycle state of the object.
 pub(crate) fn strip_metadata<K: Resource>(object: &mut K) {
     let meta = object.meta_mut();
     let all = std::mem::take(meta);
@@ -260,9 +260,7 @@ pub(crate) fn strip_metadata<K: Resource>(object: &mut K) {
         finalizers.truncate(FINALIZERS_MAX);
         finalizers.shrink_to_fit();
     }
-    let paused = all.annotations.and_then(|mut all| all.remove_entry(annotation::PAUSED));
     *meta = ObjectMeta {
-        annotations: paused.filter(|(_, value)| value == annotation::TRUE).map(|it| [it].into()),
         name: all.name,
         namespace: all.namespace,
         uid: all.uid,
@@ -286,9 +284,8 @@ pub(crate) fn strip_stream<K: Resource>(stream: &mut K) {
     }
     let mut annotations = meta.annotations.take();
     if let Some(annotations) = &mut annotations {
-        let read = [annotation::FORCE_DELETE, annotation::PAUSED];
         annotations
-            .retain(|name, value| read.contains(&name.as_str()) && value == annotation::TRUE);
+            .retain(|name, value| name == annotation::FORCE_DELETE && value == annotation::TRUE);
     }
     strip_metadata(stream);
     let meta = stream.meta_mut();

@@ -23,7 +23,6 @@ data:
           return { status = status, message = condition.reason .. ": " .. (condition.message or "") }
         end
 
-        -- A paused object may never reach its latest generation, so this comes first.
         if is("Paused", "True") then
           return health("Suspended", "Paused")
         end

@@ -1,52 +1,21 @@
-//! The annotation `pyramid.dev/paused`, and the condition that reports it.
+//! The Writer annotation `pyramid.dev/paused`.
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use kube::{Resource, ResourceExt};
-use pyramid_crds::annotation;
-use pyramid_crds::condition::ConditionStatus::True;
-use pyramid_crds::condition::{reasons, types};
-use serde_json::Value;
-
-use crate::controllers::reconcile_loop::Error;
-use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
-
-/// The field manager that owns only the condition `Paused` of Streams and Subscriptions, so that
-/// setting it leaves the rest of the status unchanged.
-const PAUSE_MANAGER: &str = "pyramid-operator-pause";
+use kube::ResourceExt as _;
+use pyramid_crds::{Writer, annotation};
 
 /// The message of the condition `Paused`.
 pub(super) const MESSAGE: &str =
     "Changes are not applied; remove the annotation pyramid.dev/paused to resume";
 
-/// Returns whether the object is paused. A deletion ends the pause, because a finalizer would
+/// Returns whether the Writer is paused. A deletion ends the pause, because a finalizer would
 /// otherwise block the deletion of the namespace.
-pub(super) fn is_paused(object: &impl Resource) -> bool {
-    object.annotations().get(annotation::PAUSED).is_some_and(|value| value == annotation::TRUE)
-        && object.meta().deletion_timestamp.is_none()
-}
-
-/// Sets or removes the condition `Paused` of a Stream or Subscription, if necessary.
-pub(super) async fn report<K: Resource<DynamicType = ()>>(
-    client: &kube::Client,
-    object: &K,
-    conditions: &[Condition],
-) -> Result<(), Error> {
-    let paused = is_paused(object).then(|| {
-        DesiredCondition::new(types::PAUSED, True, reasons::RECONCILIATION_PAUSED, MESSAGE)
-    });
-    let update = StatusUpdate {
-        manager: PAUSE_MANAGER,
-        fields: Vec::new(),
-        types: &[types::PAUSED],
-        desired: paused.as_slice(),
-    };
-    let current = CurrentStatus { object, status: Value::Null, conditions };
-    status::write(client, &current, &update).await.map(drop).map_err(Error::kube("update status"))
+pub(super) fn is_paused(writer: &Writer) -> bool {
+    writer.annotations().get(annotation::PAUSED).is_some_and(|value| value == annotation::TRUE)
+        && writer.metadata.deletion_timestamp.is_none()
 }
 
 #[cfg(test)]
 mod tests {
-    use pyramid_crds::Stream;
     use serde_json::json;
 
     use super::*;
@@ -56,8 +25,8 @@ mod tests {
         let paused = |value: &str, deleted: Option<&str>| {
             let metadata =
                 json!({"annotations": {annotation::PAUSED: value}, "deletionTimestamp": deleted});
-            let stream = json!({"metadata": metadata, "spec": {}});
-            is_paused(&serde_json::from_value::<Stream>(stream).unwrap())
+            let spec = json!({"objectStorage": {"bucket": "abc"}});
+            is_paused(&serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
         };
         assert!(paused("true", None));
         assert!(!paused("false", None));

@@ -29,7 +29,6 @@ use crate::controllers::cache::declarations::{
 use crate::controllers::cache::queue::Requeue;
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::{WriterAvailability, WriterName, WriterTarget};
-use crate::controllers::pause;
 use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
 use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
 use crate::kubernetes::{BIND_MANAGER, FIELD_MANAGER};
@@ -110,14 +109,8 @@ impl<'a> StreamReconciliation<'a> {
     /// next reconciliation.
     async fn run(mut self) -> Result<Requeue, Error> {
         let waits = self.cache.context.settings.waits;
-        let status = self.stream.status.as_ref();
-        let conditions = status.map(|status| &*status.conditions).unwrap_or_default();
-        pause::report(&self.cache.context.client, self.stream, conditions).await?;
         for _ in 0..STEPS_MAX {
-            let mut decision = self.decide();
-            if pause::is_paused(self.stream) && decision.step.is_stopped_by_pause() {
-                decision.step = StreamAction::Idle;
-            }
+            let decision = self.decide();
             match &decision.step {
                 StreamAction::LookUp(writer) => {
                     self.lookup = reconcile_loop::look_up(self.cache, writer, &self.name).await;
@@ -260,10 +253,6 @@ impl<'a> StreamReconciliation<'a> {
 
     async fn write(&self, decision: &StreamDecision) -> Result<(), Error> {
         let stream = self.stream;
-        if pause::is_paused(stream) {
-            // The status keeps describing the last generation that was applied.
-            return Ok(());
-        }
         let status = stream.status.as_ref();
         let current = CurrentStatus {
             object: stream,

@@ -22,7 +22,6 @@ use crate::controllers::cache::declarations::{DesiredState, ObjectKey};
 use crate::controllers::cache::queue::Requeue;
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::{WriterAvailability, WriterTarget};
-use crate::controllers::pause;
 use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
 use crate::controllers::resolve::{StreamResolution, resolve};
 use crate::controllers::stats::delivery::{DELIVERY_TYPES, DeliverySummary};
@@ -102,12 +101,6 @@ impl<'a> SubscriptionReconciliation<'a> {
 
     async fn run(mut self) -> Result<Requeue, Error> {
         let waits = self.cache.context.settings.waits;
-        let status = self.subscription.status.as_ref();
-        let conditions = status.map(|status| &*status.conditions).unwrap_or_default();
-        pause::report(&self.cache.context.client, self.subscription, conditions).await?;
-        if pause::is_paused(self.subscription) {
-            return Ok(Requeue::OnChange);
-        }
         for _ in 0..STEPS_MAX {
             let decision = self.decide();
             match &decision.step {

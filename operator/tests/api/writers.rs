@@ -318,44 +318,6 @@ async fn paused_writer_renews_but_applies_nothing() {
 }
 
 #[tokio::test]
-async fn paused_stream_and_subscription_wait() {
-    let _exclusive = WEBHOOK_LOCK.write().await;
-    let (env, directory) = (new_env("paused-streams").await, TestDir::new().unwrap());
-    let paused_object = |spec: &Value| {
-        let mut object = object("a", spec);
-        json_patch::merge(&mut object, &paused(Some("true")));
-        object
-    };
-    env.create::<Stream>(paused_object(&json!({}))).await;
-    env.create::<Subscription>(paused_object(&json!({"streams": [{"name": "a"}]}))).await;
-    let mut default = object("default", &json!({"objectStorage": {"bucket": "abc"}}));
-    default["metadata"]["annotations"] = json!({"pyramid.dev/is-default-writer": "true"});
-    env.create::<Writer>(default).await;
-    let _operator = start_operator(&env, &directory);
-    let is_paused = |it: &Value| condition(it, "Paused")["reason"] == "ReconciliationPaused";
-    wait_for::<Stream>(&env, "a", is_paused).await;
-    wait_for::<Subscription>(&env, "a", is_paused).await;
-    // A later Stream is bound, which shows that the operator has had the time.
-    let is_bound = |it: &Value| it["spec"]["writerRef"]["name"] == "default";
-    env.create::<Stream>(object("b", &json!({}))).await;
-    wait_for::<Stream>(&env, "b", is_bound).await;
-    let stream = json!(env.get::<Stream>("a").await);
-    assert!(!is_bound(&stream), "{stream}");
-    for object in [stream, json!(env.get::<Subscription>("a").await)] {
-        assert!(has_message(&object, "Ready", "Waiting for the operator"), "{object}");
-    }
-
-    env.patch::<Stream>("a", paused(None)).await;
-    env.patch::<Subscription>("a", paused(Some("false"))).await;
-    let is_resumed = |it: &Value| {
-        condition(it, "Paused").is_null() && !it["status"]["observedGeneration"].is_null()
-    };
-    wait_for::<Stream>(&env, "a", |it| is_resumed(it) && is_bound(it)).await;
-    wait_for::<Subscription>(&env, "a", is_resumed).await;
-    env.delete::<Writer>("default").await;
-}
-
-#[tokio::test]
 async fn subscription_reports_unknown_lag_and_its_parking_target() {
     let _exclusive = WEBHOOK_LOCK.write().await;
     let (env, directory) = (new_env("parking").await, TestDir::new().unwrap());

@@ -75,14 +75,6 @@ pub(super) enum StreamAction {
     Purge { writer: WriterTarget, stream_id: u64 },
 }
 
-impl StreamAction {
-    /// Returns whether a paused Stream skips this step. It is still closed, or its owner could keep
-    /// access that the Writer's owner has revoked. Its finalizer still follows the deletion policy.
-    pub(super) fn is_stopped_by_pause(&self) -> bool {
-        matches!(self, Self::Bind { .. } | Self::Put { .. } | Self::Open { .. })
-    }
-}
-
 /// A step and the corresponding status.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct StreamDecision {
