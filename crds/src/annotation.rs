@@ -63,9 +63,6 @@ pub const REPLACE: &str = "pyramid.dev/replace";
 /// Writer annotation that names the Pod that should become the leader. The operator removes it after
 /// one attempt.
 pub const TRANSFER_LEADERSHIP: &str = "pyramid.dev/transfer-leadership";
-/// Writer annotation that, if [`TRUE`], applies new chart values without waiting for the Writer
-/// that tries them first.
-pub const SKIP_ROLLOUT_WAIT: &str = "pyramid.dev/skip-rollout-wait";
 /// Annotation on a terminating Stream or Writer that, if [`TRUE`], removes the finalizer and
 /// retains the data.
 pub const FORCE_DELETE: &str = "pyramid.dev/force-delete";

@@ -116,8 +116,6 @@ pub mod reasons {
     pub const STABLE: &str = "Stable";
     /// `Progressing`: a serving Pod is being replaced with the latest template.
     pub const ROLLING_UPDATE: &str = "RollingUpdate";
-    /// `Progressing`: the update waits for the rollout of another Writer to finish.
-    pub const ROLLOUT_BLOCKED: &str = "RolloutBlocked";
     /// `Progressing`: replicas are starting.
     pub const STARTING: &str = "Starting";
     /// `Progressing`: replicas are being added, removed or replaced.

@@ -568,9 +568,10 @@ pub struct WriterStatus {
     /// then. Unset if the replicas support no higher level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feature_level_rises_at: Option<Time>,
-    /// A hash of the chart values with which all replicas were last healthy.
+    /// The chart values that this status describes, as the annotation "checksum/settings" of the
+    /// operator's Pods. An upgrade can change them without a new generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub settings_hash: Option<String>,
+    pub observed_settings: Option<String>,
     /// All records appended before this time are archived in the bucket. Later records would be lost
     /// with the volumes. Unset if all records are archived.
     #[serde(default, skip_serializing_if = "Option::is_none")]

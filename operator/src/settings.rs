@@ -15,6 +15,10 @@ pub struct Settings {
     /// domain with a random suffix, and is stored in the CA Secret.
     #[serde(default)]
     pub trust_domain: Option<String>,
+    /// The chart's checksum of the other settings and of the operator's image. Writers report it in
+    /// their status, so that a status from before an upgrade can be recognized.
+    #[serde(default)]
+    pub checksum: Option<String>,
     /// The DNS domain of the cluster.
     #[serde(default = "cluster_domain")]
     pub cluster_domain: String,
@@ -317,6 +321,7 @@ pusher:
     fn omitted_fields_have_documented_defaults() {
         let expected = Settings {
             trust_domain: None,
+            checksum: None,
             cluster_domain: "cluster.local".to_owned(),
             writer_image: "writer:1".to_owned(),
             writer_pull_policy: "IfNotPresent".to_owned(),
@@ -361,6 +366,7 @@ pusher:
 
     const FULL_YAML: &str = "
 trustDomain: prod.example
+checksum: c0ffee
 clusterDomain: corp.example
 writerImage: writer:1
 writerPullPolicy: Never
@@ -390,6 +396,7 @@ waits:
         let cpu = ("cpu".to_owned(), Quantity("10m".to_owned()));
         let expected = Settings {
             trust_domain: Some("prod.example".to_owned()),
+            checksum: Some("c0ffee".to_owned()),
             cluster_domain: "corp.example".to_owned(),
             writer_image: "writer:1".to_owned(),
             writer_pull_policy: "Never".to_owned(),

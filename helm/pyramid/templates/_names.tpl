@@ -118,6 +118,14 @@ The NetworkPolicy rule for connections to the API server.
 {{- end }}
 
 {{/*
+The checksum of everything in the release from which the operator builds a Writer's Pods.
+*/}}
+{{- define "pyramid.checksum" -}}
+{{- $image := include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.image) }}
+{{- print $image (include "pyramid.settings" .) | sha256sum }}
+{{- end }}
+
+{{/*
 The operator's settings. The operator rejects unknown fields.
 */}}
 {{- define "pyramid.settings" -}}

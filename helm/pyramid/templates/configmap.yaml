@@ -7,4 +7,5 @@ metadata:
     {{- include "pyramid.labels" . | nindent 4 }}
 data:
   settings.yaml: |
+    checksum: {{ include "pyramid.checksum" . | quote }}
     {{- include "pyramid.settings" . | trim | nindent 4 }}

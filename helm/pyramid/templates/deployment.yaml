@@ -30,7 +30,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: operator
         # Settings are only read at startup, so a change has to restart the Pods.
-        checksum/settings: {{ include "pyramid.settings" . | sha256sum }}
+        checksum/settings: {{ include "pyramid.checksum" . | quote }}
         # Without this, the cluster autoscaler never removes a node that runs the operator.
         {{- $evictable := "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" }}
         {{- $named := get .Values.operator.podAnnotations $evictable }}

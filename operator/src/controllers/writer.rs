@@ -12,7 +12,6 @@ mod fixture;
 mod keys;
 mod observe;
 mod plan;
-mod rollout;
 mod state;
 mod status;
 
@@ -320,13 +319,11 @@ impl WriterReconciler {
         if step == &WriterAction::Deleted {
             return Action::await_change();
         }
-        // No watch reports changes in the reachability of the bucket, in referenced Secrets, or in
-        // the rollout of another Writer, so idle Writers are polled.
+        // No watch reports changes in the reachability of the bucket or in referenced Secrets, so
+        // idle Writers are polled.
         let is_idle = matches!(
             step,
-            WriterAction::Stable
-                | WriterAction::Stall(_)
-                | WriterAction::Wait(WaitReason::Rollout { .. } | WaitReason::Resume)
+            WriterAction::Stable | WriterAction::Stall(_) | WriterAction::Wait(WaitReason::Resume)
         ) && step != &WriterAction::Stall(StallReason::QuorumLost);
         let wait = if is_idle { waits.stats() } else { waits.progress() };
         Action::requeue(apply_jitter(wait, &SystemEntropy))

@@ -84,6 +84,23 @@ fn broad_permissions_can_be_turned_off() {
 }
 
 #[test]
+fn checksum_follows_the_images_and_matches_the_deployment() {
+    let checksum = |values: Value| {
+        let release = Release::with(&values);
+        let checksum = release.settings().checksum.unwrap();
+        assert_eq!(
+            release.operator_pod()["metadata"]["annotations"]["checksum/settings"],
+            checksum
+        );
+        checksum
+    };
+    let (before, next) = (checksum(json!({})), json!({"image": {"tag": "next"}}));
+    assert_ne!(checksum(json!({"writer": next})), before);
+    assert_ne!(checksum(next), before);
+    assert_eq!(checksum(json!({"operator": {"replicas": 3}})), before);
+}
+
+#[test]
 fn openshift_gets_its_dns_port_and_no_fs_group() {
     let release = Release::with(&json!({"writer": {"podSecurityContext": {"fsGroup": null}}}));
     assert_eq!(release.settings().writer_security_context.fs_group, None);

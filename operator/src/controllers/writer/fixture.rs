@@ -41,6 +41,7 @@ pub(crate) fn parent(writer: &Writer) -> ParentWriter<'_> {
 
 pub(crate) fn settings() -> Settings {
     from(json!({
+        "checksum": "c0ffee",
         "writerImage": "localhost/pyramid-writer:0.1.0",
         "writerNamespaces": ["shop"],
         "pusher": {"image": "localhost/pyramid-pusher:0.1.0"},

@@ -34,8 +34,7 @@ pub(crate) use self::slot::LiveSlot;
 pub(crate) use self::zones::Zones;
 use super::children::{self, ParentWriter, VolumeSize};
 use super::error::Error;
-use super::keys::{self, KeyIdentity};
-use super::rollout;
+use super::keys;
 use super::state::{
     Approval, ClusterId, DeletionState, ForeignChild, KekState, ObservedState, ObservedStatefulSet,
     PrefixApproval, SLOTS, Scale,
@@ -87,7 +86,6 @@ pub(crate) struct LiveObjects {
     pub(crate) slots: Vec<LiveSlot>,
     pub(crate) zones: Zones,
     pub(crate) streams: usize,
-    pub(crate) rollout_blocker: Option<WriterName>,
     /// Why the Writer may not use the service account that its spec names.
     pub(crate) account_refusal: Option<String>,
 }
@@ -132,12 +130,11 @@ pub(crate) async fn read(
         reader.get(&tls),
         reader.get(&kek),
     )?;
-    let (set, disruption_budget, network_policy, missing, rollout_blocker) = tokio::try_join!(
+    let (set, disruption_budget, network_policy, missing) = tokio::try_join!(
         reader.get(&main),
         reader.get(&main),
         reader.get(&main),
         reader.find_missing_inputs(parent.writer),
-        reader.find_rollout_blocker(parent.writer),
     )?;
     let slots = try_join_all((0..SLOTS).map(|ordinal| reader.read_slot(parent, ordinal))).await?;
     if pass.zones.is_none() {
@@ -161,7 +158,6 @@ pub(crate) async fn read(
         slots,
         zones: pass.zones.clone().unwrap_or_default(),
         streams: 0,
-        rollout_blocker,
         account_refusal: reader.check_service_account(parent.writer).await?,
     };
     if let Some(name) = live.old_kek_name(parent) {
@@ -234,17 +230,6 @@ impl InputReader<'_> {
             slot.is_expandable = self.is_expandable(slot.claim.as_ref()).await?;
         }
         Ok(slot)
-    }
-
-    async fn find_rollout_blocker(&self, writer: &Writer) -> Result<Option<WriterName>, Error> {
-        let Context { client, settings, namespace, .. } = self.context;
-        if !rollout::may_be_blocked(writer, settings) {
-            return Ok(None);
-        }
-        let api = Api::<DeserializeGuard<Writer>>::namespaced(client.clone(), namespace);
-        let list = api.list(&ListParams::default()).await.map_err(Error::kube("list Writers"))?;
-        let candidates: Vec<_> = list.items.into_iter().filter_map(|it| it.0.ok()).collect();
-        Ok(rollout::find_blocker(writer, &candidates, settings))
     }
 
     async fn check_service_account(&self, writer: &Writer) -> Result<Option<String>, Error> {
@@ -448,7 +433,6 @@ impl LiveObjects {
             approval: outage.and_then(|outage| approval(writer, &outage.token)),
             requested_leader: annotated(annotation::TRANSFER_LEADERSHIP).map(str::to_owned),
             is_feature_level_due: rises_at.is_some_and(|time| time.0 <= self.read_at),
-            rollout_blocker: self.rollout_blocker.clone(),
             foreign_child: self.find_foreign_child(parent),
             kek: self.kek_state(writer),
             backed_up_keys: keys::backed_up(writer),

@@ -23,7 +23,6 @@ use pyramid_membership::plan::Step;
 use super::state::{
     ClusterId, DataStatus, DeletionState, ForeignChild, KekState, ObservedState, Scale, Slot,
 };
-use crate::controllers::cache::writers::WriterName;
 
 /// The next action of the controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -167,8 +166,6 @@ pub(crate) enum WaitReason {
     Update,
     /// A step was refused for now, with this message.
     Retry(String),
-    /// Another Writer finishes its rollout.
-    Rollout { writer: WriterName },
     /// A replica finishes its recovery.
     Recovery,
     /// The volume expansion completes.

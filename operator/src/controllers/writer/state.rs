@@ -9,7 +9,6 @@ use pyramid_protocol::limits::FOUND_CLUSTERS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 
 use super::keys::KeyIdentity;
-use crate::controllers::cache::writers::WriterName;
 
 /// The number of ordinals that a Writer may use: five replicas, and a spare one for a recovery.
 pub(crate) const SLOTS: usize = 6;
@@ -54,8 +53,6 @@ pub(crate) struct ObservedState {
     pub(crate) requested_leader: Option<String>,
     /// Whether the time for a rollback has passed.
     pub(crate) is_feature_level_due: bool,
-    /// The Writer that has to succeed with the new chart values before this one is updated.
-    pub(crate) rollout_blocker: Option<WriterName>,
     /// The first child object found that has the expected name but a different owner.
     pub(crate) foreign_child: Option<ForeignChild>,
     pub(crate) kek: KekState,

@@ -21,7 +21,6 @@ use super::children::{self, ParentWriter, count};
 use super::keys::in_secret;
 use super::observe::{InputKind, LiveObjects, Zones};
 use super::plan::{StallReason, WaitReason, WriterAction};
-use super::rollout;
 use super::state::{DataStatus, ObservedState, PodFailure, SizeState, Slot};
 use crate::controllers::pause;
 use crate::controllers::status::log_time;
@@ -75,9 +74,6 @@ impl StatusInputs<'_> {
             }
         });
         let token = outage.as_ref().map_or("", |outage| &outage.token);
-        let is_stable =
-            matches!(self.step, WriterAction::Stable | WriterAction::Wait(WaitReason::Expansion));
-        let settings_hash = is_stable.then(|| rollout::settings_hash(self.settings));
         WriterStatus {
             observed_generation: Some(generation),
             replicas: Some(count(self.observed.slots.iter().filter(|it| it.pod.is_some()).count())),
@@ -97,7 +93,7 @@ impl StatusInputs<'_> {
             cluster_id: previous.cluster_id,
             members,
             outage,
-            settings_hash: settings_hash.or(previous.settings_hash),
+            observed_settings: self.settings.checksum.clone(),
             recovery_point: previous.recovery_point,
             recovery: self.recovery_result().or(previous.recovery),
         }
@@ -328,14 +324,6 @@ impl StatusInputs<'_> {
             }
             (_, Some(WaitReason::Resume)) => {
                 (Unknown, reasons::RECONCILIATION_PAUSED, pause::MESSAGE.to_owned())
-            }
-            (_, Some(WaitReason::Rollout { writer })) => {
-                let message = format!(
-                    "Writer {writer} is trying the new chart values first; check its conditions, or \
-                     do not wait for it: `{}`",
-                    self.annotate_command(annotation::SKIP_ROLLOUT_WAIT, "true")
-                );
-                (False, reasons::ROLLOUT_BLOCKED, message)
             }
             (_, Some(WaitReason::Expansion)) => {
                 yes(reasons::EXPANDING_VOLUMES, "Expanding the volumes")

@@ -374,9 +374,6 @@ fn update_next_pod(
         // The new Pod would not be able to start.
         return Some(WriterAction::Wait(WaitReason::MissingInput));
     }
-    if let Some(writer) = state.rollout_blocker.clone().filter(|_| member.is_healthy()) {
-        return Some(WriterAction::Wait(WaitReason::Rollout { writer }));
-    }
     // Two unready voters must not wait for each other.
     let is_reliable =
         if member.is_healthy() { is_settled } else { |it: &Member<'_>| it.is_caught_up() };

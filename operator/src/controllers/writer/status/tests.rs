@@ -10,7 +10,6 @@ use super::super::plan::{StallReason, plan};
 use super::super::state::ForeignChild;
 use super::members::{last_log_message, pod_problem, round_down};
 use super::*;
-use crate::controllers::cache::writers::WriterName;
 use crate::writer_client::AdminError;
 
 const NOW: &str = "2026-03-01T00:00:00Z";
@@ -88,7 +87,7 @@ fn serving_writer_has_a_complete_status() {
         "epoch": 0,
         "windowToken": "w1.0.0",
         "featureLevel": 1,
-        "settingsHash": rollout::settings_hash(&settings()),
+        "observedSettings": "c0ffee",
         "members": [member(0, "Leader"), member(1, "Follower"), member(2, "Follower")],
         "conditions": [
             condition("Ready", "True", "Ready", "The Writer accepts appends"),
@@ -651,16 +650,17 @@ fn unreachable_ready_replica_is_unknown() {
 }
 
 #[test]
-fn settings_count_as_tried_once_the_update_has_ended() {
+fn new_settings_are_observed_at_once_and_stable_at_the_end() {
     let mut three = Deployment::new(3);
-    three.writer.status.as_mut().unwrap().settings_hash = Some("old".to_owned());
+    three.writer.status.as_mut().unwrap().observed_settings = Some("old".to_owned());
     let mut progress = |change: fn(&mut Deployment)| {
         change(&mut three);
         three.reconcile();
         let status = three.status();
-        (state(&status, "Progressing"), status.settings_hash.as_deref() == Some("old"))
+        assert_eq!(status.observed_settings, settings().checksum);
+        state(&status, "Progressing")
     };
-    let rolling = ("True/RollingUpdate".to_owned(), true);
+    let rolling = "True/RollingUpdate";
     assert_eq!(
         progress(|it| it.live.slots[0].pod.as_mut().unwrap().metadata.labels = None),
         rolling
@@ -670,10 +670,7 @@ fn settings_count_as_tried_once_the_update_has_ended() {
         it.crash(1, 78);
     };
     assert_eq!(progress(last_pod_fails), rolling);
-    assert_eq!(
-        progress(|it| it.live = Deployment::new(3).live),
-        ("False/Stable".to_owned(), false)
-    );
+    assert_eq!(progress(|it| it.live = Deployment::new(3).live), "False/Stable");
 }
 
 #[test]
@@ -689,22 +686,6 @@ fn feature_level_is_due_a_day_after_the_last_update() {
     }
     one.live.slots[0].pod.as_mut().unwrap().metadata.labels = None;
     assert_eq!(one.status().feature_level_rises_at, None);
-}
-
-#[test]
-fn blocked_rollout_names_the_writer_and_the_override() {
-    let writer = WriterName { namespace: "bank".to_owned(), name: "main".to_owned() };
-    let status =
-        Deployment::new(1).status_after(&WriterAction::Wait(WaitReason::Rollout { writer }));
-    assert_eq!(
-        [state(&status, "Ready"), state(&status, "Progressing")],
-        ["True/Ready", "False/RolloutBlocked"]
-    );
-    let text = message(&status, "Progressing");
-    assert!(
-        text.starts_with("Writer bank/main ") && text.contains("/skip-rollout-wait=true"),
-        "{text}"
-    );
 }
 
 #[test]

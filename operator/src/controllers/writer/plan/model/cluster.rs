@@ -309,7 +309,6 @@ impl ClusterModel {
             approval: writer.approval,
             requested_leader: None,
             is_feature_level_due: false,
-            rollout_blocker: None,
             foreign_child: set.filter(|set| set.owner != writer.uid).map(|_| ForeignChild {
                 child: "StatefulSet w-writer".to_owned(),
                 owner: "Writer w".to_owned(),

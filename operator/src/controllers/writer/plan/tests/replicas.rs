@@ -72,18 +72,6 @@ fn update_waits_for_every_other_voter() {
 }
 
 #[test]
-fn new_chart_values_wait_unless_the_pod_is_broken() {
-    let mut three = Deployment::new(3);
-    let writer = WriterName { namespace: "system".to_owned(), name: "default".to_owned() };
-    three.live.rollout_blocker = Some(writer.clone());
-    assert_eq!(next(&three), WriterAction::Stable);
-    outdate(&mut three, &[0, 1, 2]);
-    assert_eq!(next(&three), WriterAction::Wait(WaitReason::Rollout { writer }));
-    three.crash(1, 78);
-    assert_eq!(next(&three), evict(1, Eviction::Update));
-}
-
-#[test]
 fn unsafe_restart_closes_the_budget_and_evicts_nothing() {
     for (voters, holder) in [(1, 0), (3, 0), (3, 2)] {
         let mut writer = Deployment::new(voters);
