@@ -17,8 +17,6 @@ pub const APP_VERSION: &str = "app.kubernetes.io/version";
 pub const WRITER_NAME: &str = "pyramid.dev/writer";
 /// Set to `true` on Pods with an injected pusher.
 pub const INJECTED: &str = "pyramid.dev/injected";
-/// Namespace label that disables pusher injection if it is [`DISABLED`].
-pub const INJECTION: &str = "pyramid.dev/injection";
 /// Service account label that, if `true`, lets the Writers in its namespace run as the account.
 pub const ALLOW_WRITERS: &str = "pyramid.dev/allow-writers";
 
@@ -28,5 +26,3 @@ pub const PYRAMID: &str = "pyramid";
 pub const OPERATOR: &str = "pyramid-operator";
 /// The [`NAME`] of a Writer's Pods.
 pub const WRITER: &str = "pyramid-writer";
-/// The value of [`INJECTION`] that disables injection.
-pub const DISABLED: &str = "disabled";

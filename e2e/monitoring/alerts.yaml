@@ -312,16 +312,6 @@ tests:
           - exp_labels: {severity: warning, kind: Stream}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_pods_missing_sidecar{pod="leads"}', values: 0x10 3x20}
-      - {series: 'pyramid_pods_missing_sidecar{pod="waits"}', values: 0x30}
-    alert_rule_test:
-      - {alertname: PyramidPodsWithoutPusher, eval_time: 20m}
-      - alertname: PyramidPodsWithoutPusher
-        eval_time: 21m
-        exp_alerts:
-          - exp_labels: {severity: warning}
-  - interval: 1m
-    input_series:
       - {series: 'pyramid_operator_leader{pod="a"}', values: 1x10 0x10 1x20}
       - {series: 'pyramid_operator_leader{pod="b"}', values: 0x40}
     alert_rule_test:

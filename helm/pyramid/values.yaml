@@ -104,9 +104,6 @@ operator:
     webhook: 0
     issuer: 8443
     ops: 8444
-  # Report Pods that request a pusher but have none. This requires permission to watch all Pods in
-  # the cluster; without it, the operator can only get Pods by name.
-  podAudit: true
 
 # Namespaces in which Writers may run, in addition to the release namespace. The operator can manage
 # StatefulSets, PersistentVolumeClaims and Secrets only in these. "*" allows all namespaces and is

@@ -1,4 +1,3 @@
-//! Checks of a running installation: the self-test and the pod audit.
+//! Checks of a running installation.
 
-pub(crate) mod audit;
 pub(crate) mod self_test;

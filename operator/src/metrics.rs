@@ -190,7 +190,6 @@ pub struct Metrics {
     pub issuer_requests: Counters<IssueOutcome>,
     pub(crate) injections: Counters<ReviewOutcome>,
     pub(crate) injection_latency: Histogram,
-    pub(crate) pods_missing_sidecar: Gauge,
     pub(crate) request_panics: Counter,
     pub(crate) bundle_writes: Counter,
     objects: ObjectMetrics,
@@ -240,8 +239,6 @@ impl Metrics {
             Unit::Seconds,
             self.injection_latency.clone(),
         );
-        let help = "Pods that request a pusher but have none; reported by the leader only";
-        registry.register("pods_missing_sidecar", help, self.pods_missing_sidecar.clone());
 
         let operator = registry.sub_registry_with_prefix("operator");
         let help = "Completed reconciles, by controller and result";

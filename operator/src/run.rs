@@ -12,10 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube::Client;
-use kube::core::DeserializeGuard;
 use kube::runtime::events::Reporter;
-use kube::runtime::reflector::Store;
-use pyramid_crds::Subscription;
 use pyramid_runtime::net::TcpAccept;
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Clock, Entropy as _, SystemClock, SystemEntropy};
@@ -30,7 +27,6 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::checks::audit;
 use crate::context::{Context, EventRecorder};
 use crate::controllers;
 use crate::kubernetes;
@@ -114,8 +110,6 @@ pub enum Error {
 /// The result of a long-running task. On a normal exit it holds the name of the task.
 type TaskResult = Result<&'static str, Error>;
 
-type SubscriptionStore = Store<DeserializeGuard<Subscription>>;
-
 /// Runs the operator until `shutdown` or until a task exits unexpectedly.
 ///
 /// # Errors
@@ -149,7 +143,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     });
     let stop = ShutdownTokens { all: shutdown, serving: CancellationToken::new() };
     let mut tasks = JoinSet::new();
-    let subscriptions = serve(&mut tasks, &config, &context, &tls, &clock, &stop).await?;
+    serve(&mut tasks, &config, &context, &tls, &clock, &stop).await?;
     spawn_certificate_tasks(&mut tasks, &context, sender, tls, &clock, &stop);
     let candidate = ElectionCandidate {
         leases: kube::Api::namespaced(context.client.clone(), &config.namespace),
@@ -158,7 +152,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         duration: Duration::from_secs(context.settings.waits.lease_seconds.into()),
         clock,
     };
-    tasks.spawn(run_as_leader(candidate, context, subscriptions, stop.all.clone()));
+    tasks.spawn(run_as_leader(candidate, context, stop.all.clone()));
     supervise(tasks, &stop).await
 }
 
@@ -248,7 +242,7 @@ async fn bind(address: SocketAddr) -> Result<TcpAccept, Error> {
     TcpAccept::bind(address).await.map_err(|source| Error::Listen { address, source })
 }
 
-/// Starts the webhook, the issuer and the health endpoint. Returns the Subscription cache.
+/// Starts the webhook, the issuer and the health endpoint.
 async fn serve(
     tasks: &mut JoinSet<TaskResult>,
     config: &Config,
@@ -256,7 +250,7 @@ async fn serve(
     tls: &Tls,
     clock: &Arc<dyn Clock>,
     stop: &ShutdownTokens,
-) -> Result<SubscriptionStore, Error> {
+) -> Result<(), Error> {
     let stopped = || stop.serving.clone();
     let metrics = &context.metrics;
     let (subscriptions, watching) = subscriptions::watch(context.client.clone());
@@ -268,7 +262,7 @@ async fn serve(
     let listener = tls.accept_anonymous(bind(config.webhook_listen).await?, Protocols::Http);
     spawn(tasks, "webhook", webhook::serve(listener, router, metrics.clone(), stopped()));
 
-    let (access, watch) = AccessCache::new(subscriptions.clone());
+    let (access, watch) = AccessCache::new(subscriptions);
     spawn(tasks, "Stream cache", watch.run(context.client.clone(), stopped()));
     let issuer = Issuer {
         client: context.client.clone(),
@@ -293,7 +287,7 @@ async fn serve(
     spawn(tasks, "heartbeat", stopped().run_until_cancelled_owned(beating));
     let listener = bind(config.ops_listen).await?.for_probes();
     spawn(tasks, "health and metrics", ops::serve(listener, probes, registry, stopped()));
-    Ok(subscriptions)
+    Ok(())
 }
 
 /// Spawns a task that returns its name when it exits.
@@ -392,29 +386,11 @@ impl Health for StartupHealth {
 /// How long the controllers get to finish their work at shutdown.
 const CONTROLLERS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits for the Subscription cache to sync, then runs the pod audit until `shutdown`.
-async fn audit(
-    context: Arc<Context>,
-    subscriptions: SubscriptionStore,
-    shutdown: CancellationToken,
-) {
-    if !context.settings.pod_audit {
-        return shutdown.cancelled().await;
-    }
-    // If the cache's watch exits, its own task reports that.
-    let synced = shutdown.run_until_cancelled(subscriptions.wait_until_ready()).await;
-    if matches!(synced, Some(Ok(()))) {
-        // The future is boxed because it holds two watches and their events.
-        Box::pin(audit::run(context, Arc::new(subscriptions), shutdown)).await;
-    }
-}
-
 /// Acquires the lease and runs the controllers. The lease is released only after they have stopped.
 /// If the lease is lost, the process exits and takes them with it.
 async fn run_as_leader(
     candidate: ElectionCandidate,
     context: Arc<Context>,
-    subscriptions: SubscriptionStore,
     shutdown: CancellationToken,
 ) -> TaskResult {
     let Some(mut leadership) = candidate.acquire(&shutdown).await else {
@@ -426,11 +402,6 @@ async fn run_as_leader(
     tracing::info!(transitions, %term, "acquired leadership");
     let stop = CancellationToken::new();
     let mut controllers = spawn_controllers(&context, &stop);
-    let auditing = audit(Arc::clone(&context), subscriptions, stop.clone());
-    controllers.spawn(async move {
-        auditing.await;
-        "pod audit"
-    });
     let result = tokio::select! {
         biased;
         lost = leadership.renew_until_lost() => Err(Error::LeaseLost(error_chain(&lost))),

@@ -39,13 +39,6 @@ pub struct Settings {
     /// The peers in the `NetworkPolicy` of each Writer. Without this, Writers get no policy.
     #[serde(default)]
     pub writer_network_policy: Option<NetworkPolicySettings>,
-    /// The namespaces that are excluded from injection, in addition to the system namespaces.
-    #[serde(default)]
-    pub excluded_namespaces: Vec<String>,
-    /// Whether the leader reports Pods that request a pusher but have none. This requires a watch
-    /// on all Pods in the cluster.
-    #[serde(default = "default_true")]
-    pub pod_audit: bool,
     /// Whether the operator writes its trust bundle to the webhook configuration.
     #[serde(default = "default_true")]
     pub writes_webhook_bundle: bool,
@@ -333,8 +326,6 @@ pusher:
             image_pull_secrets: Vec::new(),
             writer_namespaces: vec!["pyramid-system".to_owned()],
             writer_network_policy: None,
-            excluded_namespaces: Vec::new(),
-            pod_audit: true,
             writes_webhook_bundle: true,
             pusher: PusherSettings {
                 image: "pusher:1".to_owned(),
@@ -374,8 +365,6 @@ writerSecurityContext: {}
 imagePullSecrets: [registry]
 writerNamespaces: ['*']
 writerNetworkPolicy: {adminFrom: [{}], metricsFrom: []}
-excludedNamespaces: [legacy]
-podAudit: false
 writesWebhookBundle: false
 pusher:
   image: pusher:1
@@ -407,8 +396,6 @@ waits:
                 admin_from: vec![NetworkPolicyPeer::default()],
                 metrics_from: Vec::new(),
             }),
-            excluded_namespaces: vec!["legacy".to_owned()],
-            pod_audit: false,
             writes_webhook_bundle: false,
             pusher: PusherSettings {
                 image: "pusher:1".to_owned(),

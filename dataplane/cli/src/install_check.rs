@@ -1,5 +1,7 @@
 //! `pyramid install-check`: diagnoses a Pyramid installation and suggests a fix for each problem.
 
+mod pods;
+
 use std::collections::BTreeSet;
 
 use anyhow::bail;
@@ -29,8 +31,8 @@ Examples:
   pyramid install-check --output json | jq .fix
 
 Checks the CRDs, operator, webhook, certificate issuer, Writers and your RBAC permissions, as
-well as the streams and subscriptions in the namespace. The command makes no changes. Exits with
-code 1 if any check fails.")]
+well as the streams, subscriptions and Pods in the namespace. The command makes no changes. Exits
+with code 1 if any check fails.")]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: cluster::Args,
@@ -100,7 +102,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     report(vec![crds])?;
     if is_installed {
         report(vec![checker.check_operator().await])?;
-        report(vec![checker.check_webhook().await])?;
+        report(checker.check_injection().await)?;
         report(checker.check_rbac().await?)?;
         report(vec![checker.check_issuer().await])?;
         report(checker.check_writers().await)?;
@@ -230,6 +232,18 @@ impl InstallChecker {
                 CheckFinding::ok(CHECK_NAME, message)
             }
         }
+    }
+
+    /// Checks the webhook, and then the Pods of the namespace if it injects pushers there.
+    async fn check_injection(&self) -> Vec<CheckFinding> {
+        let webhook = self.check_webhook().await;
+        if webhook.state != CheckStatus::Ok {
+            return vec![webhook];
+        }
+        let pods = pods::check(&self.cluster).await;
+        let pods =
+            pods.unwrap_or_else(|error| vec![self.skipped_finding(pods::CHECK_NAME, &error)]);
+        [webhook].into_iter().chain(pods).collect()
     }
 
     /// Creates a Pod in dry-run mode, which exercises the webhook and the admission policy.

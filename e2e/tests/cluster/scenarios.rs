@@ -135,6 +135,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         replicas::writer_grows_heals_and_shrinks,
         #[smoke] replicas::killed_leader_loses_no_order,
         wiring::subscription_reports_delivery_state,
+        wiring::missing_sidecar_is_reported,
         admission::injection_changes_nothing_else,
         admission::invalid_and_reserved_names_are_rejected,
         admission::only_new_pods_in_enabled_namespaces_are_injected,
@@ -197,8 +198,6 @@ const SCENARIOS: &[Scenario] = scenarios! {
         faults::consumer_survives_a_node_partition,
         upgrade::upgrade_fails_no_append,
         upgrade::reinstall_keeps_data_and_delivery,
-        // This scenario reads a cluster-wide metric.
-        wiring::missing_sidecar_is_reported,
         // This scenario blocks all Writer Pods of a namespace with a quota.
         remote::force_delete_unblocks_a_dead_writer,
         wiring::default_writer_follows_the_chart,

@@ -29,7 +29,6 @@ operator:
   hostNetwork: true
   dnsPolicy: Default
   ports: {webhook: 9443, issuer: 9444, ops: 9445}
-  podAudit: false
 writerNamespaces: [shop, pyramid-system]
 createNamespaces: [shop]
 defaultWriter:

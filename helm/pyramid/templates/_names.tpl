@@ -152,8 +152,6 @@ writerNetworkPolicy:
   {{- end }}
   metricsFrom: {{ .Values.networkPolicy.metricsFrom | toJson }}
 {{- end }}
-excludedNamespaces: {{ .Values.injector.excludedNamespaces | toJson }}
-podAudit: {{ .Values.operator.podAudit }}
 writesWebhookBundle: {{ empty .Values.injector.caBundle }}
 pusher:
   image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-pusher" "image" .Values.pusher.image) | quote }}

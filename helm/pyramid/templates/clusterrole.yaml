@@ -22,10 +22,10 @@ rules:
   - apiGroups: [""]
     resources: ["namespaces"]
     verbs: ["get", "list", "watch"]
-  # The issuer reads the Pod of a token, and the pod audit watches all Pods.
+  # The issuer reads the Pod of a token.
   - apiGroups: [""]
     resources: ["pods"]
-    verbs: {{ .Values.operator.podAudit | ternary (list "get" "list" "watch") (list "get") | toJson }}
+    verbs: ["get"]
   # The pushers' bootstrap configuration, one ConfigMap in each namespace that uses Pyramid.
   - apiGroups: [""]
     resources: ["configmaps"]

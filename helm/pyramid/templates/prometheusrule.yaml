@@ -285,14 +285,6 @@ spec:
           annotations:
             summary: Objects are stalled and need manual intervention; list them with kubectl get pyramid -A.
             runbook_url: {{ $runbooks }}#pyramidobjectsstalled
-        - alert: PyramidPodsWithoutPusher
-          expr: max(pyramid_pods_missing_sidecar) > 0
-          for: 10m
-          labels:
-            severity: warning
-          annotations:
-            summary: Pods that request a pusher are running without one; their applications get no records.
-            runbook_url: {{ $runbooks }}#pyramidpodswithoutpusher
         - alert: PyramidOperatorNoLeader
           # This also fires when no replica is running, in which case no series reports 0.
           expr: absent(pyramid_operator_leader == 1)

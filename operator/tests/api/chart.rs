@@ -72,13 +72,12 @@ fn secrets_cannot_be_listed_or_deleted() {
 
 #[test]
 fn broad_permissions_can_be_turned_off() {
-    let values = json!({"operator": {"podAudit": false}, "injector": {"caBundle": "cm9vdAo="}});
+    let values = json!({"injector": {"caBundle": "cm9vdAo="}});
     let release = Release::with(&values);
     for resource in ["pods", "mutatingwebhookconfigurations"] {
         assert_eq!(release.verbs("pyramid-operator", resource), ["get"], "{resource}");
     }
-    let settings = release.settings();
-    assert!(!settings.pod_audit && !settings.writes_webhook_bundle);
+    assert!(!release.settings().writes_webhook_bundle);
     let webhook = release.object("MutatingWebhookConfiguration", "pyramid-sidecar-injector");
     assert_eq!(webhook["webhooks"][0]["clientConfig"]["caBundle"], "cm9vdAo=");
 }

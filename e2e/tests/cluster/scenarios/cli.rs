@@ -55,7 +55,7 @@ impl CliUser {
     }
 
     /// Runs the CLI and returns its result, even if it fails.
-    async fn try_pyramid(&self, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
+    pub(super) async fn try_pyramid(&self, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
         capture_output(&mut self.command(&program("pyramid")?, arguments), None).await
     }
 

@@ -4,9 +4,9 @@
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::metrics::PodMetrics;
+use super::cli::CliUser;
 use super::shop::{Shop, TIMEOUT_FLAG, dedicated_writer, example};
 use super::{SYSTEM_NAMESPACE, WRITER_VALUES, values};
 
@@ -111,8 +111,8 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     shop.delete().await
 }
 
-/// The `Delivering` condition explains each state from paused to delivering, and a Pod that names a
-/// missing Subscription gets an event.
+/// The `Delivering` condition explains each state from paused to delivering, and `install-check` finds
+/// a Pod that names a missing Subscription.
 pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "not-delivered").await?;
     let run = async |pod: &str, subscription: &str| {
@@ -134,9 +134,9 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
     let deaf = "Stream not-delivered/orders in pod deaf: ";
     shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/ConsumerUnreachable", deaf)
         .await?;
-    let create =
-        "pod mistaken references Subscription order-projector, which does not exist; create it";
-    shop.wait_event(&shop.uid("pod/mistaken").await?, "SubscriptionMissing", create).await?;
+    let alice = CliUser::new(cluster, shop.namespace).await?;
+    let mistaken = "Pods reference the missing Subscription order-projector: mistaken";
+    wait_pod_findings(cluster, &alice, &[mistaken]).await?;
     shop.kubectl(&["delete", "pod", "deaf", "--grace-period=1"]).await?;
     shop.apply_examples(&["consumer"]).await?;
     shop.wait_condition(
@@ -146,51 +146,43 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
         "All records have been accepted",
     )
     .await?;
-    let reason = "--field-selector=reason=SubscriptionMissing";
-    let column = "jsonpath={.items[*].involvedObject.name}";
-    let pods = shop.kubectl(&["get", "events", reason, "-o", column]).await?;
-    // The event may be repeated.
-    let is_mistaken = pods.split_whitespace().all(|pod| pod == "mistaken");
-    ensure!(is_mistaken, "unexpected SubscriptionMissing events for {pods}");
     shop.delete().await
 }
 
+/// Waits until `install-check` finds that pushers are injected, and exactly these problems of Pods.
+async fn wait_pod_findings(
+    cluster: &Cluster,
+    user: &CliUser,
+    expected: &[&str],
+) -> anyhow::Result<()> {
+    let is_reported = async || {
+        let output = user.try_pyramid(&["install-check"]).await?.stdout;
+        let found = output.lines().filter_map(|line| line.strip_prefix("FAILED  pods"));
+        let found: Vec<&str> = found.map(str::trim).collect();
+        ensure!(output.contains("pushers are injected") && found == expected, "{output}");
+        Ok(true)
+    };
+    cluster.wait_for("install-check reports the Pods", DEADLINE, is_reported).await
+}
+
 /// A Pod that is annotated after its creation, like one that predates the installation, has no
-/// pusher. The Pod and its owner get an event, and a metric counts it until it is recreated.
+/// pusher. `install-check` reports it until it is recreated.
 pub(crate) async fn missing_sidecar_is_reported(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "annotated-late").await?;
-    let counted =
-        async || PodMetrics::sum_over_operators(cluster, "pyramid_pods_missing_sidecar", &[]).await;
+    let alice = CliUser::new(cluster, shop.namespace).await?;
     let create = ["create", "deployment", "late", IDLE_IMAGE, "--", "/pyramid-probe", "wait"];
     shop.kubectl(&create).await?;
     shop.wait(&["--for=condition=Available", "deployment/late"]).await?;
-    let uid_of = async |kind: &str| {
-        shop.get(&[kind, "--selector=app=late"], "{.items[*].metadata.uid}").await
-    };
-    let (pod, set) = (uid_of("pods").await?, uid_of("replicasets").await?);
-
-    let before = counted().await?;
-    let annotate = ["annotate", "pods", "--selector=app=late", "pyramid.dev/append=orders"];
-    shop.kubectl(&annotate).await?;
-    let more = async || Ok(counted().await? == before + 1);
-    cluster.wait_for("one more Pod is counted", DEADLINE, more).await?;
-    for uid in [&pod, &set] {
-        shop.wait_event(uid, "SidecarMissing", "requests a pusher but has none").await?;
-    }
+    let pod = shop.get(&["pods", "--selector=app=late"], "{.items[*].metadata.name}").await?;
+    shop.kubectl(&["annotate", "pod", &pod, "pyramid.dev/append=orders"]).await?;
+    let late = format!("Pods request a pusher but have none: {pod}");
+    wait_pod_findings(cluster, &alice, &[late.as_str()]).await?;
 
     // Changing the template makes the Deployment replace the Pod.
     let annotations = json!({"pyramid.dev/append": "orders"});
     let template = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
     shop.patch("deployment/late", &template.to_string()).await?;
-    let as_before = async || Ok(counted().await? == before);
-    cluster.wait_for("the Pod count drops again", DEADLINE, as_before).await?;
-    let pods = ["get", "pods", "--namespace", shop.namespace, "--selector=app=late"];
-    let listed = cluster.kubectl_json(&pods).await?;
-    let stays = |pod: &&Value| pod["metadata"]["deletionTimestamp"].is_null();
-    let staying: Vec<_> = listed["items"].as_array().into_iter().flatten().filter(stays).collect();
-    let [staying] = staying[..] else { anyhow::bail!("expected one Pod: {listed}") };
-    let injected = &staying["metadata"]["annotations"]["pyramid.dev/injected-by"];
-    ensure!(injected.is_string() && staying["metadata"]["uid"] != *pod, "{staying}");
+    wait_pod_findings(cluster, &alice, &[]).await?;
     shop.delete().await
 }
 

@@ -1,0 +1,113 @@
+//! Finds Pods that request a pusher but have none, and Pods that reference a missing Subscription.
+//!
+//! The webhook injects or refuses every Pod that requests a pusher, so a Pod without one was created
+//! while the webhook was absent or optional. A missing Subscription only causes a warning, which is
+//! lost if a controller created the Pod.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::Api;
+use kube::api::ListParams;
+use pyramid_crds::Subscription;
+use pyramid_crds::annotation::{APPEND, FALSE, INJECT, INJECTED_BY, SUBSCRIPTIONS};
+
+use super::CheckFinding;
+use crate::cluster::Cluster;
+
+pub(super) const CHECK_NAME: &str = "pods";
+
+/// Checks the Pods of the namespace. Reports nothing if all are as they should be.
+pub(super) async fn check(cluster: &Cluster) -> kube::Result<Vec<CheckFinding>> {
+    let Cluster { client, namespace, .. } = cluster;
+    let running = ListParams::default().fields("status.phase!=Succeeded,status.phase!=Failed");
+    let api = Api::<Pod>::namespaced(client.clone(), namespace);
+    let pods = api.list_metadata(&running).await?.items;
+    let pods: Vec<_> = pods.into_iter().map(|pod| pod.metadata).collect();
+    let api = Api::<Subscription>::namespaced(client.clone(), namespace);
+    let listed = api.list_metadata(&ListParams::default()).await?.items;
+    let subscriptions: BTreeSet<_> = listed.into_iter().filter_map(|it| it.metadata.name).collect();
+    Ok(findings(namespace, &pods, &subscriptions))
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum PodProblem<'a> {
+    PusherMissing,
+    SubscriptionMissing(&'a str),
+}
+
+fn problems<'a>(pod: &'a ObjectMeta, subscriptions: &BTreeSet<String>) -> Vec<PodProblem<'a>> {
+    let Some(annotations) = &pod.annotations else { return Vec::new() };
+    let is_requested = annotations.contains_key(SUBSCRIPTIONS) || annotations.contains_key(APPEND);
+    let opts_out = annotations.get(INJECT).is_some_and(|value| value.trim() == FALSE);
+    if !is_requested || opts_out || pod.deletion_timestamp.is_some() {
+        return Vec::new();
+    }
+    if !annotations.contains_key(INJECTED_BY) {
+        return vec![PodProblem::PusherMissing];
+    }
+    let names = annotations.get(SUBSCRIPTIONS).map_or("", String::as_str).split(',').map(str::trim);
+    let missing = names.filter(|name| !name.is_empty() && !subscriptions.contains(*name));
+    missing.map(PodProblem::SubscriptionMissing).collect()
+}
+
+/// Returns one finding for each problem, however many Pods have it.
+fn findings(
+    namespace: &str,
+    pods: &[ObjectMeta],
+    subscriptions: &BTreeSet<String>,
+) -> Vec<CheckFinding> {
+    let mut affected = BTreeMap::new();
+    for pod in pods {
+        let name = pod.name.as_deref().unwrap_or_default();
+        for problem in problems(pod, subscriptions) {
+            affected.entry(problem).or_insert((name, 0_usize)).1 += 1;
+        }
+    }
+    let mut findings = Vec::new();
+    for (problem, (first, count)) in affected {
+        let (text, fix) = match problem {
+            PodProblem::PusherMissing => {
+                ("request a pusher but have none".to_owned(), "rollout restart deployment/NAME")
+            }
+            PodProblem::SubscriptionMissing(name) => {
+                (format!("reference the missing Subscription {name}"), "get psub")
+            }
+        };
+        let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+        let fix = format!("kubectl {fix} --namespace {namespace}");
+        findings.push(CheckFinding::failed(CHECK_NAME, format!("Pods {text}: {first}{more}"), fix));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn pods_are_grouped_by_their_problem() {
+        let pods = json!([
+            {"name": "plain"},
+            {"name": "unrelated", "annotations": {"team": "shop"}},
+            {"name": "opted-out", "annotations": {APPEND: "*", INJECT: "false"}},
+            {"name": "leaving", "annotations": {APPEND: "*"}, "deletionTimestamp": "2030-01-01T00:00:00Z"},
+            {"name": "producer", "annotations": {APPEND: "*", INJECTED_BY: "1"}},
+            {"name": "consumer", "annotations": {SUBSCRIPTIONS: "orders", INJECTED_BY: "1"}},
+            {"name": "mistaken", "annotations": {SUBSCRIPTIONS: "orders, bils", INJECTED_BY: "1"}},
+            {"name": "old-producer", "annotations": {APPEND: "*"}},
+            {"name": "old-consumer", "annotations": {SUBSCRIPTIONS: "bils"}},
+        ]);
+        let pods: Vec<ObjectMeta> = serde_json::from_value(pods).unwrap();
+        let found = findings("shop", &pods, &BTreeSet::from(["orders".to_owned()]));
+        let messages: Vec<&str> = found.iter().map(|it| it.message.as_str()).collect();
+        let expected = [
+            "Pods request a pusher but have none: old-producer and 1 more",
+            "Pods reference the missing Subscription bils: mistaken",
+        ];
+        assert_eq!(messages, expected);
+    }
+}
