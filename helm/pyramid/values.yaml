@@ -10,8 +10,9 @@
 commonLabels: {}
 
 image:
-  # The registry and path that hold pyramid-operator, pyramid-writer and pyramid-pusher, such as
-  # "registry.example.com/pyramid". A chart that `make release` pushed defaults to its own registry.
+  # The registry and path that hold pyramid-operator, pyramid-writer, pyramid-pusher and pyramid,
+  # such as "registry.example.com/pyramid". A chart that `make release` pushed defaults to its own
+  # registry.
   # "localhost" only works on nodes that have the images preloaded.
   registry: localhost
   # The remaining fields apply to the operator image. The tag defaults to the chart's appVersion.
@@ -223,6 +224,11 @@ selfTest:
   # An existing namespace with injection enabled. `helm test` creates a Pod there as a dry run.
   # Nothing is stored, and the test's permissions are removed afterwards.
   namespace: default
+  # The image of the CLI, which `helm test` runs.
+  image:
+    tag: ""
+    digest: ""
+    pullPolicy: IfNotPresent
 
 crds:
   # Upgrade the three CRDs in `helm upgrade`. Helm never rolls them back or deletes them. To manage

@@ -5,12 +5,11 @@
 //! probes and metrics. The replica that holds the lease also runs the controllers.
 //!
 //! Each module depends only on those before it: `kubernetes`, `settings`, `metrics`, `leader`,
-//! `pki`, `writer_client`, `context`, `webhook`, `checks`, `controllers`, `run`, `release`.
+//! `pki`, `writer_client`, `context`, `webhook`, `controllers`, `run`, `release`.
 //!
 //! The public API consists of the entry points and of the parts that rely on API server guarantees,
 //! which integration tests check against a real API server.
 
-mod checks;
 mod controllers;
 pub mod leader;
 pub mod release;
@@ -26,7 +25,6 @@ mod run;
 mod webhook;
 mod writer_client;
 
-pub use checks::self_test::{SelfTest, SelfTestError};
 pub use metrics::{IssueOutcome, Metrics};
 pub use pki::CaSecretData;
 pub use run::{Config, Error, run};

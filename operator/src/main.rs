@@ -7,9 +7,8 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::error::ErrorKind;
-use clap::{CommandFactory, Parser, Subcommand};
-use pyramid_operator::{Config, SelfTest, release, run};
+use clap::Parser;
+use pyramid_operator::{Config, release, run};
 use pyramid_runtime::open_files;
 use pyramid_runtime::text::error_chain;
 use pyramid_telemetry::logs;
@@ -28,19 +27,17 @@ const WORKERS_MAX: usize = 4;
 
 /// Runs Writers, configures their permissions, issues certificates and injects pushers.
 #[derive(Debug, Parser)]
-#[command(name = "pyramid-operator", version, subcommand_negates_reqs = true)]
+#[command(name = "pyramid-operator", version)]
 struct Args {
-    #[command(subcommand)]
-    command: Option<Command>,
     /// Path to the YAML settings file.
-    #[arg(long, required = true, value_name = "FILE")]
-    settings: Option<PathBuf>,
+    #[arg(long, value_name = "FILE")]
+    settings: PathBuf,
     /// Namespace that the operator runs in.
-    #[arg(long, required = true, env = "PYRAMID_POD_NAMESPACE", value_name = "NAME")]
-    pod_namespace: Option<String>,
+    #[arg(long, env = "PYRAMID_POD_NAMESPACE", value_name = "NAME")]
+    pod_namespace: String,
     /// Name of the operator's Pod.
-    #[arg(long, required = true, env = "PYRAMID_POD_NAME", value_name = "NAME")]
-    pod_name: Option<String>,
+    #[arg(long, env = "PYRAMID_POD_NAME", value_name = "NAME")]
+    pod_name: String,
     /// Listen address of the admission webhook (HTTPS).
     #[arg(long, default_value = "[::]:10250", value_name = "ADDRESS")]
     webhook_listen: SocketAddr,
@@ -61,18 +58,11 @@ struct Args {
     logs: logs::Args,
 }
 
-#[derive(Debug, Subcommand)]
-enum Command {
-    /// Test the installation end to end and report the first failure.
-    SelfTest(SelfTest),
-}
-
 fn main() -> ExitCode {
     let Args {
-        command,
         settings,
-        pod_namespace,
-        pod_name,
+        pod_namespace: namespace,
+        pod_name: pod,
         webhook_listen,
         issuer_listen,
         ops_listen,
@@ -85,16 +75,6 @@ fn main() -> ExitCode {
     }
     // Panics are only logged, so that one bad Pod cannot take down the webhook.
     logs::log_panics();
-    if let Some(Command::SelfTest(test)) = command {
-        return match runtime() {
-            Ok(runtime) => runtime.block_on(async { exit_code(test.run().await) }),
-            Err(error) => report_error(&error),
-        };
-    }
-    let (Some(settings), Some(namespace), Some(pod)) = (settings, pod_namespace, pod_name) else {
-        // This is unreachable, because clap requires these arguments unless a subcommand is given.
-        Args::command().error(ErrorKind::MissingRequiredArgument, "--settings").exit()
-    };
     let config =
         Config { settings, namespace, pod, webhook_listen, issuer_listen, ops_listen, identity };
     match (runtime(), check_release) {

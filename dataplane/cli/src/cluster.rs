@@ -4,6 +4,8 @@
 //! pushers. It connects through the API server and authenticates as a service account of the
 //! namespace ([`connect`]). Streams are managed as Stream objects ([`streams`]). If the API server
 //! denies a request, the error includes the command that grants the missing [`ChartRole`].
+//!
+//! In a Pod without a kubeconfig, the CLI uses the Pod's token and connects directly.
 
 pub(crate) mod connect;
 pub(crate) mod streams;
@@ -78,6 +80,8 @@ pub(crate) struct Cluster {
     pub(crate) namespace: String,
     /// The service account that the CLI appends and reads as.
     pub(crate) account: String,
+    /// Whether the CLI runs in a Pod of this cluster, and so needs no port forwarding.
+    pub(crate) is_in_pod: bool,
     cache: PathBuf,
 }
 
@@ -138,8 +142,19 @@ impl Args {
         })
     }
 
-    /// Builds a client from the kubeconfig, without contacting the cluster.
-    pub(crate) async fn open(self) -> anyhow::Result<Cluster> {
+    /// Returns the configuration of the CLI's own Pod, unless a kubeconfig is named or exists.
+    fn pod_config(&self) -> Option<Config> {
+        let is_named = self.kubeconfig.is_some()
+            || self.context.is_some()
+            || std::env::var_os("KUBECONFIG").is_some();
+        if is_named || !self.read().is_err_and(|error| is_not_found(&error)) {
+            return None;
+        }
+        Config::incluster().ok()
+    }
+
+    /// Returns the configuration from the kubeconfig, and the name of its context.
+    async fn load(&self) -> anyhow::Result<(Config, String)> {
         let kubeconfig = self.read().map_err(|error| {
             if is_not_found(&error) {
                 return anyhow!(
@@ -149,7 +164,7 @@ impl Args {
             }
             error.into()
         })?;
-        let Self { kubeconfig: _, context, namespace, service_account, cache_home } = self;
+        let context = self.context.clone();
         let context_name = context.clone().or_else(|| kubeconfig.current_context.clone());
         let options = KubeConfigOptions { context, ..KubeConfigOptions::default() };
         let mut clusters =
@@ -165,18 +180,26 @@ impl Args {
             }
             anyhow::Error::from(error).context("load kubeconfig")
         })?;
-        config.connect_timeout = Some(CONNECT_TIMEOUT);
-        // Fail fast. The default retries would block for minutes without any output.
-        config.default_retry = false;
         if !has_proxy && bypasses_proxy(&config.cluster_url) {
             config.proxy_url = None;
         }
+        Ok((config, context_name.unwrap_or_default()))
+    }
+
+    /// Builds a client, without contacting the cluster.
+    pub(crate) async fn open(self) -> anyhow::Result<Cluster> {
+        let pod_config = self.pod_config();
+        let is_in_pod = pod_config.is_some();
+        let (mut config, context_name) = match pod_config {
+            Some(config) => (config, "of this Pod".to_owned()),
+            None => Box::pin(self.load()).await?,
+        };
+        let Self { namespace, service_account, cache_home, .. } = self;
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        // Fail fast. The default retries would block for minutes without any output.
+        config.default_retry = false;
         let address = config.cluster_url.to_string();
-        let server = format!(
-            "{} (context {})",
-            address.trim_end_matches('/'),
-            context_name.unwrap_or_default()
-        );
+        let server = format!("{} (context {context_name})", address.trim_end_matches('/'));
         let namespace = namespace.unwrap_or_else(|| config.default_namespace.clone());
         let home = || std::env::home_dir().map(|home| home.join(".cache"));
         let cache = cache_home.filter(|path| path.is_absolute()).or_else(home);
@@ -185,6 +208,7 @@ impl Args {
             server,
             namespace,
             account: service_account.unwrap_or_else(|| DEFAULT_ACCOUNT.to_owned()),
+            is_in_pod,
             cache: cache
                 .context("no home directory found for the certificate cache; set XDG_CACHE_HOME")?,
         })

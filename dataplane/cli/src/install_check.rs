@@ -1,10 +1,14 @@
 //! `pyramid install-check`: diagnoses a Pyramid installation and suggests a fix for each problem.
 
 mod pods;
+mod round_trip;
+mod update;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use anyhow::bail;
+use jiff::SignedDuration;
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
@@ -28,12 +32,28 @@ use crate::output::{Output, OutputFormat, ignore_closed};
 #[command(after_help = "\
 Examples:
   pyramid install-check
+  pyramid install-check --wait 15m --round-trip
   pyramid install-check --output json | jq .fix
 
 Checks the CRDs, operator, webhook, certificate issuer, Writers and your RBAC permissions, as
-well as the streams, subscriptions and Pods in the namespace. The command makes no changes. Exits
-with code 1 if any check fails.")]
+well as the streams, subscriptions and Pods in the namespace. Only --round-trip makes changes.
+Exits with code 1 if any check fails.")]
 pub(crate) struct Args {
+    /// First wait up to this long, such as 15m, until the Writers of the namespace and of the
+    /// release namespace have finished their updates. Fails at once if one is stalled or paused.
+    #[arg(long, value_name = "DURATION")]
+    wait: Option<SignedDuration>,
+
+    /// If all other checks pass, create the Stream pyramid-install-check, append a record, read it
+    /// and delete the Stream.
+    #[arg(long)]
+    round_trip: bool,
+
+    /// Require that pushers are injected in this namespace, instead of checking injection and the
+    /// Pods in that of --namespace.
+    #[arg(long, value_name = "NAME")]
+    injected_namespace: Option<String>,
+
     #[command(flatten)]
     cluster: cluster::Args,
 }
@@ -85,11 +105,13 @@ impl CheckFinding {
 
 /// Runs all checks and prints each result as soon as it is available. Fails if any check fails.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let checker = InstallChecker::new(args.cluster.open().await?).await?;
-    let mut failed = 0;
+    let Args { wait, round_trip, injected_namespace, cluster } = args;
+    let checker = InstallChecker::new(cluster.open().await?).await?;
+    let InstallChecker { cluster, system_namespace, .. } = &checker;
+    let failed = Cell::new(0_u64);
     let mut report = |findings: Vec<CheckFinding>| -> anyhow::Result<()> {
         for finding in findings {
-            failed += u64::from(finding.state == CheckStatus::Failed);
+            failed.set(failed.get() + u64::from(finding.state == CheckStatus::Failed));
             ignore_closed(match output.format() {
                 OutputFormat::Text => finding.to_text().iter().try_for_each(|it| output.line(it)),
                 OutputFormat::Json => output.json(&finding),
@@ -101,14 +123,28 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let is_installed = crds.state != CheckStatus::Failed;
     report(vec![crds])?;
     if is_installed {
+        if let Some(timeout) = wait {
+            report(vec![update::wait(cluster, system_namespace, timeout.unsigned_abs()).await])?;
+        }
         report(vec![checker.check_operator().await])?;
-        report(checker.check_injection().await)?;
-        report(checker.check_rbac().await?)?;
+        report(checker.check_injection(injected_namespace.as_deref()).await)?;
+        // These roles are for users, who connect through the API server.
+        if !cluster.is_in_pod {
+            report(checker.check_rbac().await?)?;
+        }
         report(vec![checker.check_issuer().await])?;
         report(checker.check_writers().await)?;
         report(checker.check_streams().await)?;
         report(checker.check_subscriptions().await)?;
     }
+    if round_trip {
+        // Without a working operator and Writer, the Stream could not be deleted again.
+        report(vec![match failed.get() {
+            0 => Box::pin(round_trip::check(cluster)).await,
+            _ => CheckFinding::info(round_trip::CHECK_NAME, "skipped: another check failed"),
+        }])?;
+    }
+    let failed = failed.get();
     if failed > 0 {
         bail!("{failed} of the checks failed; see above");
     }
@@ -234,9 +270,17 @@ impl InstallChecker {
         }
     }
 
-    /// Checks the webhook, and then the Pods of the namespace if it injects pushers there.
-    async fn check_injection(&self) -> Vec<CheckFinding> {
-        let webhook = self.check_webhook().await;
+    /// Checks that the webhook injects pushers in the `required` namespace. Without one, it checks
+    /// the webhook in the selected namespace, and then the Pods if it injects pushers there.
+    async fn check_injection(&self, required: Option<&str>) -> Vec<CheckFinding> {
+        let mut webhook = self.check_webhook(required.unwrap_or(&self.cluster.namespace)).await;
+        if let Some(namespace) = required {
+            if webhook.state == CheckStatus::Info {
+                webhook.state = CheckStatus::Failed;
+                webhook.fix = Some(format!("kubectl describe namespace {namespace}"));
+            }
+            return vec![webhook];
+        }
         if webhook.state != CheckStatus::Ok {
             return vec![webhook];
         }
@@ -247,9 +291,8 @@ impl InstallChecker {
     }
 
     /// Creates a Pod in dry-run mode, which exercises the webhook and the admission policy.
-    async fn check_webhook(&self) -> CheckFinding {
+    async fn check_webhook(&self, namespace: &str) -> CheckFinding {
         const CHECK_NAME: &str = "webhook";
-        let namespace = &self.cluster.namespace;
         let pods = self.cluster.untyped_api::<Pod>(namespace);
         let params = PostParams { dry_run: true, ..PostParams::default() };
         match pods.create(&params, &dry_run_pod()).await {
@@ -480,12 +523,14 @@ impl InstallChecker {
     async fn check_streams(&self) -> Vec<CheckFinding> {
         const CHECK_NAME: &str = "streams";
         let namespace = &self.cluster.namespace;
-        let found = match streams::list(&self.cluster, namespace).await {
+        let mut found = match streams::list(&self.cluster, namespace).await {
             Ok(found) => found,
             Err(error) => {
                 return vec![CheckFinding::info(CHECK_NAME, format!("skipped: {error:#}"))];
             }
         };
+        // What an interrupted round trip has left must not prevent the next one.
+        found.retain(|stream| stream.metadata.name.as_deref() != Some(round_trip::STREAM_NAME));
         let mut findings = Vec::new();
         for stream in &found {
             let streams::StreamReadiness::NotReady(cause) = streams::readiness(stream) else {
@@ -531,8 +576,13 @@ impl InstallChecker {
     }
 }
 
-/// Returns the operator's namespace, if the caller may list Deployments cluster-wide.
+/// Returns the operator's namespace, if it is the selected one or the caller may list Deployments
+/// cluster-wide.
 async fn find_operator(cluster: &Cluster) -> Option<String> {
+    if cluster.untyped_api::<Deployment>(&cluster.namespace).get(OPERATOR_DEPLOYMENT).await.is_ok()
+    {
+        return Some(cluster.namespace.clone());
+    }
     let api = Api::<Deployment>::all(cluster.client.clone());
     let params =
         ListParams::default().labels(&format!("app.kubernetes.io/name={OPERATOR_DEPLOYMENT}"));

@@ -47,4 +47,4 @@ monitoring:
   rules: {enabled: true, labels: {release: prometheus}, runbooks: "https://docs.example.com/runbooks"}
   dashboard: {enabled: true, labels: {grafana_dashboard: "2"}}
 networkPolicy: {apiServerPorts: [16443], apiServerCIDRs: ["10.0.0.1/32"], webhookFrom: [{ipBlock: {cidr: 10.0.0.0/24}}], dnsPorts: [5353], metricsFrom: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]}
-selfTest: {namespace: shop}
+selfTest: {namespace: shop, image: {tag: 0.1.1, pullPolicy: Always}}

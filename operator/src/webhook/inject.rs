@@ -32,7 +32,8 @@ use pyramid_crds::label;
 use serde_json::{Value, json};
 
 pub(crate) use self::container::PusherTemplate;
-pub(crate) use self::refusal::{InjectionRefusal, PUSHER_CONTAINER};
+pub(crate) use self::refusal::InjectionRefusal;
+use self::refusal::PUSHER_CONTAINER;
 
 use self::annotations::{InjectionMode, InjectionRequest};
 use self::container::{APPEND_ENDPOINT, DEFAULT_GRACE_SECONDS, LOCAL_VOLUMES, VOLUMES};

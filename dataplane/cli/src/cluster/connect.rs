@@ -24,7 +24,7 @@ use pyramid_protocol::SpiffeId;
 use pyramid_protocol::bootstrap::{CONFIG_MAP, ISSUER_AUDIENCE, WriterAddress};
 use pyramid_protocol::pb::v1::Reason;
 use pyramid_runtime::SystemClock;
-use pyramid_runtime::net::{BoxIo, Connect};
+use pyramid_runtime::net::{BoxIo, Connect, TcpConnect};
 use pyramid_tls::{Issuer, IssuerError, Tls, TlsConnect, TlsStatus, bundle};
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -261,7 +261,7 @@ const NAME_LABEL: &str = "app.kubernetes.io/name";
 /// through a Service.
 const ISSUER_PORT: &str = "issuer";
 
-/// Connects to cluster-internal addresses by port forwarding.
+/// Connects to cluster-internal addresses by port forwarding, or directly from a Pod.
 pub(super) struct PortForwarder {
     cluster: Cluster,
     /// The most recent connection error. gRPC clients only see a less detailed version.
@@ -313,6 +313,12 @@ impl PortForwarder {
     }
 
     async fn open(&self, address: &str) -> anyhow::Result<BoxIo> {
+        if self.cluster.is_in_pod {
+            return TcpConnect
+                .connect(address)
+                .await
+                .with_context(|| format!("connect to {address}"));
+        }
         let parsed = ClusterAddress::parse(address);
         let Some(ClusterAddress { namespace, port, host }) = parsed else {
             anyhow::bail!("{address} is not a Pod or Service address");

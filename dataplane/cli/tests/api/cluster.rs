@@ -2,6 +2,7 @@
 //! messages. `make api-tools` installs the server.
 
 mod data_path;
+mod install_check;
 mod subscriptions;
 
 use std::os::unix::fs::PermissionsExt;
@@ -308,7 +309,7 @@ async fn check_keys(cluster: &TestCluster) {
 /// Covers the whole data path: token, certificate and port forwarding.
 async fn check_data_path(cluster: &TestCluster) {
     cluster.set_ready("orders", "True", "Ready", "").await;
-    let _data_path = DataPathFixture::open(cluster).await;
+    let fixture = DataPathFixture::open(cluster).await;
     // The Writer reloads its certificate every few seconds.
     let append = || cluster.run(&["stream", "append", "orders", "tea", "coffee"]);
     let mut appended = append();
@@ -348,6 +349,7 @@ async fn check_data_path(cluster: &TestCluster) {
         cluster.run(&["stream", "info", "orders", "--service-account", "web"]).expect_failure(1);
     assert!(error.contains("service account web not found in namespace shop; choose"), "{error}");
     subscriptions::check(cluster).await;
+    Box::pin(install_check::check(&fixture)).await;
 }
 
 /// A namespace that cannot be listed is reported, and does not hide the others.

@@ -1,8 +1,8 @@
 //! Tests upgrades, reinstallation and operator outages.
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
-use pyramid_e2e::process::DEADLINE;
+use pyramid_e2e::process::{DEADLINE, program};
 
 use super::install;
 use super::shop::{CONSUMER_DEPLOYMENT, LOAD_RATE, Shop, TIMEOUT_FLAG};
@@ -17,6 +17,16 @@ helm upgrade pyramid helm/pyramid --namespace pyramid-system --wait --timeout 60
   --reset-then-reuse-values --set image.tag=next \\
   --set writer.image.tag=next --set pusher.image.tag=next
 ";
+
+const OPERATIONS_DOC: &str = include_str!("../../../../docs/kubernetes.md");
+
+/// Runs the command that the operations guide gives for the wait after `helm upgrade`.
+async fn wait_as_documented(cluster: &Cluster) -> anyhow::Result<String> {
+    let (_, section) = OPERATIONS_DOC.split_once("\n## Upgrade\n").context("no Upgrade section")?;
+    let arguments = section.lines().find_map(|line| line.strip_prefix("$ pyramid "));
+    let arguments = arguments.context("the Upgrade section has no wait")?;
+    cluster.shell(&format!("{} {arguments}", program("pyramid")?.display())).await
+}
 
 /// Returns the images of the running Pods that match this label.
 async fn images(shop: &Shop<'_>, label: &str) -> anyhow::Result<Vec<String>> {
@@ -62,13 +72,16 @@ pub(crate) async fn upgrade_fails_no_append(cluster: &Cluster) -> anyhow::Result
     cluster.shell(UPGRADE_SCRIPT).await?;
     let names = system.get(&[crd], "{.spec.names.shortNames}").await?;
     ensure!(names.contains("psub"), "the CRD was not upgraded: {names}");
+    wait_as_documented(cluster).await?;
+    let writers = images(&system, "app.kubernetes.io/name=pyramid-writer").await?;
+    let upgraded = format!("localhost/pyramid-writer:{NEXT_VERSION_TAG}");
+    ensure!(writers == [upgraded], "the wait returned while the Writer had {writers:?}");
     let next = format!("localhost/pyramid-operator:{NEXT_VERSION_TAG}");
     let replaced = async || {
         let operators = images(&system, "app.kubernetes.io/name=pyramid-operator").await?;
         Ok(operators == [next.as_str(), next.as_str()])
     };
     cluster.wait_for("both operators run the new image", DEADLINE, replaced).await?;
-    wait_writer_image(&system, NEXT_VERSION_TAG).await?;
     shop.wait_more_orders(5 * LOAD_RATE).await?;
     // Appends wait 30 s for the Writer, and a busy machine may take longer to start it.
     let failed: Vec<_> = shop.failed_appends().await?.into_iter().skip(before).collect();
@@ -141,11 +154,11 @@ pub(crate) async fn outage_blocks_only_annotated_pods(cluster: &Cluster) -> anyh
     let image = ["run", "plain", "--image=localhost/pyramid-probe:0.1.0", "--restart=Never"];
     shop.kubectl(&[&image[..], &["--", "wait"]].concat()).await?;
     shop.wait_ready(&["pod/plain"]).await?;
-    let test = ["test", "pyramid", "--namespace", "pyramid-system", "--logs"];
+    let test = ["test", "pyramid", "--namespace", "pyramid-system"];
     ensure!(cluster.helm(&test).await.is_err(), "helm test passes without operators");
     let logs = ["logs", "--namespace", "pyramid-system", "pyramid-self-test"];
     let output = cluster.kubectl(&logs).await?;
-    let refused = "a Pod that requests a pusher was refused in namespace default";
+    let refused = "Pods that request a pusher are rejected";
     ensure!(output.contains(refused) && output.contains(text), "{output}");
     // The Pods of Deployments and Jobs are blocked too.
     shop.kubectl(&["delete", "pod", "-l", "app=orders-projector"]).await?;
@@ -158,18 +171,14 @@ pub(crate) async fn outage_blocks_only_annotated_pods(cluster: &Cluster) -> anyh
     cluster.wait_for("an event on the Job names the webhook", DEADLINE, has_event).await?;
     scale_operator(cluster, 2).await?;
     // The same helm test now passes and cleans up after itself.
-    let mut output = String::new();
-    let passes = async || {
-        output = cluster.helm(&test).await?;
-        Ok(true)
-    };
-    // The test times out after 50 s, which a busy machine can exceed, so it is retried.
+    let passes = async || cluster.helm(&test).await.map(|_| true);
+    // The test has timeouts that a busy machine can exceed, so it is retried.
     cluster.wait_for("helm test passes again", DEADLINE, passes).await?;
-    ensure!(output.contains("pusher injection works in namespace default"), "{output}");
-    ensure!(
-        output.contains("Stream create, append, read and delete work in namespace pyramid-system"),
-        "{output}"
-    );
+    let output = cluster.kubectl(&logs).await?;
+    ensure!(output.contains("pushers are injected in namespace default"), "{output}");
+    ensure!(output.contains("appended and read in namespace pyramid-system"), "{output}");
+    let streams = cluster.kubectl(&["get", "streams.pyramid.dev", "-A", "-o", "name"]).await?;
+    ensure!(!streams.contains("pyramid-install-check"), "{streams}");
     let permissions = ["get", "roles,rolebindings,serviceaccounts", "-A", "-o", "name"];
     let left = cluster.kubectl(&permissions).await?;
     ensure!(!left.contains("pyramid-self-test"), "{left}");

@@ -1,6 +1,5 @@
 {{- $pod := and .Values.injector.enabled (not (has .Values.selfTest.namespace (concat (list .Release.Namespace) .Values.injector.excludedNamespaces))) }}
-{{- $stream := and .Values.defaultWriter.create (dig "objectStorage" "bucket" "" .Values.defaultWriter.spec) }}
-{{- if or $pod $stream }}
+{{- $stream := .Values.defaultWriter.create }}
 # Resources for `helm test`. They only exist during the test, except for the Pod, which keeps its
 # log.
 apiVersion: v1
@@ -18,15 +17,19 @@ metadata:
 imagePullSecrets:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- $roles := dict }}
+{{- $rules := list
+  (dict "apiGroups" (list "apps") "resources" (list "deployments") "resourceNames" (list "pyramid-operator") "verbs" (list "get"))
+  (dict "apiGroups" (list "") "resources" (list "configmaps") "resourceNames" (list "pyramid-bootstrap" "pyramid-operator") "verbs" (list "get"))
+  (dict "apiGroups" (list "") "resources" (list "serviceaccounts/token") "resourceNames" (list "pyramid-self-test") "verbs" (list "create"))
+  (dict "apiGroups" (list "pyramid.dev") "resources" (list "writers" "streams" "subscriptions") "verbs" (list "get" "list"))
+}}
+{{- if $stream }}
+{{- $rules = append $rules (dict "apiGroups" (list "pyramid.dev") "resources" (list "streams") "verbs" (list "create")) }}
+{{- $rules = append $rules (dict "apiGroups" (list "pyramid.dev") "resources" (list "streams") "resourceNames" (list "pyramid-install-check") "verbs" (list "delete")) }}
+{{- end }}
+{{- $roles := dict .Release.Namespace $rules }}
 {{- if $pod }}
 {{- $_ := set $roles .Values.selfTest.namespace (list (dict "apiGroups" (list "") "resources" (list "pods") "verbs" (list "create"))) }}
-{{- end }}
-{{- if $stream }}
-{{- $named := dict "apiGroups" (list "pyramid.dev") "resources" (list "streams") "resourceNames" (list "pyramid-self-test") "verbs" (list "get" "delete") }}
-{{- $create := dict "apiGroups" (list "pyramid.dev") "resources" (list "streams") "verbs" (list "create") }}
-{{- $known := dict "apiGroups" (list "") "resources" (list "configmaps") "resourceNames" (list "pyramid-bootstrap") "verbs" (list "get") }}
-{{- $_ := set $roles .Release.Namespace (list $named $create $known) }}
 {{- end }}
 {{- range $namespace, $rules := $roles }}
 ---
@@ -82,23 +85,29 @@ spec:
     {{- toYaml . | nindent 4 }}
   {{- end }}
   restartPolicy: Never
-  activeDeadlineSeconds: 60
+  # This is the default timeout of `helm test`.
+  activeDeadlineSeconds: 300
   securityContext:
     runAsNonRoot: true
     seccompProfile:
       type: RuntimeDefault
   containers:
-    - name: self-test
-      image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.image) | quote }}
-      imagePullPolicy: {{ .Values.image.pullPolicy }}
+    - name: install-check
+      image: {{ include "pyramid.image" (dict "root" . "name" "pyramid" "image" .Values.selfTest.image) | quote }}
+      imagePullPolicy: {{ .Values.selfTest.image.pullPolicy }}
       args:
-        - self-test
+        - install-check
+        - --service-account=pyramid-self-test
+        - --wait=3m
         {{- if $pod }}
-        - --pod-in={{ .Values.selfTest.namespace }}
+        - --injected-namespace={{ .Values.selfTest.namespace }}
         {{- end }}
         {{- if $stream }}
-        - --stream-in={{ .Release.Namespace }}
+        - --round-trip
         {{- end }}
+      env:
+        - name: XDG_CACHE_HOME
+          value: /cache
       resources:
         requests:
           cpu: 10m
@@ -111,30 +120,15 @@ spec:
         capabilities:
           drop: ["ALL"]
       terminationMessagePolicy: FallbackToLogsOnError
-      {{- if $stream }}
       volumeMounts:
-        - name: token
-          mountPath: /var/run/pyramid/token
-          readOnly: true
-        - name: identity
-          mountPath: /var/run/pyramid/identity
-      {{- end }}
-  {{- if $stream }}
+        - name: cache
+          mountPath: /cache
   volumes:
-    # The test exchanges this token for a certificate, as a pusher does.
-    - name: token
-      projected:
-        sources:
-          - serviceAccountToken:
-              audience: pyramid-issuer
-              expirationSeconds: 600
-              path: token
-    # The volume is memory-backed so that the key never reaches a disk.
-    - name: identity
+    # Holds the test's certificate. It is memory-backed so that the key never reaches a disk.
+    - name: cache
       emptyDir:
         medium: Memory
         sizeLimit: 1Mi
-  {{- end }}
   {{- with .Values.operator.nodeSelector }}
   nodeSelector:
     {{- toYaml . | nindent 4 }}
@@ -143,4 +137,3 @@ spec:
   tolerations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
-{{- end }}

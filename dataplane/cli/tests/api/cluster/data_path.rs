@@ -41,7 +41,7 @@ const ISSUER_HOST: &str = "pyramid-operator.pyramid-system.svc";
 const DAY: Duration = Duration::from_secs(86_400);
 
 pub(super) struct DataPathFixture {
-    _dev: DevProcess,
+    dev: DevProcess,
     _kubelet: FakeKubelet,
     _issuer: JoinSet<()>,
 }
@@ -53,21 +53,7 @@ impl DataPathFixture {
         let tls = dev.data_dir().join("tls");
         let authority = Authority::load(&tls.join("ca")).unwrap();
         let trust_domain = authority.trust_domain().to_owned();
-        let account = format!("spiffe://{trust_domain}/ns/{}/sa/default", cluster.namespace);
-        let stream = format!("{}/orders", cluster.namespace);
-        dev.run(["stream", "create", &stream, "--append", &account, "--read", &account]).ok();
         reissue_for_host(&authority, &tls.join("writer"), WRITER_HOST);
-        let all = format!("{}/*", cluster.namespace);
-        let bootstrap = json!({
-            "trustDomain": trust_domain,
-            "issuer": format!("{ISSUER_HOST}:8443"),
-            "writers": {"pyramid-system/default": {"replicas": [format!("{WRITER_HOST}:7400")]}},
-            "streams": {all: "pyramid-system/default"},
-        });
-        let data =
-            json!({"ca.crt": authority.bundle_pem(), "bootstrap.json": bootstrap.to_string()});
-        let map = json!({"metadata": {"name": "pyramid-bootstrap"}, "data": data});
-        create::<ConfigMap>(cluster, cluster.namespace, map).await;
 
         let operator = tls.join("issuer");
         issue(&authority, &operator, SpiffeId::operator(&trust_domain).unwrap(), ISSUER_HOST);
@@ -85,7 +71,29 @@ impl DataPathFixture {
             FakeKubelet::start(&operator, HashMap::from([(7400, writer), (8443, address)]));
         let kubelet = kubelet.await;
         create_node(cluster, kubelet.port).await;
-        Self { _dev: dev, _kubelet: kubelet, _issuer: issuer }
+        let fixture = Self { dev, _kubelet: kubelet, _issuer: issuer };
+        fixture.serve(cluster, "orders").await;
+        fixture
+    }
+
+    /// Sets up the only stream of a namespace, for its `default` service account.
+    pub(super) async fn serve(&self, cluster: &TestCluster, name: &str) {
+        let authority = Authority::load(&self.dev.data_dir().join("tls/ca")).unwrap();
+        let trust_domain = authority.trust_domain();
+        let account = format!("spiffe://{trust_domain}/ns/{}/sa/default", cluster.namespace);
+        let stream = format!("{}/{name}", cluster.namespace);
+        self.dev.run(["stream", "create", &stream, "--append", &account, "--read", &account]).ok();
+        let all = format!("{}/*", cluster.namespace);
+        let bootstrap = json!({
+            "trustDomain": trust_domain,
+            "issuer": format!("{ISSUER_HOST}:8443"),
+            "writers": {"pyramid-system/default": {"replicas": [format!("{WRITER_HOST}:7400")]}},
+            "streams": {all: "pyramid-system/default"},
+        });
+        let data =
+            json!({"ca.crt": authority.bundle_pem(), "bootstrap.json": bootstrap.to_string()});
+        let map = json!({"metadata": {"name": "pyramid-bootstrap"}, "data": data});
+        create::<ConfigMap>(cluster, cluster.namespace, map).await;
     }
 }
 

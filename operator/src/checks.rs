@@ -1,3 +1,0 @@
-//! Checks of a running installation.
-
-pub(crate) mod self_test;
