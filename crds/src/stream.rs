@@ -212,7 +212,8 @@ pub struct StreamStatus {
     /// The total size of the retained records in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<i64>,
-    /// All records appended before this time are archived in the bucket. Unset if all records are.
+    /// All records appended before this time are archived in the bucket. Unset unless the archive
+    /// is over a minute late.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_point: Option<Time>,
     /// The current conditions of the Stream. Known types are Ready, Accepted, Programmed, Deleting

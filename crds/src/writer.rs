@@ -573,7 +573,7 @@ pub struct WriterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_settings: Option<String>,
     /// All records appended before this time are archived in the bucket. Later records would be lost
-    /// with the volumes. Unset if all records are archived.
+    /// with the volumes. Unset unless the archive is over a minute late.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_point: Option<Time>,
     /// The result of the most recent recovery, from the bucket or from a surviving replica.

@@ -60,6 +60,7 @@ async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<WriterRe
             let Some(since_ms) = cache.declarations.recovery_point_ms(&bootstrapped) else {
                 continue;
             };
+            let since_ms = shown_point_ms(cache, &bootstrapped, since_ms);
             let status = json!(writer.status);
             let fields = vec![("recoveryPoint", json!(log_time(since_ms)))];
             write_stats(cache, &mut throttle, writer, status, fields).await;
@@ -128,6 +129,8 @@ fn changed_stats(
     let name = ObjectKey::stream(stream.metadata.namespace.as_deref()?, &stream.name_any());
     let numbers =
         cache.declarations.stream_stats(writer, &name, stream.metadata.uid.as_deref()?)?;
+    let recovery_point_ms = shown_point_ms(cache, writer, numbers.recovery_point_ms);
+    let numbers = StreamStats { recovery_point_ms, ..numbers };
     let is_shown = stream.status.as_ref().is_some_and(|status| {
         let current = [numbers.first_offset, numbers.next_offset, numbers.size_bytes];
         [status.first_offset, status.next_offset, status.size_bytes]
@@ -135,6 +138,31 @@ fn changed_stats(
             && status.recovery_point == log_time(numbers.recovery_point_ms)
     });
     (!is_shown).then_some(numbers)
+}
+
+/// How long after the archive interval a change is late, as in the alert.
+const ARCHIVE_DELAY_SECONDS_MAX: u64 = 60;
+/// The Writer's default archive interval.
+const ARCHIVE_INTERVAL_SECONDS: u64 = 2;
+
+/// Returns the recovery point if the archive is late, and otherwise 0. A time in the status ages
+/// until the next update, so a punctual archive would look late.
+fn shown_point_ms(cache: &Cache, writer: &WriterTarget, point_ms: u64) -> u64 {
+    if point_ms == 0 {
+        return 0;
+    }
+    let object = cache.writer(&writer.name);
+    let interval_seconds =
+        object.and_then(|it| it.0.as_ref().ok()?.spec.object_storage.archive_interval_seconds);
+    // The statistics of a large Writer can be a minute old, so the current time proves nothing.
+    let age_ms = cache.declarations.listed_at_ms(writer).saturating_sub(point_ms);
+    if is_archive_late(age_ms, interval_seconds) { point_ms } else { 0 }
+}
+
+fn is_archive_late(age_ms: u64, interval_seconds: Option<i32>) -> bool {
+    let interval_seconds =
+        interval_seconds.map_or(ARCHIVE_INTERVAL_SECONDS, |it| it.unsigned_abs().into());
+    age_ms > (interval_seconds + ARCHIVE_DELAY_SECONDS_MAX) * 1_000
 }
 
 /// Writes statistics to an object's status if they have changed and the throttle allows it.
@@ -304,6 +332,14 @@ mod tests {
         tokio::select! {
             () = test => {}
             () = write_streams(&cache, receiver) => panic!("the loop exited"),
+        }
+    }
+
+    #[test]
+    fn archive_is_late_a_minute_after_its_interval() {
+        for (interval, limit_ms) in [(None, 62_000), (Some(600), 660_000)] {
+            let late = [limit_ms, limit_ms + 1].map(|age_ms| is_archive_late(age_ms, interval));
+            assert_eq!(late, [false, true], "{interval:?}");
         }
     }
 

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_runtime::{Clock as _, SystemClock};
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, timeout};
@@ -203,6 +204,8 @@ struct WriterState {
 struct CacheState {
     /// Whether a listing has completed.
     is_synced: bool,
+    /// The start of the last complete listing in Unix milliseconds. No statistics are older.
+    listed_at_ms: u64,
     /// The end of the pause after the last complete listing.
     next_listing_at: Option<Instant>,
     entries: HashMap<ObjectKey, CacheEntry>,
@@ -236,6 +239,7 @@ struct ActiveListing {
     /// The value of [`CacheState::changes`] at the start. Later local changes take precedence over
     /// the listing.
     changes_at_start: u64,
+    started_at_ms: u64,
 }
 
 impl CacheState {
@@ -372,6 +376,11 @@ impl DeclarationCache {
         state.is_synced.then(|| oldest.unwrap_or(0))
     }
 
+    /// Returns the start of the Writer's last complete listing in Unix milliseconds, or 0.
+    pub(crate) fn listed_at_ms(&self, writer: &WriterTarget) -> u64 {
+        self.writer_state(writer).state.lock().listed_at_ms
+    }
+
     pub(crate) fn declaration(
         &self,
         writer: &WriterTarget,
@@ -470,7 +479,11 @@ impl DeclarationCache {
         let view = self.writer_state(writer);
         let mut state = view.state.lock();
         state.listings += 1;
-        ActiveListing { number: state.listings, changes_at_start: state.changes }
+        ActiveListing {
+            number: state.listings,
+            changes_at_start: state.changes,
+            started_at_ms: SystemClock.wall_ms(),
+        }
     }
 
     fn add_page(
@@ -559,6 +572,7 @@ impl DeclarationCache {
             declared.is_some() || put.is_some()
         });
         state.is_synced = true;
+        state.listed_at_ms = listing.started_at_ms;
         state.next_listing_at = Some(Instant::now() + scan_pause(state.entries.len()));
         state.last_failure = None;
         differs
@@ -780,6 +794,7 @@ mod tests {
         };
         apply_listing(&declarations, vec![stream("shop/a", 0)]);
         assert_eq!(declarations.recovery_point_ms(&writer()), Some(0));
+        assert_ne!(declarations.listed_at_ms(&writer()), 0);
         apply_listing(
             &declarations,
             vec![stream("shop/a", 0), stream("shop/b", 3), stream("shop/c", 2)],
