@@ -34,6 +34,10 @@ spec:
                 - {name: PYRAMID_OBJECT_STORE, value: "s3://my-events"}
                 - {name: PYRAMID_OBJECT_PREFIX, value: pyramid-system/default}
                 - {name: PYRAMID_S3_REGION, value: eu-north-1}
+                # If the Writer has objectStorage.endpoint:
+                # - {name: PYRAMID_STORE_ENDPOINT, value: "https://s3.example.com"}
+                # If it has caConfigMapRef, also mount that ConfigMap, and name its file:
+                # - {name: PYRAMID_STORE_CA, value: /etc/pyramid/store-ca/ca.crt}
                 - {name: PYRAMID_STORE_CREDENTIALS, value: /etc/pyramid/s3}
                 - {name: PYRAMID_KEK_FILE, value: /etc/pyramid/kek}
               resources:
