@@ -18,7 +18,8 @@ pub mod types {
     pub const STALLED: &str = "Stalled";
     /// Fewer replicas of the Writer are healthy than its spec requests.
     pub const DEGRADED: &str = "Degraded";
-    /// No node runs a majority of the Writer's replicas. The condition is absent with one replica.
+    /// No node or zone runs a majority of the Writer's replicas. The condition is absent with one
+    /// replica.
     pub const REPLICAS_SPREAD: &str = "ReplicasSpread";
     /// The Writer refuses appends, and all acknowledged ones are archived. The condition is absent
     /// unless the Writer is asked to drain.
