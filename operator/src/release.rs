@@ -17,8 +17,7 @@ use crate::run::Config;
 use crate::settings::{self, Settings};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a refusal must last. It may be one of the previous operator, which the upgrade fixes,
-/// or name a Secret that is about to be created.
+/// How long a refusal must last. It may name a Secret that is about to be created.
 const REFUSAL_DELAY: Duration = Duration::from_secs(60);
 
 /// The condition reasons that mean that the spec of a Writer cannot be applied.
@@ -61,12 +60,12 @@ enum Verdict {
 ///
 /// Fails if the settings or the Writer are refused.
 pub async fn check(config: &Config, writer: Option<&str>) -> Result<(), Error> {
-    Settings::read(&config.settings).map_err(Error::Settings)?;
+    let settings = Settings::read(&config.settings).map_err(Error::Settings)?;
     let Some(name) = writer else { return Ok(()) };
     let client = kubernetes::connect().await.map_err(Error::Client)?;
     let api = Api::<Writer>::namespaced(client, &config.namespace);
     wait(async || match api.get(name).await {
-        Ok(writer) => judge(&writer),
+        Ok(writer) => judge(&writer, settings.checksum.as_deref()),
         Err(error) => Verdict::Pending(error_chain(&error)),
     })
     .await
@@ -97,15 +96,23 @@ async fn wait(mut poll: impl AsyncFnMut() -> Verdict) -> Result<(), Error> {
     }
 }
 
-fn judge(writer: &Writer) -> Verdict {
-    let status = writer.status.as_ref();
-    let Some(status) = status.filter(|it| it.observed_generation == writer.metadata.generation)
-    else {
-        return Verdict::Pending("no operator has reconciled it; check their Pods".to_owned());
+/// Only a status for the chart values of `checksum` counts. New values do not change the Writer's
+/// generation, and the previous operator leads for a while.
+fn judge(writer: &Writer, checksum: Option<&str>) -> Verdict {
+    let status = writer.status.as_ref().filter(|status| {
+        status.observed_generation == writer.metadata.generation
+            && status.observed_settings.as_deref() == checksum
+    });
+    let Some(status) = status else {
+        let cause = "no operator of this release has reconciled it; check their Pods";
+        return Verdict::Pending(cause.to_owned());
     };
-    match status.conditions.iter().find(|it| REFUSALS.contains(&it.reason.as_str())) {
+    let has_key = find(&status.conditions, types::KEY_BACKED_UP).is_some();
+    // A stalled Writer gets no key, however long the check waits.
+    let stall = find(&status.conditions, types::STALLED).filter(|_| !has_key);
+    match status.conditions.iter().find(|it| REFUSALS.contains(&it.reason.as_str())).or(stall) {
         Some(refusal) => Verdict::Refused(format!("{}: {}", refusal.reason, refusal.message)),
-        None if find(&status.conditions, types::KEY_BACKED_UP).is_some() => Verdict::Accepted,
+        None if has_key => Verdict::Accepted,
         None => Verdict::Pending("its key does not exist; see its conditions".to_owned()),
     }
 }
@@ -118,6 +125,10 @@ mod tests {
 
     /// Judges generation 2 of a Writer with conditions of these types and reasons.
     fn verdict(observed: i64, conditions: &[(&str, &str)]) -> Verdict {
+        judge(&writer(observed, conditions), Some("current"))
+    }
+
+    fn writer(observed: i64, conditions: &[(&str, &str)]) -> Writer {
         let condition = |(r#type, reason): &(&str, &str)| {
             json!({"type": r#type, "status": "False", "reason": reason, "message": "why",
                 "lastTransitionTime": "2030-01-01T00:00:00Z"})
@@ -126,9 +137,12 @@ mod tests {
         let writer = json!({
             "metadata": {"name": "default", "generation": 2},
             "spec": {"objectStorage": {"bucket": "abc"}},
-            "status": {"observedGeneration": observed, "conditions": conditions},
+            "status": {
+                "observedGeneration": observed, "observedSettings": "current",
+                "conditions": conditions,
+            },
         });
-        judge(&serde_json::from_value(writer).unwrap())
+        serde_json::from_value(writer).unwrap()
     }
 
     #[test]
@@ -140,6 +154,21 @@ mod tests {
         for pending in [verdict(2, &[outage]), verdict(1, &[key]), verdict(1, &[refusal])] {
             assert!(matches!(pending, Verdict::Pending(_)), "{pending:?}");
         }
+    }
+
+    #[test]
+    fn status_of_the_previous_operator_decides_nothing() {
+        for condition in [("KeyBackedUp", "BackupConfirmed"), ("Ready", "RefusedByServer")] {
+            let pending = judge(&writer(2, &[condition]), Some("next"));
+            assert!(matches!(pending, Verdict::Pending(_)), "{pending:?}");
+        }
+    }
+
+    #[test]
+    fn stall_is_a_refusal_only_without_a_key() {
+        let (key, stall) = (("KeyBackedUp", "BackupUnconfirmed"), ("Stalled", "ForeignVolume"));
+        assert_eq!(verdict(2, &[stall]), Verdict::Refused("ForeignVolume: why".into()));
+        assert_eq!(verdict(2, &[key, stall]), Verdict::Accepted);
     }
 
     #[tokio::test(start_paused = true)]

@@ -31,6 +31,7 @@ async fn new_env(namespace: &str) -> TestEnv {
 
 fn start_operator(env: &TestEnv, directory: &TestDir) -> Child {
     let settings = json!({
+        "checksum": "c0ffee",
         "writerImage": "writer:1",
         "writerNamespaces": [env.namespace],
         "pusher": {"image": "pusher:1"},

@@ -570,13 +570,17 @@ pub(crate) async fn report_invalid(
 ) -> Result<(), Error> {
     let current = status::read::<Writer>(&context.client, namespace, name).await;
     let (current, reported) = current.map_err(Error::kube("read Writer status"))?;
+    let checksum = context.settings.checksum.as_deref();
     if current.get("observedGeneration") == Some(&json!(metadata.generation))
+        && current.get("observedSettings").and_then(Value::as_str) == checksum
         && reported == conditions
     {
         return Ok(());
     }
     let mut status = if let Value::Object(status) = current { status } else { Map::new() };
     status.insert("observedGeneration".to_owned(), json!(metadata.generation));
+    status.remove("observedSettings");
+    status.extend(checksum.map(|it| ("observedSettings".to_owned(), json!(it))));
     status.insert("conditions".to_owned(), json!(conditions));
     apply_status(context, namespace, name, metadata, Value::Object(status)).await
 }
