@@ -187,7 +187,7 @@ pub(super) fn streams_to_purge(cache: &Cache, writer: &WriterTarget) -> Vec<Obje
         return Vec::new();
     }
     let is_listed = |name: &ObjectKey, declared: &Declaration| {
-        name.kind == ObjectKind::Stream && ids.contains(&declared.stream_id)
+        name.kind == ObjectKind::Stream && declared.is_marked_for_purge(&ids)
     };
     cache.declarations.names(writer, is_listed)
 }
@@ -222,7 +222,7 @@ async fn clean_up_if_orphaned(
     let declared_by = &declared.object.uid;
     let is_purged = name.kind == ObjectKind::Stream
         && is_replaced(&live, declared_by)
-        && purged_streams(cache, writer).contains(&declared.stream_id);
+        && declared.is_marked_for_purge(&purged_streams(cache, writer));
     if !is_purged && !is_orphan(name.kind, &live, declared_by, &writer.name) {
         return Ok(());
     }

@@ -7,7 +7,7 @@
 //! There may be 100,000 streams, so entries are small, listings are processed page by page, and no
 //! function copies all entries.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
-use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::{RECOVERED_UID, UNKNOWN_UID, v1 as pb};
 use pyramid_runtime::{Clock as _, SystemClock};
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex as AsyncMutex;
@@ -143,6 +143,13 @@ impl Declaration {
 
     pub(crate) fn is_closed(&self) -> bool {
         self.info.is_some_and(|info| info.closed)
+    }
+
+    /// Returns whether a purge annotation with these `ids` applies to this stream. It never applies
+    /// while a recovery has left the stream without an owner, because its Stream may still exist, or
+    /// may not have been restored yet.
+    pub(crate) fn is_marked_for_purge(&self, ids: &BTreeSet<u64>) -> bool {
+        ids.contains(&self.stream_id) && !matches!(&*self.object.uid, RECOVERED_UID | UNKNOWN_UID)
     }
 }
 

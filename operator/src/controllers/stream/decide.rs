@@ -204,7 +204,7 @@ fn decide_accepted(
         (Some(own), _) if own.object.uid == uid => own.object.namespace_uid.clone(),
         // A purge may be under way, which would also erase the appends to an adopted stream. The
         // Stream is reconciled again after it.
-        (Some(left), _) if purged_streams(writer).contains(&left.stream_id) => {
+        (Some(left), _) if left.is_marked_for_purge(&purged_streams(writer)) => {
             return pending(StreamAction::Idle);
         }
         (_, None) => return pending(StreamAction::ReadNamespace),

@@ -501,6 +501,17 @@ fn stream_that_is_being_purged_is_not_adopted() {
 }
 
 #[test]
+fn purge_annotation_spares_recovered_streams() {
+    let annotated = "pyramid-system, annotations: {pyramid.dev/purge-streams: '7'}}\nspec";
+    for uid in [RECOVERED_UID, UNKNOWN_UID] {
+        let mut fixture = Fixture::new(declared_lookup(uid, 0, true));
+        fixture.writers = vec![writer(&WRITER_YAML.replace("pyramid-system}\nspec", annotated))];
+        let own = fixture.decide(&stream("", BOUND_SPEC, "streamID: '7'"));
+        assert!(matches!(own.step, StreamAction::Put { .. }), "{own:?}");
+    }
+}
+
+#[test]
 fn recovered_records_are_adopted_without_approval() {
     let mut fixture = Fixture::new(declared_lookup(RECOVERED_UID, 0, true));
     fixture.namespace_uid = Some("new");
