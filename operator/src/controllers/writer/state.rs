@@ -494,6 +494,8 @@ pub(crate) struct Member<'a> {
     pub(crate) slot: Option<&'a Slot>,
     /// Whether the replica in `slot` has responded, and has this member's volume.
     is_present: bool,
+    /// Whether the member counts as acknowledging even if its log is full.
+    may_be_full: bool,
     /// What the leader knows about the member. It is `None` for the leader itself.
     pub(crate) peer: Option<&'a pb::PeerInfo>,
 }
@@ -514,10 +516,21 @@ impl<'a> Leader<'a> {
                 is_voter: info.voters.contains(&node_id),
                 slot: present.or(addressed),
                 is_present: present.is_some(),
+                may_be_full: false,
                 peer: info.peers.iter().find(|peer| peer.node_id == node_id),
             }
         };
         Self { slot, info, members: members::members(info).into_iter().map(locate).collect() }
+    }
+
+    /// Returns the leader as an update sees it. While it refuses appends anyway, full logs do not
+    /// delay a restart, which may be what raises their limit.
+    pub(crate) fn for_update(&self) -> Self {
+        let mut leader = self.clone();
+        for member in &mut leader.members {
+            member.may_be_full = !self.info.append_refusal.is_empty();
+        }
+        leader
     }
 
     pub(crate) fn voters(&self) -> impl Iterator<Item = &Member<'a>> + Clone {
@@ -568,7 +581,7 @@ impl<'a> Member<'a> {
     }
 
     pub(crate) fn can_acknowledge(&self) -> bool {
-        self.peer.is_none_or(|peer| peer.can_acknowledge)
+        self.peer.is_none_or(|peer| peer.can_acknowledge || (self.may_be_full && peer.full))
     }
 
     /// Returns whether the member has the whole log, and its Pod stays.

@@ -152,6 +152,7 @@ fn peer_info(peer: PeerStatus, own: &pb::ReplicaReport) -> pb::PeerInfo {
     pb::PeerInfo {
         node_id: peer.node_id,
         can_acknowledge: peer.can_acknowledge(),
+        full: peer.is_replicating() && !peer.can_acknowledge(),
         caught_up: peer.is_caught_up,
         matched_index: peer.matched_index,
         last_contact_ms: peer.last_contact.map(millis),

@@ -107,7 +107,7 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
         | Step::ChangeVoters(_)) => return WriterAction::ChangeMembers(step),
     };
     damaged_member(&leader)
-        .or_else(|| update_next_pod(state, &leader, revision))
+        .or_else(|| update_next_pod(state, &leader.for_update(), revision))
         .or_else(|| waiting.map(|text| WriterAction::Wait(WaitReason::Members(text))))
         .unwrap_or_else(|| plan_converged(state, &leader, cluster_id))
 }

@@ -72,6 +72,38 @@ fn update_waits_for_every_other_voter() {
 }
 
 #[test]
+fn full_logs_do_not_block_the_update_that_enlarges_them() {
+    let full = |ordinals: &[usize]| {
+        let mut three = Deployment::new(3);
+        outdate(&mut three, ordinals);
+        three.info(0).append_refusal = "full".to_owned();
+        for (peer, ordinal) in three.info(0).peers.iter_mut().zip(1..) {
+            peer.full = ordinals.contains(&ordinal);
+            peer.can_acknowledge = !peer.full;
+        }
+        three
+    };
+    assert_eq!(next(&full(&[0, 1, 2])), evict(2, Eviction::Update));
+    assert_eq!(next(&full(&[0, 1])), evict(1, Eviction::Update));
+    assert_eq!(next(&full(&[0])), WriterAction::ChangeMembers(Step::Transfer(2)));
+
+    let holds: [fn(&mut Deployment); 4] = [
+        |three| three.info(0).append_refusal.clear(),
+        |three| three.info(0).peers[0].full = false,
+        |three| three.info(0).peers[0].caught_up = false,
+        |three| three.live.read_at = "1960-01-01T00:00:09Z".parse().unwrap(),
+    ];
+    for (index, hold) in holds.into_iter().enumerate() {
+        let mut three = full(&[0, 2]);
+        let peer = &mut three.info(0).peers[0];
+        (peer.full, peer.can_acknowledge) = (true, false);
+        assert_eq!(next(&three), evict(2, Eviction::Update));
+        hold(&mut three);
+        assert_eq!(next(&three), WriterAction::Wait(WaitReason::Update), "{index}");
+    }
+}
+
+#[test]
 fn unsafe_restart_closes_the_budget_and_evicts_nothing() {
     for (voters, holder) in [(1, 0), (3, 0), (3, 2)] {
         let mut writer = Deployment::new(voters);
