@@ -387,9 +387,12 @@ impl ObservedState {
         }
         // The kubelet takes a minute or two to show a changed Secret to the replicas.
         let Leader { slot, info, .. } = self.leader()?;
-        let key = KeyIdentity::from(info.keks.iter().find(|kek| kek.active)?);
-        (!self.stored_keys.contains(&key))
-            .then(|| format!("{}: its active key {:?} is not in the Secret", slot.pod_name, key.id))
+        let is_needed = |kek: &&pb::KekInfo| {
+            kek.active || kek.stream_count > 0 || kek.needed_until_ms.is_some()
+        };
+        let mut needed = info.keks.iter().filter(is_needed).map(KeyIdentity::from);
+        let key = needed.find(|key| !self.stored_keys.contains(key))?;
+        Some(format!("{}: it needs key {:?}, which is not in the Secret", slot.pod_name, key.id))
     }
 
     /// Returns whether the disruption budget must allow no eviction. Replicas that do not respond

@@ -138,8 +138,24 @@ fn overwritten_key_stops_an_update_at_once() {
         plan_applied(ObservedState { is_tls_applied: true, stored_keys, ..one.observe() })
     };
     assert_eq!(update("aa"), evict(0, Eviction::Update));
-    let hazard = "billing-writer-0: its active key \"1\" is not in the Secret".to_owned();
+    let hazard = "billing-writer-0: it needs key \"1\", which is not in the Secret".to_owned();
     assert_eq!(update("bb"), WriterAction::Stall(StallReason::RestartUnsafe(hazard)));
+}
+
+#[test]
+fn old_key_may_leave_the_secret_only_once_it_is_unused() {
+    for (old, is_unsafe) in [
+        (pb::KekInfo { stream_count: 1, ..Default::default() }, true),
+        (pb::KekInfo { needed_until_ms: Some(1), ..Default::default() }, true),
+        (pb::KekInfo { unused: true, ..Default::default() }, false),
+    ] {
+        let mut one = Deployment::new(1);
+        let active = pb::KekInfo { id: "2".to_owned(), active: true, ..Default::default() };
+        let stored_keys = vec![KeyIdentity::from(&active)];
+        one.info(0).keks = vec![old, active];
+        let state = ObservedState { stored_keys, ..one.observe() };
+        assert_eq!(state.restart_hazard().is_some(), is_unsafe);
+    }
 }
 
 #[test]
