@@ -276,6 +276,12 @@ impl StatusInputs<'_> {
         let Some(key) = all.iter().find(|key| !confirmed.contains(&key.fingerprint)) else {
             return (!all.is_empty()).then(|| (True, reasons::BACKUP_CONFIRMED, String::new()));
         };
+        if self.step == &WriterAction::Stall(StallReason::PrefixInUse) {
+            // The key may have just been generated, under the name and number of the lost one.
+            let message = "Do not overwrite a backup with this Secret, because the data in the \
+                           bucket may need another key; see the Stalled condition first";
+            return Some((False, reasons::BACKUP_UNCONFIRMED, message.to_owned()));
+        }
         let fingerprints: Vec<&str> = all.iter().map(|key| key.fingerprint.as_str()).collect();
         let message = format!(
             "The backup of key {} is not confirmed; the bucket is unreadable without its keys, and \

@@ -579,6 +579,16 @@ fn used_prefix_stalls_with_both_approvals() {
 }
 
 #[test]
+fn used_prefix_asks_for_no_backup_of_a_new_key() {
+    let mut new = with_found_clusters(1);
+    new.live.kek = Some(key_secret(&[1]));
+    let status = new.status();
+    assert_eq!(state(&status, "KeyBackedUp"), "False/BackupUnconfirmed");
+    let text = message(&status, "KeyBackedUp");
+    assert!(text.starts_with("Do not overwrite a backup") && !text.contains("kubectl"), "{text}");
+}
+
+#[test]
 fn several_clusters_are_listed_with_their_missing_keys() {
     let mut new = with_found_clusters(2);
     new.reconcile();
