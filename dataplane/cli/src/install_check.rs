@@ -12,6 +12,7 @@ use jiff::SignedDuration;
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject, ListParams, PostParams};
 use pyramid_crds::condition::{find, reasons, types};
@@ -475,9 +476,6 @@ impl InstallChecker {
         if !findings.is_empty() {
             return findings;
         }
-        let spread = find(conditions, types::REPLICAS_SPREAD).filter(|it| it.status == "False");
-        let warning =
-            spread.map(|it| CheckFinding::info(CHECK_NAME, format!("{full_name}: {}", it.message)));
         let connectivity = match self.check_connectivity(full_name).await {
             Ok(true) => CheckFinding::ok(
                 CHECK_NAME,
@@ -496,7 +494,9 @@ impl InstallChecker {
                 )
             }
         };
-        [connectivity].into_iter().chain(warning).collect()
+        let warnings = writer_warnings(conditions)
+            .map(|text| CheckFinding::info(CHECK_NAME, format!("{full_name}: {text}")));
+        [connectivity].into_iter().chain(warnings).collect()
     }
 
     /// Returns the namespaces in which Writers may run, or nothing if the settings are unreadable.
@@ -616,6 +616,14 @@ fn writer_namespaces(settings: &str) -> Vec<String> {
     list.and_then(|list| serde_json::from_str(list).ok()).unwrap_or_default()
 }
 
+/// Returns the risks that a healthy Writer reports. They fail no check, because a new installation
+/// has them.
+fn writer_warnings(conditions: &[Condition]) -> impl Iterator<Item = &str> {
+    let kinds = [types::KEY_BACKED_UP, types::REPLICAS_SPREAD];
+    let found = kinds.into_iter().filter_map(move |kind| find(conditions, kind));
+    found.filter(|it| it.status == "False").map(|it| it.message.as_str())
+}
+
 /// Returns the fix for a failing Writer condition. `enabled` lists the namespaces in which Writers
 /// may run.
 fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -> String {
@@ -688,6 +696,20 @@ mod tests {
         );
         let json = r#"{"check":"crds","state":"info","message":"a","fix":null}"#;
         assert_eq!(serde_json::to_string(&CheckFinding::info("crds", "a")).unwrap(), json);
+    }
+
+    #[test]
+    fn unconfirmed_backup_and_shared_node_are_warnings() {
+        let conditions = |status: &str| {
+            ["Degraded", "ReplicasSpread", "KeyBackedUp"].map(|kind| {
+                let condition = json!({"type": kind, "status": status, "reason": "Any",
+                    "message": kind, "lastTransitionTime": "2030-01-01T00:00:00Z"});
+                serde_json::from_value::<Condition>(condition).unwrap()
+            })
+        };
+        let (bad, good) = (conditions("False"), conditions("True"));
+        assert_eq!(writer_warnings(&bad).collect::<Vec<_>>(), ["KeyBackedUp", "ReplicasSpread"]);
+        assert_eq!(writer_warnings(&good).next(), None);
     }
 
     #[test]
