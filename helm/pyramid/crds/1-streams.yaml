@@ -1,17 +1,13 @@
-{{- /* Generated from the Rust types by `cargo run --bin crdgen`. Do not edit. */}}
-{{- if .Values.crds.install }}
+# Generated from the Rust types by `cargo run --bin crdgen`. Do not edit.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   name: streams.pyramid.dev
   labels:
-    {{- include "pyramid.labels" . | nindent 4 }}
-  {{- if .Values.crds.keep }}
+    app.kubernetes.io/part-of: pyramid
   annotations:
-    helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
     kustomize.toolkit.fluxcd.io/prune: disabled
-  {{- end }}
 spec:
   group: pyramid.dev
   names:
@@ -235,7 +231,7 @@ spec:
               conditions:
                 description: >-
                   The current conditions of the Stream. Known types are Ready, Accepted,
-                  Programmed, Paused, Deleting and Stalled.
+                  Programmed, Deleting and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -300,8 +296,8 @@ spec:
                 type: integer
               recoveryPoint:
                 description: >-
-                  All records appended before this time are archived in the bucket. Unset if all
-                  records are.
+                  All records appended before this time are archived in the bucket. Unset unless
+                  the archive is over a minute late.
                 format: date-time
                 type: string
               sizeBytes:
@@ -321,4 +317,3 @@ spec:
     storage: true
     subresources:
       status: {}
-{{- end }}

@@ -1,17 +1,13 @@
-{{- /* Generated from the Rust types by `cargo run --bin crdgen`. Do not edit. */}}
-{{- if .Values.crds.install }}
+# Generated from the Rust types by `cargo run --bin crdgen`. Do not edit.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   name: writers.pyramid.dev
   labels:
-    {{- include "pyramid.labels" . | nindent 4 }}
-  {{- if .Values.crds.keep }}
+    app.kubernetes.io/part-of: pyramid
   annotations:
-    helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
     kustomize.toolkit.fluxcd.io/prune: disabled
-  {{- end }}
 spec:
   group: pyramid.dev
   names:
@@ -65,8 +61,8 @@ spec:
         description: >-
           A Writer stores Streams. It persists records on its volumes and ships them to a
           bucket, compressed and encrypted. One Writer serves many Streams. You rarely
-          need to create one, because the operator creates a default Writer for Streams
-          without a writerRef.
+          need to create one, because the chart creates a default Writer for Streams without a
+          writerRef.
         properties:
           metadata:
             properties:
@@ -121,13 +117,13 @@ spec:
                       rule: "!isQuantity(self) || (quantity(self).compareTo(quantity('64Ki')) >= 0 && quantity(self).compareTo(quantity('64Mi')) <= 0)"
                 type: object
               encryption:
-                description: "The key that encrypts all data in the bucket. If unset, the operator generates one and stores it in the Secret \"NAME-writer-kek\". Back up this key: the bucket cannot be decrypted without it."
+                description: "The key that encrypts all data in the bucket. If unset, the operator generates one and stores it in the Secret \"NAME-writer-kek\". Back up this key: the bucket cannot be decrypted without it. You can switch to another Secret that has the same keys, which restarts the replicas one at a time."
                 properties:
                   keySecretRef:
                     description: >-
                       A Secret in the Writer's namespace that maps key numbers ("1", "2", ...) to
-                      32-byte keys. The highest number is used for encryption, and all are used for
-                      decryption.
+                      32-byte keys. All are used for decryption. A higher number takes over encryption
+                      once the annotation pyramid.dev/backed-up-keys names its fingerprint.
                     properties:
                       name:
                         description: The name of the referenced object.
@@ -462,31 +458,6 @@ spec:
                     pod.serviceAccountAnnotations cannot be combined with pod.serviceAccountName;
                     annotate that service account yourself
                   rule: "!has(self.serviceAccountName) || !has(self.serviceAccountAnnotations)"
-              recoverFrom:
-                description: >-
-                  Recovers the data of a lost Writer from the bucket, using the objectStorage and
-                  encryption settings of this Writer. It allows one attempt; another one needs the
-                  annotation pyramid.dev/recover. Ignored once this Writer has been bootstrapped.
-                properties:
-                  clusterID:
-                    description: >-
-                      The "status.clusterID" of the lost Writer. It is also the name of its directory
-                      under the prefix in the bucket.
-                    maxLength: 32
-                    pattern: ^[0-9a-f]{32}$
-                    type: string
-                  epoch:
-                    default: 0
-                    description: >-
-                      The "status.epoch" of the lost Writer. The recovery is refused if the bucket
-                      has another one, so that this request cannot take over a Writer that was recovered
-                      since. Defaults to 0, the epoch of a Writer that was never recovered.
-                    format: int32
-                    minimum: 0
-                    type: integer
-                required:
-                - clusterID
-                type: object
               replicas:
                 default: 1
                 description: "The number of replicas that store the log: 1, 3 or 5. With 3, appends continue while one replica is down, and with 5 while two are. It can be changed while the Writer serves."
@@ -1285,7 +1256,7 @@ spec:
                     default: 10Gi
                     description: >-
                       The size of each volume, from 1Gi to 64Ti. It can be increased if the
-                      StorageClass allows expansion, but never decreased.
+                      StorageClass allows expansion. After a decrease, existing volumes keep their size.
                     maxLength: 32
                     minLength: 1
                     type: string
@@ -1294,20 +1265,16 @@ spec:
                       rule: isQuantity(self) && quantity(self).compareTo(quantity('1Gi')) >= 0
                     - message: storage.size must be at most 64Ti
                       rule: "!isQuantity(self) || quantity(self).compareTo(quantity('64Ti')) <= 0"
-                    - message: storage.size cannot be decreased
-                      rule: "!isQuantity(self) || !isQuantity(oldSelf) || quantity(self).compareTo(quantity(oldSelf)) >= 0"
                   storageClassName:
                     description: >-
                       The StorageClass of the volumes. Defaults to the cluster's default class.
-                      Immutable. Volumes store records unencrypted, so choose an encrypting class if you
-                      need encryption at rest.
+                      Naming another class replaces the volumes one at a time, which needs at least 3
+                      replicas. Volumes store records unencrypted, so choose an encrypting class if you need
+                      encryption at rest.
                     maxLength: 253
                     minLength: 1
                     pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                     type: string
-                    x-kubernetes-validations:
-                    - message: storage.storageClassName is immutable
-                      rule: self == oldSelf
                   whenDeleted:
                     default: Retain
                     description: >-
@@ -1322,15 +1289,6 @@ spec:
             required:
             - objectStorage
             type: object
-            x-kubernetes-validations:
-            - fieldPath: .storage.storageClassName
-              message: storage.storageClassName cannot be added or removed
-              rule: has(oldSelf.storage.storageClassName) == has(self.storage.storageClassName)
-            - fieldPath: .encryption
-              message: encryption is immutable; rotate keys inside the Secret instead
-              rule: >-
-                has(oldSelf.encryption) == has(self.encryption) && (!has(self.encryption) ||
-                self.encryption.keySecretRef.name == oldSelf.encryption.keySecretRef.name)
           status:
             default:
               conditions:
@@ -1343,14 +1301,14 @@ spec:
             properties:
               clusterID:
                 description: >-
-                  The identity of the Writer's data, as 32 hexadecimal digits. It is assigned
-                  before the first replica starts and never changes.
+                  The identity of the Writer's data, as 32 hexadecimal digits. It never changes
+                  once the Writer has been bootstrapped or recovered.
                 type: string
               conditions:
                 description: >-
                   The current conditions of the Writer. Known types are Ready, Degraded,
-                  Progressing, StorageReady, ObjectStorageReady, ReplicasSpread, Drained, Paused,
-                  ChartValuesApplied, Deleting and Stalled.
+                  Progressing, StorageReady, ObjectStorageReady, ReplicasSpread, KeyBackedUp, Drained,
+                  Paused, Deleting and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -1508,6 +1466,11 @@ spec:
                 description: The generation of the spec that this status describes.
                 format: int64
                 type: integer
+              observedSettings:
+                description: >-
+                  The chart values that this status describes, as the annotation
+                  "checksum/settings" of the operator's Pods. An upgrade can change them without a new generation.
+                type: string
               outage:
                 description: The current period without a leader.
                 properties:
@@ -1520,8 +1483,8 @@ spec:
                     type: string
                   token:
                     description: >-
-                      The value that approves a recovery in the annotations pyramid.dev/recover and
-                      pyramid.dev/continue-from. It changes after each use.
+                      The value that approves a way out in the annotations pyramid.dev/recover,
+                      pyramid.dev/continue-from and pyramid.dev/start-empty. It changes after each use.
                     type: string
                 required:
                 - since
@@ -1581,7 +1544,7 @@ spec:
               recoveryPoint:
                 description: >-
                   All records appended before this time are archived in the bucket. Later records
-                  would be lost with the volumes. Unset if all records are archived.
+                  would be lost with the volumes. Unset unless the archive is over a minute late.
                 format: date-time
                 type: string
               replicas:
@@ -1590,9 +1553,6 @@ spec:
                 type: integer
               selector:
                 description: The label selector of the Pods, used by the scale subresource.
-                type: string
-              settingsHash:
-                description: A hash of the chart values with which all replicas were last healthy.
                 type: string
               streams:
                 description: The number of Streams bound to the Writer.
@@ -1613,4 +1573,3 @@ spec:
         specReplicasPath: .spec.replicas
         statusReplicasPath: .status.replicas
       status: {}
-{{- end }}

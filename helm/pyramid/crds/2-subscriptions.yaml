@@ -1,17 +1,13 @@
-{{- /* Generated from the Rust types by `cargo run --bin crdgen`. Do not edit. */}}
-{{- if .Values.crds.install }}
+# Generated from the Rust types by `cargo run --bin crdgen`. Do not edit.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   name: subscriptions.pyramid.dev
   labels:
-    {{- include "pyramid.labels" . | nindent 4 }}
-  {{- if .Values.crds.keep }}
+    app.kubernetes.io/part-of: pyramid
   annotations:
-    helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
     kustomize.toolkit.fluxcd.io/prune: disabled
-  {{- end }}
 spec:
   group: pyramid.dev
   names:
@@ -456,7 +452,7 @@ spec:
               conditions:
                 description: >-
                   The current conditions of the Subscription. Known types are Ready,
-                  ResolvedRefs, Programmed, Delivering, CaughtUp, ParkingReady, Paused and Stalled.
+                  ResolvedRefs, Programmed, Delivering, CaughtUp, ParkingReady and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -595,4 +591,3 @@ spec:
     storage: true
     subresources:
       status: {}
-{{- end }}
