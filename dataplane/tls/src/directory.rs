@@ -402,6 +402,17 @@ pub fn replace_bundle(directory: &Path, bundle_pem: &str, clock: &dyn Clock) -> 
     write_checked(directory, &content, clock).map(drop)
 }
 
+/// Returns whether the certificate in `directory` is valid under the first root of its bundle alone.
+/// Blocks on file I/O.
+#[must_use]
+pub fn is_from_first_root(directory: &Path, clock: &dyn Clock) -> bool {
+    let Ok(mut content) = PemFiles::read(directory) else { return false };
+    let roots = bundle::parse(&content.bundle).unwrap_or_default();
+    let Some(first) = roots.first() else { return false };
+    content.bundle = bundle::certificate_pem(first).into_bytes();
+    TlsMaterial::check(&content, TlsRole::Client, directory, clock).is_ok()
+}
+
 fn content(issued: &IssuedCertificate, bundle_pem: &str) -> PemFiles {
     PemFiles::new(issued.key_pem.as_bytes(), issued.chain_pem.as_bytes(), bundle_pem.as_bytes())
 }

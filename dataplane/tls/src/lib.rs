@@ -52,7 +52,9 @@ mod verifier;
 pub use accept::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, TlsAccept};
 pub use authority::Authority;
 pub use connect::{CONNECT_TIMEOUT, Error as ConnectError, TlsConnect, connect_without_identity};
-pub use directory::{Error, replace_bundle, write_checked_directory, write_directory};
+pub use directory::{
+    Error, is_from_first_root, replace_bundle, write_checked_directory, write_directory,
+};
 pub use issuer::{Error as IssuerError, Issuer};
 pub use leaf::{
     Error as LeafError, INTERMEDIATES_MAX, LEAF_BYTES_MAX, NAMES_MAX, Timestamp, Validity,

@@ -5,7 +5,8 @@
 //! the other half. Only the bootstrap configuration determines the trusted CAs. A changed bundle is
 //! written to the directory immediately and a new certificate is requested soon after, or
 //! immediately if the new bundle does not trust the current one. Another order of the same roots is
-//! a change too, because the operator lists the signing root first.
+//! a change too, because the operator lists the signing root first. A certificate from another root
+//! is renewed soon as well, so neither a restart nor an issuer that lags keeps the old root in use.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -17,7 +18,7 @@ use pyramid_protocol::bootstrap::TRUST_BUNDLE_KEY;
 use pyramid_runtime::net::Connect;
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Clock, Entropy, millis};
-use pyramid_tls::{Error as TlsError, Tls, Validity, replace_bundle};
+use pyramid_tls::{Error as TlsError, Tls, Validity, is_from_first_root, replace_bundle};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -117,11 +118,23 @@ impl CertificateManager {
         let (directory, clock) = (self.directory.clone(), Arc::clone(&self.clock));
         let opened = tokio::task::spawn_blocking(move || {
             let bundle_pem = std::fs::read_to_string(directory.join(TRUST_BUNDLE_KEY));
-            Tls::open(&directory, clock).map(|tls| (tls, bundle_pem.unwrap_or_default()))
+            let has_first_root = is_from_first_root(&directory, &*clock);
+            Tls::open(&directory, clock)
+                .map(|tls| (tls, bundle_pem.unwrap_or_default(), has_first_root))
         });
-        let (tls, bundle_pem) = opened.await.expect("reading a directory does not panic")?;
+        let (tls, bundle_pem, has_first_root) =
+            opened.await.expect("reading a directory does not panic")?;
         let renew_at_ms = renewal_ms(tls.status().validity(), self.entropy.u64());
-        Ok(CurrentCertificate { tls, bundle_pem, renew_at_ms })
+        let mut current = CurrentCertificate { tls, bundle_pem, renew_at_ms };
+        if !has_first_root {
+            self.renew_soon(&mut current);
+        }
+        Ok(current)
+    }
+
+    fn renew_soon(&self, current: &mut CurrentCertificate) {
+        let spread = random_below(self.timing.spread, self.entropy.u64());
+        current.renew_at_ms = current.renew_at_ms.min(self.clock.wall_ms().saturating_add(spread));
     }
 
     /// Obtains a certificate for a new key and writes both to the directory.
@@ -152,7 +165,6 @@ impl CertificateManager {
         if current.bundle_pem == loaded.trust_bundle_pem {
             return;
         }
-        let now_ms = self.clock.wall_ms();
         let (directory, clock) = (self.directory.clone(), Arc::clone(&self.clock));
         let bundle = loaded.trust_bundle_pem.clone();
         let replaced =
@@ -160,13 +172,12 @@ impl CertificateManager {
         match replaced.expect("writing a directory does not panic") {
             Ok(()) => {
                 current.bundle_pem.clone_from(&loaded.trust_bundle_pem);
-                let spread = random_below(self.timing.spread, self.entropy.u64());
-                current.renew_at_ms = current.renew_at_ms.min(now_ms.saturating_add(spread));
+                self.renew_soon(current);
                 tracing::info!("the trust bundle has changed");
             }
             Err(error) => {
                 // The bundle is written together with the next certificate.
-                current.renew_at_ms = now_ms;
+                current.renew_at_ms = self.clock.wall_ms();
                 tracing::debug!("the new bundle does not trust the current certificate: {error}");
             }
         }

@@ -11,7 +11,7 @@ use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_pusher::health::Readiness;
 use pyramid_pusher::pod;
-use pyramid_tls::bundle;
+use pyramid_tls::{bundle, is_from_first_root};
 use tonic::Code;
 
 use self::test_env::{FakeIssuer, TOKEN, TRUST_DOMAIN, TestEnv, authority};
@@ -166,6 +166,26 @@ async fn trust_bundle_follows_the_configuration() {
     env.publish_with_bundle(new.bundle_pem());
     env.wait_for_identity_files("the new bundle", |_, bundle| bundle == new.bundle_pem()).await;
     assert_ne!(first, second);
+    pusher.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn certificate_is_renewed_until_the_first_root_signs_it() {
+    let mut env = TestEnv::new();
+    let issuer = FakeIssuer::start(&mut env).await;
+    let (new, directory) = (authority(), env.path("identity"));
+    let switched = bundle::join(&[new.bundle_pem(), env.authority.bundle_pem()]).unwrap();
+    env.publish_with_bundle(&switched);
+    // The issuer still signs with the old root.
+    let pusher = env.pusher(env.config(&[])).await;
+    issuer.wait_for_requests(TOKEN, 2).await;
+    assert!(!is_from_first_root(&directory, &*env.clock));
+
+    issuer.change(|state| state.authority = new);
+    eventually("the new root", async || is_from_first_root(&directory, &*env.clock)).await;
+    let requests = issuer.request_count(TOKEN);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(issuer.request_count(TOKEN), requests);
     pusher.stop().await;
 }
 
