@@ -44,11 +44,14 @@ fn templates(files: &[RepoFile]) -> impl Iterator<Item = &RepoFile> {
 /// all permissions of its account.
 fn unrestricted_token_roles(files: &[RepoFile]) -> Vec<String> {
     let rules = templates(files).flat_map(|file| {
-        let rules = file.text().split("\n  - apiGroups:");
+        let rules = file.text().split("apiGroups");
         rules.map(move |rule| (&file.path, rule))
     });
+    // The test's Pod only requests tokens for the account that it already has.
+    let accounts =
+        ["resourceNames: [\"default\"]", "\"resourceNames\" (list \"pyramid-self-test\")"];
     let is_open = |rule: &str| {
-        rule.contains("\"serviceaccounts/token\"") && !rule.contains("resourceNames: [\"default\"]")
+        rule.contains("\"serviceaccounts/token\"") && !accounts.iter().any(|it| rule.contains(it))
     };
     let open = rules.filter(|(_, rule)| is_open(rule));
     open.map(|(path, _)| format!("{path}: a role allows tokens for all service accounts")).collect()

@@ -188,7 +188,7 @@ fn lost_quorum_names_the_ways_out() {
     assert_eq!(three.reconcile(), ["QuorumLost!", "ReplicasUnhealthy!"]);
     three.writer.metadata.resource_version = Some("11".to_owned());
     let status = three.status();
-    assert_eq!(json!(status.outage), json!({"since": NOW, "token": "10"}));
+    assert_eq!(json!(status.outage), json!({"since": NOW, "token": "w1.10"}));
     assert_eq!((state(&status, "Ready"), &status.leader), ("False/QuorumLost".to_owned(), &None));
     assert!(
         status
