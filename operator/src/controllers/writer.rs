@@ -260,6 +260,7 @@ impl WriterReconciler {
                 self.forget(namespace, name, key);
                 return Ok(Action::await_change());
             };
+            pass.reset_if_changed(&writer);
             let parent = ParentWriter { writer: &writer, name, namespace };
             let context = &*self.context;
             let live = Box::pin(observe::read(context, &self.bindings, parent, &mut pass)).await?;
@@ -538,6 +539,48 @@ mod tests {
             assert!(message.ends_with(": too much"), "{message}");
         }
         assert_eq!(reconcile_with_failures(&new_writer(), 409).await, (vec![], true));
+    }
+
+    /// Reconciles once, and replaces the Writer with `changed` when its `StatefulSet` is applied.
+    /// Returns the applied `StatefulSet`s.
+    async fn reconcile_with_change(changed: &Writer) -> Vec<Value> {
+        let sets = Arc::new(Mutex::new(Vec::<Value>::new()));
+        let (applied, first, changed) = (Arc::clone(&sets), json!(new_writer()), json!(changed));
+        let client = fake_client(move |method, path, sent| {
+            if path.contains("/writers/billing") {
+                let is_first = applied.lock().is_empty();
+                (200, if is_first { first.clone() } else { changed.clone() })
+            } else if method == http::Method::PATCH {
+                if path.contains("/statefulsets/") {
+                    applied.lock().push(sent.clone());
+                }
+                (200, sent)
+            } else if path.ends_with("/secrets/billing-writer-kek") {
+                (200, json!({"metadata": {"name": "billing-writer-kek"}}))
+            } else {
+                (404, json!({"status": "Failure", "reason": "NotFound", "code": 404}))
+            }
+        });
+        let key = ObjectRef::new("billing").within("shop");
+        Box::pin(reconciler(client).reconcile("shop", "billing", &key)).await.unwrap();
+        sets.lock().clone()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writer_that_changes_during_a_reconciliation_is_applied_again() {
+        let (mut edited, mut replaced, mut same) = (new_writer(), new_writer(), new_writer());
+        (edited.metadata.generation, edited.spec.image) = (Some(4), Some("new:2".to_owned()));
+        replaced.metadata.uid = Some("w2".to_owned());
+        same.metadata.resource_version = Some("11".to_owned());
+        for (changed, pointer, expected) in [
+            (edited, "/spec/template/spec/containers/0/image", "new:2"),
+            (replaced, "/metadata/ownerReferences/0/uid", "w2"),
+        ] {
+            let sets = Box::pin(reconcile_with_change(&changed)).await;
+            assert_eq!(sets.len(), 2, "{pointer}");
+            assert_eq!(sets[1].pointer(pointer), Some(&json!(expected)));
+        }
+        assert_eq!(Box::pin(reconcile_with_change(&same)).await.len(), 1);
     }
 
     /// If both field managers wrote the recovery point, they would keep overwriting each other.

@@ -52,6 +52,8 @@ const QUORUM_LOSS_DELAY: Duration = Duration::from_secs(30);
 /// What the current reconciliation has done, and does not need to repeat.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PassProgress {
+    /// The UID and generation of the Writer for which the other fields hold.
+    spec_version: (Option<String>, Option<i64>),
     pub(crate) applied: Option<Scale>,
     pub(crate) is_tls_applied: bool,
     /// Why the API server would refuse a Pod of the wanted template.
@@ -60,6 +62,17 @@ pub(crate) struct PassProgress {
     pub(crate) unreachable: [Option<AdminError>; SLOTS],
     /// The zones, which are only displayed, and therefore read once.
     pub(crate) zones: Option<Zones>,
+}
+
+impl PassProgress {
+    /// Discards the progress if it was made for another spec. Each step reads the Writer again, and
+    /// the status must not call a spec stable whose children were never applied.
+    pub(crate) fn reset_if_changed(&mut self, writer: &Writer) {
+        let spec_version = (writer.uid(), writer.metadata.generation);
+        if self.spec_version != spec_version {
+            *self = Self { spec_version, ..Self::default() };
+        }
+    }
 }
 
 /// The current objects of one Writer.
