@@ -151,7 +151,7 @@ pub(crate) async fn read(
     )?;
     let slots = try_join_all((0..SLOTS).map(|ordinal| reader.read_slot(parent, ordinal))).await?;
     if pass.zones.is_none() {
-        pass.zones = Some(zones::read(&context.client, &slots).await?);
+        pass.zones = Some(zones::read(&context.client, &slots).await);
     }
     let mut live = LiveObjects {
         read_at: now().0,

@@ -548,6 +548,9 @@ fn spread_condition(members: &[Member], zones: &Zones) -> Option<ConditionValue>
         None if nodes.contains(&None) => {
             (Unknown, reasons::PENDING, "A replica has no node".to_owned())
         }
+        None if zones.is_unknown => {
+            (Unknown, reasons::PENDING, "The operator cannot read the nodes".to_owned())
+        }
         None => match crowded_zone(&nodes, zones) {
             Some((zone, count)) => {
                 let message = format!(

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Node, PodSpec};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
+use pyramid_runtime::text::error_chain;
 
 use super::LiveSlot;
 use crate::controllers::writer::children::ZONE_LABEL;
@@ -18,9 +19,19 @@ pub(crate) struct Zones {
     /// Whether the Pods' node selector allows a zone without a replica. It is only read if one zone
     /// has most of the Pods.
     pub(crate) has_unused: bool,
+    /// Whether the nodes could not be read.
+    pub(crate) is_unknown: bool,
 }
 
-pub(super) async fn read(client: &Client, slots: &[LiveSlot]) -> Result<Zones, Error> {
+/// Zones are only displayed, so a failure does not stop the reconciliation.
+pub(super) async fn read(client: &Client, slots: &[LiveSlot]) -> Zones {
+    try_read(client, slots).await.unwrap_or_else(|error| {
+        tracing::warn!(error = error_chain(&error), "failed to read the zones of a Writer");
+        Zones { is_unknown: true, ..Zones::default() }
+    })
+}
+
+async fn try_read(client: &Client, slots: &[LiveSlot]) -> Result<Zones, Error> {
     let pods: Vec<&PodSpec> =
         slots.iter().filter_map(|it| it.pod.as_ref()?.spec.as_ref()).collect();
     let mut zones = Zones::default();
@@ -54,7 +65,22 @@ fn unused_zone_selector(pod: &PodSpec, used: &[&str]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
+    use kube::client::Body;
+
     use super::*;
+    use crate::controllers::writer::fixture::Deployment;
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_node_list_makes_the_zones_unknown() {
+        let server = tower::service_fn(|_: http::Request<Body>| {
+            let response = http::Response::builder().status(403).body(Body::empty()).unwrap();
+            std::future::ready(Ok::<_, Infallible>(response))
+        });
+        let (client, slots) = (Client::new(server, "shop"), Deployment::new(3).live.slots);
+        assert!(Box::pin(read(&client, &slots)).await.is_unknown);
+    }
 
     #[test]
     fn unused_zone_must_match_the_node_selector() {

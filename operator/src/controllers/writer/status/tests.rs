@@ -307,8 +307,10 @@ fn zone_with_a_majority_is_reported_if_a_move_helps() {
     ] {
         let mut writer = Deployment::new(zones.len());
         let nodes = zones.char_indices().map(|(at, zone)| (format!("node-{at}"), zone.to_string()));
-        writer.live.zones = Zones { by_node: nodes.collect(), has_unused };
+        writer.live.zones = Zones { by_node: nodes.collect(), has_unused, is_unknown: false };
         assert_eq!(state(&writer.status(), "ReplicasSpread"), expected, "{zones} {has_unused}");
+        writer.live.zones.is_unknown = true;
+        assert_eq!(state(&writer.status(), "ReplicasSpread"), "Unknown/Pending");
     }
 }
 
