@@ -307,8 +307,9 @@ impl StatusInputs<'_> {
                 Some((False, reasons::RECORDS_LOST, truncate_detail(error).to_owned()))
             }
             Some(pb::DrainState::Unspecified) | None if !self.observed.wants_drain => None,
-            Some(_) | None => {
-                let error = info.map_or("No replica is the leader", |info| &info.shipping_error);
+            None => Some((Unknown, reasons::NO_LEADER, "No replica is the leader".to_owned())),
+            Some(_) => {
+                let error = info.map_or("", |info| &info.shipping_error);
                 Some((False, reasons::DRAINING, truncate_detail(error).to_string()))
             }
         }

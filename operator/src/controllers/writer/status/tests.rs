@@ -417,6 +417,8 @@ fn drain_is_reported_until_it_is_undone() {
     assert_eq!(state(&one.status(), "Drained"), "False/RecordsLost");
     one.info(0).set_drain_state(pb::DrainState::Drained);
     assert_eq!(state(&one.status(), "Drained"), "True/Archived");
+    one.crash(0, 1);
+    assert_eq!(state(&one.status(), "Drained"), "Unknown/NoLeader");
 }
 
 /// What `sha256sum | cut -c1-32` prints for 32 bytes with the value 1, and with the value 2.
