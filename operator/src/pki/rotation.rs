@@ -437,7 +437,12 @@ impl<'a> Planner<'a> {
         if self.phase == Phase::Single || self.now_ms >= until.ms {
             return None;
         }
-        let message = format!("{title}. Waiting for clients until {until}.");
+        let next = if self.phase == Phase::Next {
+            "Next, step 2 signs with the new root. The old root stays trusted until step 3."
+        } else {
+            "Next, step 3 removes the old root, which stays trusted until then."
+        };
+        let message = format!("{title}. Waiting for clients until {until}. {next}");
         let mut overdue: Vec<&Blocker> = blockers.iter().collect();
         overdue.retain(|blocker| **blocker != Blocker::Webhook || self.phase == Phase::Next);
         overdue.sort_unstable();

@@ -11,6 +11,9 @@ const DUE_SECONDS: u64 = 200 * DAY_SECONDS;
 const END_SECONDS: u64 = 300 * DAY_SECONDS;
 const STEP_1: &str = "Step 1 of 3, both roots are trusted.";
 const STEP_2: &str = "Step 2 of 3, the new root signs.";
+const AFTER_1: &str =
+    "Next, step 2 signs with the new root. The old root stays trusted until step 3.";
+const AFTER_2: &str = "Next, step 3 removes the old root, which stays trusted until then.";
 
 /// A CA Secret and a clock. Each pass starts from the Secret alone, as a restarted operator does.
 struct Fixture {
@@ -99,7 +102,7 @@ fn root_rotates_after_two_thirds_of_its_lifetime() {
         assert_eq!(it.run(due, &[]), Phase::Next);
         let (new, switch) = (it.get(NEXT_ROOT_FILE).unwrap(), due + DAY_SECONDS);
         assert_eq!(it.trust().bundle_pem, bundle::join(&[&old, &new]).unwrap());
-        let waiting = format!("{STEP_1} Waiting for clients until {}.", time(switch));
+        let waiting = format!("{STEP_1} Waiting for clients until {}. {AFTER_1}", time(switch));
         assert_eq!(it.status, RootStatus::normal(waiting));
         assert_eq!(it.run(switch - 1, &[]), Phase::Next);
 
@@ -178,14 +181,16 @@ fn tenant_cannot_keep_a_root_in_use() {
         if let Some(value) = request {
             it.request(value);
         }
-        for (phase, title) in [(Phase::Next, STEP_1), (Phase::Previous, STEP_2)] {
+        for (phase, title, next) in
+            [(Phase::Next, STEP_1, AFTER_1), (Phase::Previous, STEP_2, AFTER_2)]
+        {
             assert_eq!(it.run(start, &blockers), phase);
             it.run(start + limit - 1, &blockers);
             assert!(it.status.message.ends_with("at the latest."), "{:?}", it.status);
             assert_eq!(it.run(start + limit, &blockers), phase);
             start += limit + wait;
             let message = format!(
-                "{title} Waiting for clients until {}. No longer waiting for Pod \
+                "{title} Waiting for clients until {}. {next} No longer waiting for Pod \
                  shop/main-writer-1.",
                 time(start)
             );
@@ -277,7 +282,8 @@ fn manual_rotation_is_told_when_each_step_is_safe() {
     it.set(PREVIOUS_ROOT_FILE, &old);
     it.merge(&json!({"data": {NEXT_ROOT_FILE: null}}));
     it.run(DAY_SECONDS, &[]);
-    let waiting = format!("{STEP_2} Waiting for clients until {}.", time(2 * DAY_SECONDS));
+    let waiting =
+        format!("{STEP_2} Waiting for clients until {}. {AFTER_2}", time(2 * DAY_SECONDS));
     assert_eq!(it.status.message, waiting);
     assert_eq!(it.run(2 * DAY_SECONDS, &[]), Phase::Previous);
     assert_eq!(it.status.message, format!("{STEP_2} It is now safe to remove previous.crt."));
