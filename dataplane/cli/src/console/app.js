@@ -75,6 +75,7 @@ function overview(_, signal) {
     const problems = [
       writer.notes?.length && card("bad", "The Writer needs attention", writer.notes.map((it) => h("p", it)), command("replica list")),
       writer.store_error && card("bad", "The object store is failing", h("p", writer.store_error), h("p", "Appends stop when the log is full.")),
+      writer.warnings?.map(([title, text]) => card("warn", title, h("p", text))),
       archiveSeconds > RECOVERY_POINT_SECONDS_MAX && card("warn", "The archive is behind", h("p", `A loss of all volumes would lose the last ${duration(archiveSeconds)}. Check the Writer's log.`)),
       all.filter(problem).slice(0, CARDS_MAX).map((it) =>
         card(severity(it) > 1 ? "bad" : "warn", [link(it.name, "subscriptions", { name: it.name }), ` ${problem(it)}`], advice(it))),
@@ -176,7 +177,7 @@ async function subscriptionCard(it, signal) {
     failing.length ? await Promise.all(failing) : problem(it) && advice(it),
     chart(it.history),
     table(["Stream", "Pusher", "State", ">At offset", ">Records behind", ">Oldest unread"], it.streams.map(row)),
-    it.streams_omitted > 0 && h("p.muted", `${count(it.streams_omitted, "more row")} with less lag`));
+    it.streams.length > 0 && it.streams_omitted > 0 && h("p.muted", `${count(it.streams_omitted, "more row")} with less lag`));
 }
 
 function subscriptions({ name }, signal) {

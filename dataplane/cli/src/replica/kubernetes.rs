@@ -26,6 +26,16 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 const STATUS_DELAY_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const NO_LEADER: &str = "the Writer has no leader; see `pyramid replica list`";
+/// The type, status and title of the conditions that can need attention while a Writer is ready.
+const WARNINGS: [(&str, &str, &str); 7] = [
+    (types::STALLED, "True", "The Writer is stalled"),
+    (types::KEY_BACKED_UP, "False", "The key is not backed up"),
+    (types::STORAGE_READY, "False", "A volume needs attention"),
+    (types::REPLICAS_SPREAD, "False", "The replicas are not spread"),
+    (types::DRAINED, "False", "The drain has not finished"),
+    (types::PAUSED, "True", "The Writer is paused"),
+    (types::DELETING, "False", "The Writer waits to be deleted"),
+];
 
 impl Cluster {
     pub(super) async fn list_replicas(
@@ -70,6 +80,7 @@ impl Cluster {
         Ok(WriterReport {
             replicas: status.members.iter().map(member_json).collect(),
             notes,
+            warnings: warnings(&status),
             store: Some(format!("bucket {}", writer.spec.object_storage.bucket)),
             store_error: store
                 .map(|it| if it.status == "True" { String::new() } else { format_condition(it) }),
@@ -236,6 +247,16 @@ fn problems(status: &WriterStatus) -> Vec<String> {
     notes
 }
 
+/// Returns the title and text of each warning, unless the `Ready` condition already has that text.
+fn warnings(status: &WriterStatus) -> Vec<(&'static str, String)> {
+    let ready = find(&status.conditions, types::READY).map(format_condition);
+    let found = WARNINGS.into_iter().filter_map(|(kind, value, title)| {
+        let condition = find(&status.conditions, kind).filter(|it| it.status == value)?;
+        Some((title, format_condition(condition)))
+    });
+    found.filter(|(_, text)| ready.as_ref() != Some(text)).collect()
+}
+
 fn kek_info(key: KeyStatus) -> pb::KekInfo {
     pb::KekInfo {
         id: key.id,
@@ -298,6 +319,37 @@ fn choose_successor(members: &[Member], to: Option<u64>) -> anyhow::Result<(&Mem
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_condition_that_needs_attention_is_reported_once() {
+        let report = |conditions: &[[&str; 3]]| {
+            let conditions = conditions.iter().map(|[kind, status, reason]| {
+                let condition = json!({
+                    "type": kind, "status": status, "reason": reason, "message": "",
+                    "lastTransitionTime": "2030-01-01T00:00:00Z",
+                });
+                serde_json::from_value(condition).unwrap()
+            });
+            let status =
+                WriterStatus { conditions: conditions.collect(), ..WriterStatus::default() };
+            json!([problems(&status), warnings(&status)])
+        };
+        let (ready, stalled) = (["Ready", "True", "Ready"], ["Stalled", "True", "KeyLost"]);
+        assert_eq!(report(&[ready, ["KeyBackedUp", "True", "BackupConfirmed"]]), json!([[], []]));
+        assert_eq!(
+            report(&[ready, ["KeyBackedUp", "False", "BackupUnconfirmed"]]),
+            json!([[], [["The key is not backed up", "BackupUnconfirmed"]]])
+        );
+        assert_eq!(report(&[ready, stalled]), json!([[], [["The Writer is stalled", "KeyLost"]]]));
+        assert_eq!(
+            report(&[["Ready", "False", "KeyLost"], stalled]),
+            json!([["the Writer is not ready: KeyLost"], []])
+        );
+        assert_eq!(
+            report(&[["Ready", "False", "AppendsRefused"]]),
+            json!([["the Writer is not ready: AppendsRefused"], []])
+        );
+    }
 
     #[test]
     fn successor_is_a_healthy_voter() {

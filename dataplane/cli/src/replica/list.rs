@@ -47,6 +47,8 @@ pub(crate) struct WriterReport {
     pub(crate) replicas: Value,
     /// The problems that follow its table.
     pub(crate) notes: Vec<String>,
+    /// The title and text of each other condition that needs attention, on Kubernetes.
+    pub(crate) warnings: Vec<(&'static str, String)>,
     pub(crate) store: Option<String>,
     /// Why the object store fails. It is empty if it works, and `None` if that is unknown.
     pub(crate) store_error: Option<String>,
@@ -70,7 +72,7 @@ pub(crate) async fn report(target: &WriterTarget) -> anyhow::Result<WriterReport
         notes.push("it is drained, and refuses appends; see `pyramid drain --help`".to_owned());
     }
     let (store, store_error) = (target.object_store(), leader.map(|it| it.shipping_error));
-    Ok(WriterReport { replicas: json!(replicas), notes, store, store_error })
+    Ok(WriterReport { replicas: json!(replicas), notes, warnings: Vec::new(), store, store_error })
 }
 
 /// Returns the members, the problems, and the leader's own report.
