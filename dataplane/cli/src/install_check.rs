@@ -306,12 +306,16 @@ impl InstallChecker {
                 "pushers are not injected: the MutatingWebhookConfiguration is missing",
                 upgrade_command(&self.system_namespace, "injector.enabled=true"),
             ),
+            Ok(_) if namespace == self.system_namespace => CheckFinding::info(
+                CHECK_NAME,
+                format!("pushers are not injected in {namespace}, the operator's namespace"),
+            ),
             Ok(_) => CheckFinding::info(
                 CHECK_NAME,
                 format!(
-                    "pushers are not injected in namespace {namespace}: it is the operator's \
-                     namespace, it is excluded by a label or the chart values, or the operator did \
-                     not respond and injector.failurePolicy admits Pods anyway"
+                    "pushers are not injected in namespace {namespace}: it is excluded by a label \
+                     or the chart values, or the operator did not respond and \
+                     injector.failurePolicy admits Pods anyway"
                 ),
             ),
             Err(kube::Error::Api(status)) if status.message.contains(ADMISSION_POLICY) => {
