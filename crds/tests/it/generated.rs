@@ -59,7 +59,7 @@ fn files_are_small() {
 fn values_schema_covers_the_writer_spec() {
     let values = read_files("helm/pyramid").remove("values.schema.json").unwrap();
     let values: Value = serde_json::from_str(&values).unwrap();
-    let values = &values["properties"]["defaultWriter"]["properties"]["spec"]["anyOf"][1];
+    let values = &values["properties"]["defaultWriter"]["properties"]["spec"]["then"];
     let writer = definition::all().into_iter().find(|one| one.plural == "writers").unwrap().object;
     let schema = &writer["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     let spec = &schema["properties"]["spec"];
