@@ -451,6 +451,7 @@ impl LiveObjects {
             backed_up_keys: keys::backed_up(writer),
             mismatched_keys: Vec::new(),
             stored_keys: Vec::new(),
+            key_defect: None,
             missing_inputs: self
                 .missing_inputs
                 .iter()
@@ -492,8 +493,9 @@ impl LiveObjects {
             Vec::new()
         };
         // After a mismatch, the Pods keep their Secret.
-        let stored_keys = keys::in_secret(if mismatched_keys.is_empty() { new } else { old });
-        ObservedState { mismatched_keys, stored_keys, ..state }
+        let mounted = if mismatched_keys.is_empty() { new } else { old };
+        let (stored_keys, key_defect) = (keys::in_secret(mounted), keys::defect(mounted));
+        ObservedState { mismatched_keys, stored_keys, key_defect, ..state }
     }
 
     fn find_foreign_child(&self, parent: ParentWriter<'_>) -> Option<ForeignChild> {

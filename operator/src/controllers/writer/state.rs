@@ -62,6 +62,8 @@ pub(crate) struct ObservedState {
     pub(crate) mismatched_keys: Vec<KeyIdentity>,
     /// The keys that a new Pod would get.
     pub(crate) stored_keys: Vec<KeyIdentity>,
+    /// Why a new Pod would refuse the Secret with its keys.
+    pub(crate) key_defect: Option<String>,
     /// Whether the disruption budget allows no eviction.
     pub(crate) is_budget_closed: bool,
     /// Descriptions of the missing Secrets and ConfigMaps that the spec references.
@@ -386,6 +388,9 @@ impl ObservedState {
             return Some(format!("{}: {}", slot.pod_name, info.restart_hazard));
         }
         // The kubelet takes a minute or two to show a changed Secret to the replicas.
+        if let Some(defect) = self.key_defect.as_ref().filter(|_| self.is_bootstrapped()) {
+            return Some(format!("a new Pod would refuse the Secret, because {defect}"));
+        }
         let Leader { slot, info, .. } = self.leader()?;
         let is_needed = |kek: &&pb::KekInfo| {
             kek.active || kek.stream_count > 0 || kek.needed_until_ms.is_some()
@@ -398,7 +403,9 @@ impl ObservedState {
     /// Returns whether the disruption budget must allow no eviction. Replicas that do not respond
     /// have not withdrawn their warning.
     pub(crate) fn blocks_drains(&self) -> bool {
-        let is_kek_lost = matches!(self.kek, KekState::Absent | KekState::UserProvidedMissing);
+        // After a mismatch, the Pods keep their Secret, so the one in the spec does not matter.
+        let is_kek_lost = self.mismatched_keys.is_empty()
+            && matches!(self.kek, KekState::Absent | KekState::UserProvidedMissing);
         let is_silent =
             |slot: &Slot| slot.info.is_none() && slot.pod.as_ref().is_some_and(|it| it.is_running);
         let is_unknown =

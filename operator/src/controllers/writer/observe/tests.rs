@@ -267,6 +267,22 @@ fn malformed_cluster_id_is_an_error() {
 }
 
 #[test]
+fn secret_is_judged_by_the_rules_of_the_writer() {
+    let is_refused = |count: u32, name: &str, len: usize| {
+        let entry = |id: String, bytes: usize| (id, k8s_openapi::ByteString(vec![1; bytes]));
+        let valid = (1..=count).map(|id| entry(id.to_string(), 32));
+        let data = Some(valid.chain([entry(name.to_owned(), len)]).collect());
+        keys::defect(Some(&Secret { data, ..Secret::default() })).is_some()
+    };
+    for (name, len) in [("2", 31), ("2", 33), ("0", 32), ("02", 32), ("4294967296", 32), ("a", 32)]
+    {
+        assert!(is_refused(1, name, len), "{name} {len}");
+    }
+    assert!(!is_refused(1, "2", 32) && !is_refused(1, ".note", 1));
+    assert!(!is_refused(999, "5000", 32) && is_refused(1_000, "5000", 32));
+}
+
+#[test]
 fn user_keys_must_be_numbered_and_have_32_bytes() {
     let count = |id: &str, len: usize| {
         let data = Some([(id.to_owned(), k8s_openapi::ByteString(vec![1; len]))].into());

@@ -8,6 +8,7 @@ use pyramid_protocol::pb::v1 as pb;
 use super::{StatusInputs, truncate_detail};
 use crate::controllers::status::log_time;
 use crate::controllers::writer::children::{ParentWriter, mounted_kek_secret};
+use crate::controllers::writer::keys::defect;
 use crate::controllers::writer::plan::StallReason;
 use crate::controllers::writer::state::{Approval, ClusterId, PodFailure, PrefixApproval, Slot};
 
@@ -264,12 +265,20 @@ impl StatusInputs<'_> {
     fn describe_kek_mismatch(&self) -> (&'static str, String) {
         let keys = self.observed.mismatched_keys.iter();
         let keys: Vec<_> = keys.map(|key| format!("{} ({})", key.id, key.fingerprint)).collect();
+        let (list, secret) = (keys.join(", "), self.live.kek.as_ref());
+        let list = truncate_detail(&list);
+        let problem = match (secret, defect(secret)) {
+            (None, _) => format!("does not exist; create it with the keys {list}"),
+            (Some(_), Some(reason)) => format!("is malformed: {reason}; correct it"),
+            (Some(_), None) => {
+                format!("lacks these keys or has other values for them: {list}; copy them")
+            }
+        };
         let message = format!(
-            "The Pods keep their Secret, because Secret {}/{} lacks these keys or has other values \
-             for them: {}; copy them, or undo the change of spec.encryption",
+            "The Pods keep their Secret, because Secret {}/{} {problem}, or undo the change of \
+             spec.encryption",
             self.parent.namespace,
             self.parent.kek_secret_name(),
-            truncate_detail(&keys.join(", "))
         );
         (reasons::KEY_MISMATCH, message)
     }

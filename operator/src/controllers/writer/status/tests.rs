@@ -502,6 +502,46 @@ fn new_secret_must_have_the_keys_in_use() {
     assert!(is_refused(&mut one, &[3, 2]) && !is_refused(&mut one, &[1, 2]));
 }
 
+fn malformed_key_secret() -> Secret {
+    let mut secret = key_secret(&[1]);
+    secret.data.as_mut().unwrap().insert("2".to_owned(), ByteString(b"too short".to_vec()));
+    secret
+}
+
+#[test]
+fn malformed_key_is_a_hazard_before_a_replica_sees_it() {
+    let mut one = Deployment::new(1);
+    one.info(0).keks = vec![pb::KekInfo { active: true, ..kek_info(1) }];
+    one.live.kek = Some(malformed_key_secret());
+    assert_eq!(state(&one.status(), "Stalled"), "True/RestartUnsafe");
+    assert!(one.observe().blocks_drains());
+}
+
+#[test]
+fn unusable_new_secret_leaves_drains_to_the_mounted_one() {
+    for (new, problem) in [(None, "does not exist"), (Some(malformed_key_secret()), "is malformed")]
+    {
+        let mut one = Deployment::new(1);
+        let volume = json!({"name": "kek", "secret": {"secretName": "billing-writer-kek"}});
+        one.live.stateful_set.as_mut().unwrap().spec.as_mut().unwrap().template =
+            from(json!({"spec": {"containers": [], "volumes": [volume]}}));
+        one.info(0).keks = vec![pb::KekInfo { active: true, ..kek_info(1) }];
+        one.live.kek = new;
+        one.live.old_kek = Some(key_secret(&[1]));
+        one.writer.spec.encryption = Some(from(json!({"keySecretRef": {"name": "vault"}})));
+        let status = one.status();
+        let text = message(&status, "Stalled");
+        assert!(text.contains(&format!("Secret shop/vault {problem}")), "{text}");
+        let blocks_drains = |writer: &Deployment| {
+            let kek = crate::controllers::writer::state::KekState::UserProvidedMissing;
+            ObservedState { kek, ..writer.observe() }.blocks_drains()
+        };
+        assert!(!blocks_drains(&one));
+        one.live.old_kek = None;
+        assert!(blocks_drains(&one));
+    }
+}
+
 #[test]
 fn retirement_of_a_key_is_reported_without_churn() {
     const UNTIL_MS: u64 = 1_893_456_000_000;

@@ -318,6 +318,7 @@ impl ClusterModel {
             backed_up_keys: Vec::new(),
             mismatched_keys: Vec::new(),
             stored_keys: Vec::new(),
+            key_defect: None,
             is_budget_closed: self.is_budget_closed,
             missing_inputs: Vec::new(),
             applied: self.applied,
