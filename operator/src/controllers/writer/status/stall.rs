@@ -92,12 +92,25 @@ impl StatusInputs<'_> {
     fn describe_failed_recovery(&self, ways: &str) -> (&'static str, String) {
         let error =
             self.recovery_error().unwrap_or_else(|| "the attempt was interrupted".to_owned());
+        let annotations = self.parent.writer.metadata.annotations.as_ref();
+        let approval = annotations.and_then(|all| all.get(annotation::RECOVER));
+        let is_used =
+            |name: &str| approval.is_some_and(|it| it.split(',').any(|part| part == name));
+        let mut unused =
+            vec![annotation::ALLOW_LOSS, annotation::FROM_CHUNKS, annotation::TAKE_OVER];
+        unused.retain(|name| !is_used(name));
+        let mut remedies = vec!["Fix the cause".to_owned()];
+        if is_used(annotation::FROM_CHUNKS) {
+            let name = annotation::FROM_CHUNKS;
+            remedies.push(format!("try without ,{name} so that the archive is used"));
+        }
+        if !unused.is_empty() {
+            let names = unused.join(" or ,");
+            remedies.push(format!("append ,{names} to the token for the flag of that name"));
+        }
         let message = format!(
-            "Failed to recover from the bucket: {error}. Fix the cause, or append ,{} or ,{} or ,{} \
-             to the token for the flag of that name, and approve another attempt. {ways}",
-            annotation::ALLOW_LOSS,
-            annotation::FROM_CHUNKS,
-            annotation::TAKE_OVER,
+            "Failed to recover from the bucket: {error}. {}, and approve another attempt. {ways}",
+            remedies.join(", or ")
         );
         (reasons::RECOVERY_FAILED, message)
     }

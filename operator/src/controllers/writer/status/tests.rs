@@ -623,6 +623,25 @@ fn used_prefix_stalls_with_both_approvals() {
 }
 
 #[test]
+fn failed_recovery_suggests_only_unused_options() {
+    let step = WriterAction::Stall(StallReason::RecoveryFailed { ordinal: 0 });
+    for (approval, advice) in [
+        ("7", "cause, or append ,allow-loss or ,from-chunks or ,take-over to the token"),
+        (
+            "7,allow-loss,from-chunks",
+            "without ,from-chunks so that the archive is used, or append ,take-over to",
+        ),
+        ("7,allow-loss,from-chunks,take-over", "is used, and approve another attempt"),
+    ] {
+        let mut one = Deployment::new(1);
+        one.annotate(annotation::RECOVER, approval);
+        let status = one.status_after(&step);
+        let text = message(&status, "Stalled");
+        assert!(text.contains(advice), "{text}");
+    }
+}
+
+#[test]
 fn used_prefix_asks_for_no_backup_of_a_new_key() {
     let mut new = with_found_clusters(1);
     new.live.kek = Some(key_secret(&[1]));
