@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Node, PodSpec};
+use k8s_openapi::api::core::v1::{Node, PodSpec, Taint, Toleration};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 use pyramid_runtime::text::error_chain;
@@ -11,12 +11,15 @@ use super::LiveSlot;
 use crate::controllers::writer::children::ZONE_LABEL;
 use crate::controllers::writer::error::Error;
 
+/// The number of nodes in one response. The first one usually ends the search.
+const NODE_PAGE_LEN: u32 = 20;
+
 /// The zones that a Writer uses, and could use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Zones {
     /// The zone of each node that has one and runs a replica.
     pub(crate) by_node: BTreeMap<String, String>,
-    /// Whether the Pods' node selector allows a zone without a replica. It is only read if one zone
+    /// Whether a node in a zone without a replica accepts the Pods. It is only read if one zone
     /// has most of the Pods.
     pub(crate) has_unused: bool,
     /// Whether the nodes could not be read.
@@ -49,11 +52,43 @@ async fn try_read(client: &Client, slots: &[LiveSlot]) -> Result<Zones, Error> {
     }
     if counts.values().any(|count| 2 * count > pods.len()) {
         let used: Vec<&str> = counts.keys().map(String::as_str).collect();
-        let params = ListParams::default().labels(&unused_zone_selector(first, &used)).limit(1);
-        let found = api.list_metadata(&params).await.map_err(Error::kube("list nodes"))?;
-        zones.has_unused = !found.items.is_empty();
+        zones.has_unused = has_open_node(&api, first, &unused_zone_selector(first, &used)).await?;
     }
     Ok(zones)
+}
+
+/// Returns whether one of the nodes with these `labels` accepts `pod`.
+async fn has_open_node(api: &Api<Node>, pod: &PodSpec, labels: &str) -> Result<bool, Error> {
+    let mut page = ListParams::default().labels(labels).limit(NODE_PAGE_LEN);
+    loop {
+        let list = api.list(&page).await.map_err(Error::kube("list nodes"))?;
+        if list.items.iter().any(|node| accepts(node, pod)) {
+            return Ok(true);
+        }
+        match list.metadata.continue_.filter(|token| !token.is_empty()) {
+            Some(token) => page = page.continue_token(&token),
+            None => return Ok(false),
+        }
+    }
+}
+
+/// Returns whether `node` is not cordoned, and has no taint that keeps `pod` away.
+fn accepts(node: &Node, pod: &PodSpec) -> bool {
+    let Some(spec) = &node.spec else { return true };
+    let is_harmless = |taint: &Taint| {
+        taint.effect == "PreferNoSchedule"
+            || pod.tolerations.iter().flatten().any(|it| tolerates(it, taint))
+    };
+    spec.unschedulable != Some(true) && spec.taints.iter().flatten().all(is_harmless)
+}
+
+fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
+    let [key, effect, value, tainted] =
+        [&toleration.key, &toleration.effect, &toleration.value, &taint.value]
+            .map(|text| text.as_deref().unwrap_or_default());
+    (key.is_empty() || key == taint.key)
+        && (effect.is_empty() || effect == taint.effect)
+        && (toleration.operator.as_deref() == Some("Exists") || value == tainted)
 }
 
 /// Selects the nodes that `pod` may run on, in other zones than the `used` ones.
@@ -68,9 +103,10 @@ mod tests {
     use std::convert::Infallible;
 
     use kube::client::Body;
+    use serde_json::json;
 
     use super::*;
-    use crate::controllers::writer::fixture::Deployment;
+    use crate::controllers::writer::fixture::{Deployment, from};
 
     #[tokio::test(start_paused = true)]
     async fn failed_node_list_makes_the_zones_unknown() {
@@ -80,6 +116,32 @@ mod tests {
         });
         let (client, slots) = (Client::new(server, "shop"), Deployment::new(3).live.slots);
         assert!(Box::pin(read(&client, &slots)).await.is_unknown);
+    }
+
+    #[test]
+    fn cordoned_or_tainted_node_offers_no_zone() {
+        let tainted =
+            |effect: &str| json!({"taints": [{"key": "a", "value": "b", "effect": effect}]});
+        for (spec, toleration, expected) in [
+            (json!({}), None, true),
+            (json!({"unschedulable": true}), None, false),
+            (tainted("PreferNoSchedule"), None, true),
+            (tainted("NoSchedule"), None, false),
+            (tainted("NoSchedule"), Some(json!({"operator": "Exists"})), true),
+            (tainted("NoSchedule"), Some(json!({"key": "a", "value": "b"})), true),
+            (tainted("NoSchedule"), Some(json!({"key": "a", "value": "c"})), false),
+            (tainted("NoSchedule"), Some(json!({"key": "c", "operator": "Exists"})), false),
+            (
+                tainted("NoExecute"),
+                Some(json!({"operator": "Exists", "effect": "NoSchedule"})),
+                false,
+            ),
+        ] {
+            let node = Node { spec: Some(from(spec)), ..Node::default() };
+            let tolerations = toleration.map(|it| vec![from(it)]);
+            let pod = PodSpec { tolerations, ..PodSpec::default() };
+            assert_eq!(accepts(&node, &pod), expected, "{:?} {:?}", node.spec, pod.tolerations);
+        }
     }
 
     #[test]
