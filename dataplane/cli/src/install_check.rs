@@ -11,12 +11,12 @@ use anyhow::bail;
 use jiff::SignedDuration;
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject, ListParams, PostParams};
 use pyramid_crds::condition::{find, reasons, types};
-use pyramid_crds::{Subscription, Writer, dry_run, writer};
+use pyramid_crds::{Subscription, Writer, annotation, dry_run, writer};
 use pyramid_protocol::bootstrap::CONFIG_MAP;
 use serde::Serialize;
 use serde_json::Value;
@@ -128,6 +128,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             report(vec![update::wait(cluster, system_namespace, timeout.unsigned_abs()).await])?;
         }
         report(vec![checker.check_operator().await])?;
+        report(checker.check_root().await.into_iter().collect())?;
         report(checker.check_injection(injected_namespace.as_deref()).await)?;
         // These roles are for users, who connect through the API server.
         if !cluster.is_in_pod {
@@ -154,6 +155,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 
 /// The name of the operator's Deployment, which is also the name label of its Pods.
 const OPERATOR_DEPLOYMENT: &str = "pyramid-operator";
+/// The Secret with the root certificate and its key.
+const CA_SECRET: &str = "pyramid-ca";
 /// The name of the container that the webhook injects.
 const PUSHER_CONTAINER: &str = "pyramid-pusher";
 /// The webhook name, as it appears in API server errors.
@@ -269,6 +272,25 @@ impl InstallChecker {
                 CheckFinding::ok(CHECK_NAME, message)
             }
         }
+    }
+
+    /// Reports a root that the operator refuses. Only the Secret's metadata is requested, but that
+    /// takes the permission to read its key, which only administrators have.
+    async fn check_root(&self) -> Option<CheckFinding> {
+        const CHECK_NAME: &str = "root";
+        let system = &self.system_namespace;
+        let secrets = Api::<Secret>::namespaced(self.cluster.client.clone(), system);
+        let secret = match secrets.get_metadata_opt(CA_SECRET).await {
+            Ok(secret) => secret?,
+            Err(kube::Error::Api(status)) if status.code == 403 => {
+                let message = format!("only checked for those who may read Secret {CA_SECRET}");
+                return Some(CheckFinding::info(CHECK_NAME, message));
+            }
+            Err(error) => return Some(self.skipped_finding(CHECK_NAME, &error)),
+        };
+        let status = secret.metadata.annotations?.remove(annotation::ROOT_STATUS)?;
+        let fix = format!("kubectl edit secret {CA_SECRET} --namespace {system}");
+        status.starts_with("Refused: ").then(|| CheckFinding::failed(CHECK_NAME, status, fix))
     }
 
     /// Checks that the webhook injects pushers in the `required` namespace. Without one, it checks

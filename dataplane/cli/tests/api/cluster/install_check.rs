@@ -4,6 +4,7 @@ use std::process::{Child, Stdio};
 
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use pyramid_crds::{Stream, Writer};
@@ -56,6 +57,14 @@ pub(super) async fn check(fixture: &DataPathFixture) {
     // No pusher is injected here, which is only a failure where one is required.
     let required = cluster.run(&["install-check", "--injected-namespace=checked"]);
     assert!(required.stdout.contains("FAILED  webhook "), "{required:?}");
+
+    // The running operators hide a refused root from all other checks.
+    let annotations = json!({"pyramid.dev/root-status": "Refused: why."});
+    let root = json!({"metadata": {"name": "pyramid-ca", "annotations": annotations}});
+    create::<Secret>(&cluster, "pyramid-system", root).await;
+    let refused = cluster.run(&["install-check"]);
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.stdout.contains("FAILED  root           Refused: why.\n"), "{refused:?}");
 }
 
 /// Creates a ready operator with the chart values `new`, and a webhook that matches no Pod.
