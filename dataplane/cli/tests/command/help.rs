@@ -1,12 +1,16 @@
 //! Checks that every command has examples in its help, and runs each example as printed. Benchmarks
 //! run with less data.
 
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Mutex;
 use std::thread;
 
+use nix::sys::signal::Signal;
+
 use crate::harness::{ChildGuard, CommandOutput, DevProcess, OutputLines, command, run, shell};
+use crate::replicas::wait_until_caught_up;
 
 /// The files that the examples expect in the working directory.
 const EXAMPLE_FILES: [(&str, &str); 8] = [
@@ -88,40 +92,71 @@ impl HelpPage {
     }
 }
 
-/// A working directory with a running `pyramid dev`, as the examples assume.
+/// A working directory with a `pyramid dev`, as the examples assume. Each help page has its own,
+/// because examples change files, streams, subscriptions and keys.
 struct ExampleSandbox {
     dev: DevProcess,
 }
 
 impl ExampleSandbox {
-    fn new(replicas: &str) -> Self {
+    /// Creates everything that the examples of `help` expect.
+    fn new(help: &HelpPage) -> Self {
+        let name = help.subcommands.join(" ");
+        let replicas = if name == "replica transfer" { "3" } else { "1" };
         let dev = DevProcess::start_with(&["--subscribe", "orders=1", "--replicas", replicas]);
-        let root = dev.dir.path();
-        for (name, content) in EXAMPLE_FILES {
-            std::fs::create_dir_all(root.join(name).parent().unwrap()).unwrap();
-            std::fs::write(root.join(name), content).unwrap();
+        let mut sandbox = Self { dev };
+        for (file, content) in EXAMPLE_FILES {
+            std::fs::create_dir_all(sandbox.path(file).parent().unwrap()).unwrap();
+            std::fs::write(sandbox.path(file), content).unwrap();
         }
-        let sandbox = Self { dev };
-        std::os::unix::fs::symlink("data", sandbox.path(".pyramid")).unwrap();
-        sandbox.shell("pyramid stream create kept; pyramid stream append kept tea").ok();
-        sandbox.shell("pyramid stream seal kept --wait").ok();
-        std::os::unix::fs::symlink(&sandbox.dev.objects("pyc")[0], sandbox.path("CHUNK.pyc"))
-            .unwrap();
-        sandbox.shell("mkdir backup; cp -r .pyramid/objects backup; cp .pyramid/kek .").ok();
+        symlink("data", sandbox.path(".pyramid")).unwrap();
+        std::fs::copy(sandbox.path("data/kek"), sandbox.path("kek")).unwrap();
+        // The subscription has created the stream.
+        if help.examples().iter().any(|line| line == "pyramid stream create orders") {
+            sandbox.shell("pyramid stream rm orders --yes").ok();
+        } else {
+            sandbox.shell("seq 1200 | pyramid stream append orders").ok();
+        }
+        sandbox.prepare(&name);
         sandbox
+    }
+
+    /// Adds what only the examples of one command expect.
+    fn prepare(&mut self, name: &str) {
+        match name {
+            "stream append" => {
+                self.shell("pyramid stream create kept && pyramid stream append kept tea").ok();
+            }
+            "sub remove" => {
+                self.shell("pyramid sub create billing --stream orders --allow billing").ok();
+            }
+            "sub unskip" => {
+                let skip = "pyramid sub skip dev-orders --stream orders --offset 9 --reason test";
+                let outcome = self.shell(&format!("{skip} --yes"));
+                assert_eq!(outcome.code, Some(0), "{outcome:?}");
+            }
+            "chunk inspect" => {
+                self.store_orders();
+                symlink(&self.dev.objects("pyc")[0], self.path("CHUNK.pyc")).unwrap();
+            }
+            "recover" => self.store_orders(),
+            "verify" => {
+                self.store_orders();
+                // `cp` fails if a temporary file of a running Writer disappears.
+                assert_eq!(self.dev.signal(Signal::SIGTERM), Some(0));
+                self.shell("mkdir backup && cp -r .pyramid/objects backup").ok();
+            }
+            _ => {}
+        }
+    }
+
+    /// Waits until the object store has a chunk of `orders` and the whole archive.
+    fn store_orders(&self) {
+        self.shell("pyramid stream seal orders --wait && pyramid drain").ok();
     }
 
     fn path(&self, name: &str) -> std::path::PathBuf {
         self.dev.dir.path().join(name)
-    }
-
-    /// Recreates the stream `orders` with enough records for the examples, or removes it.
-    fn reset_orders(&self, has_orders: bool) {
-        self.dev.run(["stream", "rm", "orders", "--yes"]);
-        if has_orders {
-            self.shell("pyramid stream create orders; seq 1200 | pyramid stream append orders")
-                .ok();
-        }
     }
 
     fn shell(&self, line: &str) -> CommandOutput {
@@ -132,7 +167,7 @@ impl ExampleSandbox {
     fn run_and_interrupt(&self, line: &str) -> Option<i32> {
         // A second `pyramid dev` needs its own directory and ports.
         let other_dir = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink(self.path("keys"), other_dir.path().join("keys")).unwrap();
+        symlink(self.path("keys"), other_dir.path().join("keys")).unwrap();
         std::fs::write(other_dir.path().join("manifests.yaml"), MANIFEST).unwrap();
         let is_dev = line.starts_with("pyramid dev");
         let root = if is_dev { other_dir.path() } else { self.dev.dir.path() };
@@ -156,6 +191,10 @@ impl ExampleSandbox {
         if (is_dev && !line.contains(" s3://")) || line.ends_with(" -f") {
             assert_eq!(self.run_and_interrupt(line), Some(0), "{line}");
             return;
+        }
+        // A leader hands over only to a replica that has responded to it and has its whole log.
+        if line.starts_with("pyramid replica transfer") {
+            wait_until_caught_up(&self.dev, 3);
         }
         // jq may not be installed, so only check that the fields in the filter exist.
         let (typed, filter) = line.split_once(" | jq ").unwrap_or((line, ""));
@@ -188,29 +227,17 @@ fn shorten(line: &str) -> String {
     if line == read { format!("{read} --megabytes 1") } else { line }
 }
 
-fn try_examples(help: &HelpPage, sandbox: &ExampleSandbox) {
+fn try_examples(help: &HelpPage) {
     let name_words =
         ["pyramid".to_owned()].into_iter().chain(help.subcommands.clone()).collect::<Vec<_>>();
     let examples = help.examples();
     let has_commands = !help.section("Commands:").is_empty();
     let has_example = examples.iter().any(|example| example.contains(&name_words.join(" ")));
     assert!(has_example || has_commands, "the help of {name_words:?} has no example");
-    // A rotation and the end of the window would affect the examples of other commands.
-    let changes_keys = [["keys", "install"], ["keys", "end-window"]];
-    let other = changes_keys.iter().any(|it| help.subcommands == *it);
-    let other = other.then(|| ExampleSandbox::new("1"));
-    let other = other.or_else(|| {
-        (help.subcommands == ["replica", "transfer"]).then(|| ExampleSandbox::new("3"))
-    });
-    let sandbox = other.as_ref().unwrap_or(sandbox);
-    sandbox.reset_orders(!examples.iter().any(|line| line == "pyramid stream create orders"));
-    if help.subcommands == ["sub", "remove"] {
-        sandbox.shell("pyramid sub create billing --stream orders --allow billing").ok();
+    if examples.is_empty() {
+        return;
     }
-    if help.subcommands == ["sub", "unskip"] {
-        let skip = "pyramid sub skip dev-orders --stream orders --offset 9 --reason test --yes";
-        assert_eq!(sandbox.shell(skip).code, Some(0));
-    }
+    let sandbox = ExampleSandbox::new(help);
     examples.iter().for_each(|example| sandbox.try_example(example));
 }
 
@@ -223,10 +250,9 @@ fn every_help_example_runs() {
     thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
-                let sandbox = ExampleSandbox::new("1");
                 loop {
                     let Some(help) = helps.lock().unwrap().pop() else { return };
-                    try_examples(&help, &sandbox);
+                    try_examples(&help);
                 }
             });
         }

@@ -14,7 +14,7 @@ fn start() -> DevProcess {
 }
 
 /// Waits until `count` replicas have the whole log, and returns them with the leader first.
-fn wait_until_caught_up(dev: &DevProcess, count: usize) -> Vec<Value> {
+pub(crate) fn wait_until_caught_up(dev: &DevProcess, count: usize) -> Vec<Value> {
     wait_until("the replicas to catch up", || {
         let listed = dev.run(["replica", "list", "--output", "json"]);
         let mut replicas = Some(listed).filter(|listed| listed.code == Some(0))?.json();
