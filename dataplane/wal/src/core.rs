@@ -767,13 +767,13 @@ mod tests {
     fn idle_block_follows_data_and_carries_the_commit_mark() {
         let mut core = core_at(8192);
         core.step(CoreInput::Queue(vec![item(entry(1, 1), 1)]), 10 * MS);
-        assert_eq!(core.step(write_completed(), 11 * MS).wake_at, Some(13 * MS));
-        let output = core.step(CoreInput::Queue(vec![committed(1)]), 12 * MS);
+        assert_eq!(core.step(write_completed(), 11 * MS).wake_at, Some(111 * MS));
+        let output = core.step(CoreInput::Queue(vec![committed(1)]), 110 * MS);
         assert!(output.write.is_none());
-        let output = core.step(CoreInput::Queue(Vec::new()), 13 * MS);
+        let output = core.step(CoreInput::Queue(Vec::new()), 111 * MS);
         assert_eq!(data(&output), [Frame::Idle, Frame::Committed(LogId { term: 1, index: 1 })]);
-        assert_eq!(core.step(write_completed(), 14 * MS).wake_at, None);
-        assert!(core.step(CoreInput::Queue(Vec::new()), 100 * MS).write.is_none());
+        assert_eq!(core.step(write_completed(), 112 * MS).wake_at, None);
+        assert!(core.step(CoreInput::Queue(Vec::new()), 1000 * MS).write.is_none());
     }
 
     #[test]

@@ -57,8 +57,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// process holds the lock.
     fn lock(&self) -> io::Result<Box<dyn Lock>>;
 
-    /// Waits while a simulated disk is stalled. A log that runs as a task calls this before it
-    /// writes, because [`File::sync`] must not block the simulation's only thread.
+    /// Waits for a simulated disk that is slow or stalled. A log that runs as a task calls this
+    /// before it writes, because [`File::sync`] must not block the simulation's only thread.
     fn resumed(&self) -> BoxFuture<'_, ()> {
         Box::pin(future::ready(()))
     }

@@ -195,20 +195,32 @@ impl WalDriver {
     }
 
     /// Returns the time since the open.
-    pub(crate) fn now(&self) -> Duration {
+    fn now(&self) -> Duration {
         self.opened_at.elapsed()
     }
 
-    /// Writes and syncs blocks, and runs the callbacks of their requests, until no work remains at
-    /// `now`, the time since the open.
+    /// Takes a turn on the runtime's clock.
+    pub(crate) fn turn_now(&mut self) -> TurnOutcome {
+        let opened_at = self.opened_at;
+        self.turn_with_clock(|| opened_at.elapsed())
+    }
+
+    /// Takes a turn during which the time since the open stays at `now`.
     pub fn turn(&mut self, now: Duration) -> TurnOutcome {
+        self.turn_with_clock(|| now)
+    }
+
+    /// Writes and syncs blocks, and runs the callbacks of their requests, until no work remains.
+    /// `clock` returns the time since the open. It is read for every step, because a sync can take
+    /// longer than the delays that start at its end.
+    pub fn turn_with_clock(&mut self, clock: impl Fn() -> Duration) -> TurnOutcome {
         if self.is_closed {
             return TurnOutcome::Stopped;
         }
         self.shared.heartbeat.beat();
         let mut input = self.next_input();
         loop {
-            let output = self.core.step(input, now);
+            let output = self.core.step(input, clock());
             self.report_space();
             if let Some(flushed) = output.flushed {
                 for (_, on_flushed) in self.mark_durable(flushed) {
@@ -241,7 +253,7 @@ impl WalDriver {
             self.shared.heartbeat.beat();
             // Queue the requests that arrived during the flush before the next block is built.
             let queued = self.next_input();
-            let during_write = self.core.step(queued, now);
+            let during_write = self.core.step(queued, clock());
             if let Some(fatal) = &during_write.fatal {
                 return self.close(Some(fatal));
             }
@@ -272,7 +284,7 @@ impl WalDriver {
             }
             self.disk.resumed().await;
             let shared = Arc::clone(&self.shared);
-            match self.turn(self.now()) {
+            match self.turn_now() {
                 TurnOutcome::Stopped => return,
                 TurnOutcome::Idle(None) => shared.notify.notified().await,
                 TurnOutcome::Idle(Some(at)) => {
@@ -487,8 +499,7 @@ pub(crate) fn start(mut driver: WalDriver) -> io::Result<(SharedDriver, Vec<Join
 fn run_wal_thread(driver: &Mutex<WalDriver>, shared: &WalShared) {
     loop {
         let mut driver = driver.lock();
-        let started = driver.now();
-        let TurnOutcome::Idle(wake_at) = driver.turn(started) else { return };
+        let TurnOutcome::Idle(wake_at) = driver.turn_now() else { return };
         // An idle thread still wakes up periodically for its heartbeat.
         let now = driver.now();
         let wait =

@@ -572,8 +572,7 @@ impl Wal {
         drop(inner);
         let driver = self.log.driver.get().filter(|_| write_on == WriteThread::Caller);
         if let Some(mut driver) = driver.and_then(|driver| driver.try_lock()) {
-            let now = driver.now();
-            driver.turn(now);
+            driver.turn_now();
         } else {
             shared.wake();
         }

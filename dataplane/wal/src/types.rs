@@ -86,7 +86,9 @@ pub struct Config {
     pub wal_bytes_max: u64,
     /// The memory of the entry cache. Unflushed entries stay cached even beyond this limit.
     pub cache_bytes_max: u64,
-    /// The idle time after which a data block is followed by an idle block.
+    /// The time from the end of a data block's sync to the idle block that confirms it. An append
+    /// that arrives while an idle block is written waits for two syncs, so this must exceed the
+    /// pauses of a busy producer.
     pub idle_after: Duration,
     /// The number of spare segments to keep ready.
     pub spares_min: usize,
@@ -102,7 +104,7 @@ impl Config {
             entry_bytes_max: 8 << 20,
             wal_bytes_max,
             cache_bytes_max,
-            idle_after: Duration::from_millis(2),
+            idle_after: Duration::from_millis(100),
             spares_min: 2,
         }
     }

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -78,6 +79,7 @@ struct SimDiskState {
     capacity_bytes: Option<u64>,
     copies_on_write: bool,
     is_stalled: watch::Sender<bool>,
+    sync_time: Duration,
     locked: bool,
     /// The number that distinguishes the copies of a disk.
     copy: u64,
@@ -108,6 +110,14 @@ impl SimDisk {
     #[must_use]
     pub fn trace(&self) -> Vec<Operation> {
         self.state.lock().trace.clone()
+    }
+
+    /// Returns how often segments of the log were synced. Spares are not counted.
+    #[must_use]
+    pub fn segment_syncs(&self) -> usize {
+        let state = self.state.lock();
+        let syncs = state.trace.iter().filter(|operation| operation.kind == OperationKind::Sync);
+        syncs.filter(|operation| operation.path.starts_with("wal/0")).count()
     }
 
     /// Schedules a crash: the operation with this index and all later calls fail.
@@ -156,6 +166,11 @@ impl SimDisk {
     /// Stalls or resumes a log that runs as a task, starting with its next write.
     pub fn set_stalled(&self, is_stalled: bool) {
         self.state.lock().is_stalled.send_replace(is_stalled);
+    }
+
+    /// Makes a log that runs as a task wait this long before each write.
+    pub fn set_sync_time(&self, sync_time: Duration) {
+        self.state.lock().sync_time = sync_time;
     }
 
     /// Returns the number of pending pieces.
@@ -454,7 +469,11 @@ impl Disk for SimDisk {
 
     fn resumed(&self) -> BoxFuture<'_, ()> {
         let mut is_stalled = self.state.lock().is_stalled.subscribe();
+        let sync_time = self.state.lock().sync_time;
         Box::pin(async move {
+            if !sync_time.is_zero() {
+                tokio::time::sleep(sync_time).await;
+            }
             // The sender lives as long as the disk.
             is_stalled.wait_for(|is_stalled| !is_stalled).await.ok();
         })

@@ -23,7 +23,8 @@ use pyramid_runtime::SystemEntropy;
 use pyramid_wal::disk::sim::{OperationKind, SimDisk};
 use pyramid_wal::disk::{Disk, RealDisk};
 use pyramid_wal::{
-    self as wal, Config, Error, FatalError, LogEntry, PurgeMark, Vote, Wal, WalDriver, WalIdentity,
+    self as wal, Config, Error, FatalError, LogEntry, PurgeMark, TurnOutcome, Vote, Wal, WalDriver,
+    WalIdentity,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -89,9 +90,9 @@ fn write(disk: &SimDisk) {
     wal.append(vec![entry(4, 2, "another two")], done()).unwrap();
     wal.save_committed(LogId { term: 4, index: 2 }).unwrap();
     driver.turn(Duration::ZERO);
-    driver.turn(Duration::from_millis(2));
+    driver.turn(config().idle_after);
     wal.purge(PurgeMark { upto: LogId { term: 3, index: 0 }, complete_at: 9 }, done()).unwrap();
-    driver.turn(Duration::from_millis(3));
+    driver.turn(config().idle_after);
 }
 
 fn open_golden(disk: &SimDisk) -> (Wal, wal::InitialState, WalDriver) {
@@ -191,6 +192,33 @@ fn segments_that_start_with_an_idle_block_are_freed() {
                 assert_eq!(reopened.entries(0..u64::MAX, None).unwrap(), expected);
             }
         }
+    }
+}
+
+#[test]
+fn append_takes_one_sync_however_slow_the_disk() {
+    let config = Config { segment_bytes: 128 << 10, ..config() };
+    for sync_time in [0, 3, 50, 500].map(Duration::from_millis) {
+        let disk = SimDisk::new();
+        wal::create(&disk, &config, &IDENTITY).unwrap();
+        let disk = disk.after_kill();
+        let (wal, _, mut driver) =
+            Wal::open_driven(Arc::new(disk.clone()), config, &IDENTITY, None).unwrap();
+        let before = disk.segment_syncs();
+        let syncs = || (disk.segment_syncs() - before) as u32;
+        // The clock advances with each sync, and with the pauses of the producer.
+        let mut turn = |paused: Duration| driver.turn_with_clock(|| sync_time * syncs() + paused);
+        let mut paused = Duration::ZERO;
+        for index in 1..=10 {
+            wal.append(vec![small_entry(index)], Box::new(|result| result.unwrap())).unwrap();
+            let idle_at = sync_time * index as u32 + paused + Duration::from_millis(100);
+            assert_eq!(turn(paused), TurnOutcome::Idle(Some(idle_at)), "{sync_time:?}");
+            paused += Duration::from_millis(99);
+            turn(paused);
+        }
+        assert_eq!(syncs(), 10, "{sync_time:?}");
+        assert_eq!(turn(paused + Duration::from_millis(1)), TurnOutcome::Idle(None));
+        assert_eq!(syncs(), 11, "the idle block, with syncs of {sync_time:?}");
     }
 }
 

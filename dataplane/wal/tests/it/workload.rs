@@ -24,6 +24,7 @@ pub(crate) fn config() -> Config {
         segment_bytes: 24 << 10,
         block_bytes_max: 6 << 10,
         entry_bytes_max: 10 << 10,
+        idle_after: Duration::from_millis(2),
         spares_min: 1,
         ..Config::new(1 << 20, 4 << 10)
     }

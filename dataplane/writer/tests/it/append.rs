@@ -13,6 +13,7 @@ use pyramid_protocol::limits::{
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
+use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::task::Task::{self, Checkpointer};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -880,5 +881,39 @@ async fn acknowledged_record_survives_power_cut() {
         writer = machine.start(&[]).await;
         assert_eq!(writer.values("a", 0).await.len(), records);
     }
+    writer.stop().await;
+}
+
+/// Slows down the disks of all replicas, and asserts that each append to the stream `a` waits for
+/// one sync and causes no other.
+pub(crate) async fn assert_one_sync_per_append(mut session: Session, disks: &[SimDisk]) {
+    const SYNC_TIME: Duration = Duration::from_millis(50);
+    const APPENDS: usize = 20;
+    for disk in disks {
+        disk.set_sync_time(SYNC_TIME);
+    }
+    for pause in [0, 10, 90].map(Duration::from_millis) {
+        // Let the log write its idle block.
+        sleep(Duration::from_secs(1)).await;
+        let before: Vec<usize> = disks.iter().map(SimDisk::segment_syncs).collect();
+        for _ in 0..APPENDS {
+            sleep(pause).await;
+            let started = Instant::now();
+            session.append(append("a", &["x"])).await.unwrap();
+            let took = started.elapsed();
+            assert!(took < 2 * SYNC_TIME, "{took:?} after a pause of {pause:?}");
+        }
+        let syncs = disks.iter().zip(before).map(|(disk, before)| disk.segment_syncs() - before);
+        let syncs: Vec<usize> = syncs.collect();
+        assert!(syncs.iter().all(|it| *it <= APPENDS), "{syncs:?} with pauses of {pause:?}");
+        let majority = disks.len() / 2 + 1;
+        assert!(syncs.iter().sum::<usize>() >= majority * APPENDS, "{syncs:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn append_takes_one_sync_on_a_slow_disk() {
+    let (machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
+    assert_one_sync_per_append(writer.session().await, std::slice::from_ref(&machine.disk)).await;
     writer.stop().await;
 }

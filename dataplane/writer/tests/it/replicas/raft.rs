@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::{ALL_REPLICAS, BASE_TASKS, Cluster, node_id, other_replicas, raft_address};
+use crate::append::assert_one_sync_per_append;
 use crate::harness::{CLUSTER, append, refusal, wait_until};
 
 /// A duration that is long enough for several elections.
@@ -17,6 +18,16 @@ const SEVERAL_ELECTION_TIMEOUTS: Duration = Duration::from_secs(10);
 
 fn texts(values: Vec<(u64, String)>) -> Vec<String> {
     values.into_iter().map(|(_, text)| text).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn append_takes_one_sync_on_each_slow_replica() {
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
+    // Let the background tasks write their first entries.
+    sleep(SEVERAL_ELECTION_TIMEOUTS).await;
+    let leader = cluster.leader().await;
+    let disks = cluster.machines.each_ref().map(|machine| machine.disk.clone());
+    assert_one_sync_per_append(cluster[leader].session().await, &disks).await;
 }
 
 #[tokio::test(start_paused = true)]
