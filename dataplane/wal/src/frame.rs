@@ -105,6 +105,31 @@ pub(crate) enum DecodeError {
     },
 }
 
+/// The header of a frame, which is not verified without its payload or its block's header.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FrameHeader {
+    /// The id of the entry, or `None` for any other frame.
+    pub entry: Option<LogId>,
+    /// The length of the payload in bytes, without padding.
+    pub payload_len: u32,
+}
+
+impl FrameHeader {
+    /// Decodes the header at the start of `bytes`. Returns `None` if it is incomplete.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut fields = bytes.get(..HEADER_LEN)?;
+        // The three bytes after the type are zero.
+        let is_entry = fields.try_get_u32_le().ok()? == u32::from(ENTRY);
+        let payload_len = fields.try_get_u32_le().ok()?;
+        Some(Self { entry: get_log_id(&mut fields)?.filter(|_| is_entry), payload_len })
+    }
+
+    /// Returns the distance to the next frame in bytes.
+    pub(crate) fn frame_len(&self) -> u64 {
+        HEADER_LEN as u64 + u64::from(self.payload_len).next_multiple_of(ALIGN as u64)
+    }
+}
+
 impl Frame {
     /// Returns the encoded length of the frame, including padding.
     #[must_use]

@@ -19,6 +19,7 @@ use crate::driver::{self, SharedDriver, WalDriver, WalShared, WalState};
 use crate::files::SegmentFiles;
 use crate::frame::{Frame, SegmentHead};
 use crate::log::LogicalLog;
+use crate::partial::PartialEntry;
 use crate::read::{self, ReadCursor, ReadError};
 use crate::recovery::{self, OpenError, ScanReport};
 use crate::types::{
@@ -372,6 +373,14 @@ impl Wal {
         let end = id.index.saturating_add(1);
         let entry = self.entries(id.index..end, None)?.pop();
         entry.filter(|entry| entry.id == id).ok_or(ReadError::Moved { index: id.index })
+    }
+
+    /// Finds the entry at `index` in its segment, and reads the first `head_len` bytes of its
+    /// payload. If this or a later read returns `None`, or the bytes fail the caller's checks, call
+    /// [`Wal::entries`], which returns the entry or reports the cause.
+    #[must_use]
+    pub fn partial_entry(&self, index: u64, head_len: usize) -> Option<PartialEntry<'_>> {
+        PartialEntry::find(&self.log.shared, index, head_len)
     }
 
     /// Returns the entry at `index` if it is cached.

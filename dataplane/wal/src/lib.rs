@@ -21,6 +21,7 @@
 //! - `driver` performs the I/O, on a thread or as a task.
 //! - `recovery` scans and validates the log at startup.
 //! - `log` tracks the readable entries, with a cache and a sparse index.
+//! - `read` reads and verifies whole blocks, and `partial` reads parts of one entry.
 //! - [`disk`] is the file system, or a simulation of it that can lose power.
 //!
 //! A purge is recorded as a mark in the log. Once the mark is flushed, the segments before the
@@ -38,6 +39,7 @@ mod frame;
 pub mod fuzz;
 mod handle;
 mod log;
+mod partial;
 mod read;
 mod recovery;
 mod segment;
@@ -45,6 +47,7 @@ mod types;
 
 pub use driver::{TurnOutcome, WalDriver};
 pub use handle::{InitialState, LogState, Wal, WriteThread};
+pub use partial::PartialEntry;
 pub use read::ReadError;
 pub use recovery::{OpenError, ScanReport};
 pub use segment::{DIR, create, create_after, is_used};

@@ -7,8 +7,10 @@
 //! segment so that it stays valid when earlier segments are deleted. Samples ascend in both index
 //! and LSN. An entry is always stored at or after the last sample whose index does not exceed its
 //! own, because entries that are rewritten after a truncation get higher LSNs.
+//!
+//! A sample also has the positions of its entries, once a partial read has looked for one of them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 
 use pyramid_protocol::LogId;
@@ -22,6 +24,10 @@ const SAMPLE_BYTES: u64 = 256 << 10;
 /// The memory of a cached entry in addition to its payload: its place in a queue that may be half
 /// empty, the header and spare capacity of its buffer, and what the allocator adds. This is measured.
 const CACHED_ENTRY_BYTES: u64 = 350;
+
+/// The memory of a sample's positions in addition to their offsets: a place in a map whose nodes may
+/// be half empty, and what the allocator adds.
+const POSITIONS_OVERHEAD_BYTES: u64 = 64;
 
 /// The logical log. It performs no I/O.
 #[derive(Debug)]
@@ -41,7 +47,13 @@ pub(crate) struct LogicalLog {
     cache: VecDeque<CachedEntry>,
     cache_bytes: u64,
     cache_bytes_max: u64,
+    /// The sequence number up to which all requests are flushed.
+    flushed_sequence: u64,
     samples: VecDeque<ScanStart>,
+    /// The distances from a sample to the frames of its entries, keyed by the sample's LSN.
+    positions: BTreeMap<u64, Box<[u32]>>,
+    /// The memory of `positions`, which counts against the limit of the cache.
+    positions_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -55,6 +67,10 @@ fn cached_bytes(entry: &LogEntry) -> u64 {
     entry.payload_bytes() + CACHED_ENTRY_BYTES
 }
 
+fn positions_bytes(offsets: &[u32]) -> u64 {
+    size_of_val(offsets) as u64 + POSITIONS_OVERHEAD_BYTES
+}
+
 /// A block from which a scan can start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ScanStart {
@@ -62,6 +78,18 @@ pub(crate) struct ScanStart {
     pub(crate) index: u64,
     /// The LSN of the block.
     pub(crate) lsn: u64,
+}
+
+impl ScanStart {
+    /// Returns the place of the entry at `index` among the entries from this block on.
+    pub(crate) fn slot(self, index: u64) -> Option<usize> {
+        usize::try_from(index.checked_sub(self.index)?).ok()
+    }
+
+    /// Returns the LSN of the entry at `index`, given the offsets of the entries from this block on.
+    pub(crate) fn position(self, offsets: &[u32], index: u64) -> Option<u64> {
+        offsets.get(self.slot(index)?).map(|offset| self.lsn + u64::from(*offset))
+    }
 }
 
 /// A summary of the segments that recovery skips.
@@ -92,7 +120,10 @@ impl LogicalLog {
             cache: VecDeque::new(),
             cache_bytes: 0,
             cache_bytes_max,
+            flushed_sequence: 0,
             samples: VecDeque::new(),
+            positions: BTreeMap::new(),
+            positions_bytes: 0,
         }
     }
 
@@ -173,7 +204,8 @@ impl LogicalLog {
     /// Records that all requests up to `sequence` are flushed, and evicts entries over the cache
     /// limit.
     pub(crate) fn flushed(&mut self, sequence: u64) {
-        while self.cache_bytes > self.cache_bytes_max
+        self.flushed_sequence = sequence;
+        while self.cache_bytes + self.positions_bytes > self.cache_bytes_max
             && self.cache.front().is_some_and(|cached| cached.sequence <= sequence)
         {
             self.evict_oldest();
@@ -252,6 +284,10 @@ impl LogicalLog {
     fn prune_samples(&mut self) {
         while self.samples.get(1).is_some_and(|sample| sample.index <= self.first) {
             self.samples.pop_front();
+        }
+        let first_lsn = self.samples.front().map_or(u64::MAX, |sample| sample.lsn);
+        while let Some(oldest) = self.positions.first_entry().filter(|it| *it.key() < first_lsn) {
+            self.positions_bytes -= positions_bytes(&oldest.remove());
         }
     }
 
@@ -341,6 +377,33 @@ impl LogicalLog {
     pub(crate) fn sample_before(&self, index: u64) -> Option<ScanStart> {
         let after = self.samples.partition_point(|sample| sample.index <= index);
         self.samples.get(after.checked_sub(1)?).copied()
+    }
+
+    /// Returns the sample that follows [`LogicalLog::sample_before`].
+    pub(crate) fn sample_after(&self, index: u64) -> Option<ScanStart> {
+        self.samples.get(self.samples.partition_point(|sample| sample.index <= index)).copied()
+    }
+
+    /// Returns the LSN of the frame of the entry at `index`, if it is remembered. After a
+    /// truncation, this may be the frame of another entry.
+    pub(crate) fn position(&self, index: u64) -> Option<u64> {
+        let sample = self.sample_before(index)?;
+        sample.position(self.positions.get(&sample.lsn)?, index)
+    }
+
+    /// Remembers where the entries of a sample are, unless all positions would then take more than
+    /// half of the cache. Older positions are not evicted: each stream reads the log from its
+    /// start, so every position would be gone just before its next use.
+    pub(crate) fn remember_positions(&mut self, sample: ScanStart, offsets: Box<[u32]>) {
+        if let Some(outdated) = self.positions.remove(&sample.lsn) {
+            self.positions_bytes -= positions_bytes(&outdated);
+        }
+        let bytes = self.positions_bytes + positions_bytes(&offsets);
+        if bytes <= self.cache_bytes_max / 2 {
+            self.positions.insert(sample.lsn, offsets);
+            self.positions_bytes = bytes;
+            self.flushed(self.flushed_sequence);
+        }
     }
 
     /// Returns the entry at `index` if it is cached.
@@ -478,6 +541,28 @@ mod tests {
         assert_eq!([59, 60, 91].map(|index| at(&log, index)), [Some(1), Some(60), Some(60)]);
         log.purge(PurgeMark { upto: id(1, 70), complete_at: 0 });
         assert_eq!(at(&log, 71), Some(60), "the entry may follow the older sample");
+    }
+
+    #[test]
+    fn positions_take_up_to_half_of_the_cache_until_a_purge() {
+        let mut log = log_with(1, 9);
+        log.flushed(9);
+        let [first, second] = [1, 5].map(|index| ScanStart { index, lsn: index << 20 });
+        log.sample(first);
+        log.sample(second);
+        let cached = |log: &LogicalLog| (1..=9).filter_map(|index| log.cached(index)).count();
+        // Half of the cache is 900 bytes, which is the overhead and 209 offsets.
+        log.remember_positions(first, vec![64; 210].into());
+        assert_eq!((log.position(1), cached(&log)), (None, 5));
+        for _ in 0..2 {
+            log.remember_positions(first, vec![64; 209].into());
+            assert_eq!((log.position(1), cached(&log)), (Some(first.lsn + 64), 2));
+        }
+        log.remember_positions(second, vec![64, 128].into());
+        assert_eq!(log.position(6), None);
+        log.purge(PurgeMark { upto: id(1, 4), complete_at: 0 });
+        log.remember_positions(second, vec![64, 128].into());
+        assert_eq!([6, 7].map(|index| log.position(index)), [Some(second.lsn + 128), None]);
     }
 
     #[test]

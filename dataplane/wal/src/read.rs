@@ -146,15 +146,17 @@ impl BlockScan<'_> {
         let mut invalid_at = None;
         while let Some(missing) = wanted.get(found.len()) {
             let moved = ReadError::Moved { index: missing.index };
-            let checked = self.header_at(at)?;
-            if self.is_purged(at) {
+            let checked = self.shared.header_at(at)?;
+            if self.shared.is_purged(at) {
                 return Err(moved);
             }
             let Some(checked) = checked else {
                 let lsn = *invalid_at.get_or_insert(at);
                 at = match self.next_segment(at) {
                     Some(next) => next,
-                    None if self.is_purged(at) || self.is_truncated(*missing) => return Err(moved),
+                    None if self.shared.is_purged(at) || self.is_truncated(*missing) => {
+                        return Err(moved);
+                    }
                     None => return Err(ReadError::Damaged { lsn }),
                 };
                 continue;
@@ -165,7 +167,7 @@ impl BlockScan<'_> {
                 && !self.starts_at_or_before(next, missing.index)?
             {
                 let frames = match self.frames(&checked) {
-                    Err(_) if self.is_purged(at) => return Err(moved),
+                    Err(_) if self.shared.is_purged(at) => return Err(moved),
                     frames => frames?,
                 };
                 for frame in frames {
@@ -189,20 +191,15 @@ impl BlockScan<'_> {
     /// Returns whether the block at `at` starts at or before `index`, so that earlier blocks can be
     /// skipped.
     fn starts_at_or_before(&self, at: u64, index: u64) -> Result<bool, ReadError> {
-        let first_index = self.header_at(at)?.and_then(|checked| checked.header.first_index);
+        let first_index = self.shared.header_at(at)?.and_then(|checked| checked.header.first_index);
         Ok(first_index.is_some_and(|first_index| first_index <= index))
     }
 
     /// Returns the start of the segment after the one that contains `at`, if it exists.
     fn next_segment(&self, at: u64) -> Option<u64> {
-        let next = self.segment_start(at) + self.shared.config.segment_bytes;
+        let next = self.shared.segment_start(at) + self.shared.config.segment_bytes;
         // A missing block at the start of a segment is not a legitimate gap.
-        (at != self.segment_start(at) && self.shared.file(next).is_some()).then_some(next)
-    }
-
-    /// Returns whether the segment was purged, in which case its file may have been recycled.
-    fn is_purged(&self, lsn: u64) -> bool {
-        self.shared.file(self.segment_start(lsn)).is_none()
+        (at != self.shared.segment_start(at) && self.shared.file(next).is_some()).then_some(next)
     }
 
     /// Returns whether the entry was truncated after the read was planned. The scan then skips its
@@ -211,27 +208,34 @@ impl BlockScan<'_> {
         self.shared.inner.lock().log.id_at(id.index) != Some(id)
     }
 
-    fn segment_start(&self, lsn: u64) -> u64 {
-        lsn - lsn % self.shared.config.segment_bytes
-    }
-
-    fn header_at(&self, at: u64) -> Result<Option<CheckedHeader>, ReadError> {
-        let bytes = self.read(at, HEADER_LEN)?;
-        Ok(BlockHeader::decode(&bytes, self.shared.seed, at))
-    }
-
     fn frames(&self, checked: &CheckedHeader) -> Result<Vec<Frame>, ReadError> {
         let lsn = checked.header.lsn;
         let body_len = usize::try_from(checked.header.body_len).unwrap_or(usize::MAX);
-        let mut bytes = self.read(lsn, HEADER_LEN + body_len)?;
+        let mut bytes = self.shared.read(lsn, HEADER_LEN + body_len)?;
         let body = bytes.split_off(HEADER_LEN.min(bytes.len()));
         block::decode_body(&checked.header, body).map_err(|_| ReadError::Damaged { lsn })
     }
+}
+
+impl WalShared {
+    /// Returns whether the segment was purged, in which case its file may have been recycled.
+    pub(crate) fn is_purged(&self, lsn: u64) -> bool {
+        self.file(self.segment_start(lsn)).is_none()
+    }
+
+    fn segment_start(&self, lsn: u64) -> u64 {
+        lsn - lsn % self.config.segment_bytes
+    }
+
+    pub(crate) fn header_at(&self, at: u64) -> Result<Option<CheckedHeader>, ReadError> {
+        let bytes = self.read(at, HEADER_LEN)?;
+        Ok(BlockHeader::decode(&bytes, self.seed, at))
+    }
 
     /// Reads `len` bytes, or fewer at the end of the file.
-    fn read(&self, at: u64, len: usize) -> Result<Bytes, ReadError> {
+    pub(crate) fn read(&self, at: u64, len: usize) -> Result<Bytes, ReadError> {
         let start = self.segment_start(at);
-        let Some(file) = self.shared.file(start) else {
+        let Some(file) = self.file(start) else {
             return Ok(Bytes::new());
         };
         let mut bytes = vec![0; len];

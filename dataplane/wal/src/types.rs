@@ -84,7 +84,8 @@ pub struct Config {
     pub entry_bytes_max: u64,
     /// The disk budget of the log, including spare segments.
     pub wal_bytes_max: u64,
-    /// The memory of the entry cache. Unflushed entries stay cached even beyond this limit.
+    /// The memory of the entry cache, of which the positions of older entries may take half.
+    /// Unflushed entries stay cached even beyond this limit.
     pub cache_bytes_max: u64,
     /// The time from the end of a data block's sync to the idle block that confirms it. An append
     /// that arrives while an idle block is written waits for two syncs, so this must exceed the

@@ -54,6 +54,15 @@ pub enum OperationKind {
     Sync,
 }
 
+/// The reads from the files of a disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReadCounts {
+    /// The number of calls of [`File::read_at`].
+    pub calls: usize,
+    /// The bytes that they returned.
+    pub bytes: usize,
+}
+
 /// A simulated disk. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct SimDisk {
@@ -71,6 +80,7 @@ struct SimDiskState {
     /// The unsynced directory changes, oldest first.
     pending_names: Vec<NameChange>,
     trace: Vec<Operation>,
+    reads: ReadCounts,
     /// The index of the operation from which all calls fail.
     crash_at: Option<usize>,
     crashed: bool,
@@ -118,6 +128,12 @@ impl SimDisk {
         let state = self.state.lock();
         let syncs = state.trace.iter().filter(|operation| operation.kind == OperationKind::Sync);
         syncs.filter(|operation| operation.path.starts_with("wal/0")).count()
+    }
+
+    /// Returns the reads since the last call.
+    #[must_use]
+    pub fn take_reads(&self) -> ReadCounts {
+        std::mem::take(&mut self.state.lock().reads)
     }
 
     /// Schedules a crash: the operation with this index and all later calls fail.
@@ -513,7 +529,7 @@ impl File for SimFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
-        let state = self.disk.state.lock();
+        let mut state = self.disk.state.lock();
         state.check_alive()?;
         let at = usize::try_from(at).map_err(io::Error::other)?;
         let bytes = state.nodes.get(&self.node).and_then(|node| node.live.get(at..));
@@ -522,6 +538,8 @@ impl File for SimFile {
         if let (Some(to), Some(from)) = (buffer.get_mut(..len), bytes.get(..len)) {
             to.copy_from_slice(from);
         }
+        state.reads.calls += 1;
+        state.reads.bytes += len;
         Ok(len)
     }
 

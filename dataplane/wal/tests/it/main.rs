@@ -10,6 +10,7 @@
 mod crash;
 mod damage;
 mod full;
+mod partial;
 mod workload;
 
 use std::path::Path;
