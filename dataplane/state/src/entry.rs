@@ -23,8 +23,11 @@
 //! or comes from a newer version, and stops the replica. A payload has no checksum of its own,
 //! because the enclosing WAL frame has one.
 
+use std::ops::Range;
+
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
+use pyramid_protocol::checksum::crc32c;
 use pyramid_protocol::limits::ID_MAX;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Offset, Records, StreamId};
@@ -338,7 +341,7 @@ impl Entry {
         let mut rest = payload.clone();
         match kind(&mut rest)? {
             KIND_BATCH => {
-                let batch = BatchHeader::decode(&mut rest)?;
+                let batch = BatchHeader::decode(&mut rest, payload.len())?;
                 let rows = rest.split_to(batch.ops_len);
                 let mut ops = Vec::with_capacity(batch.ops_len / OP_LEN);
                 let mut data_pos = 0_u32;
@@ -416,11 +419,45 @@ pub fn stored_append(payload: &Bytes, op: u32) -> Result<StoredAppend, Error> {
     if kind(&mut rest)? != KIND_BATCH {
         return Err(malformed("the entry is not a batch of appends"));
     }
-    let batch = BatchHeader::decode(&mut rest)?;
+    let batch = BatchHeader::decode(&mut rest, payload.len())?;
     let rows = rest.split_to(batch.ops_len);
     let row = rows.chunks_exact(OP_LEN).nth(to_usize(op)?).ok_or(malformed("no such append"))?;
     let op = Op::decode(row)?;
     Ok(StoredAppend { op, records: op.records(&rest)? })
+}
+
+/// Reads consecutive appends from a batch payload that is not in memory and may be damaged.
+///
+/// `header` is the first [`BATCH_HEADER_LEN`] bytes of the payload. `read` returns a range of the
+/// payload, and is called once for the ops and once for their records.
+///
+/// Returns `None` if a read fails, or if any records do not match the checksum in their op. An op
+/// has no checksum, so the caller must compare the other fields that it uses with what it expects.
+pub fn read_appends(
+    header: &Bytes,
+    payload_len: usize,
+    ops: Range<u32>,
+    read: impl Fn(Range<usize>) -> Option<Bytes>,
+) -> Option<Vec<StoredAppend>> {
+    let mut rest = header.clone();
+    if kind(&mut rest).ok()? != KIND_BATCH {
+        return None;
+    }
+    let data_start = BATCH_HEADER_LEN + BatchHeader::decode(&mut rest, payload_len).ok()?.ops_len;
+    let read_before = |end_max: usize, start: usize, len: usize| {
+        let end = start.checked_add(len).filter(|end| *end <= end_max)?;
+        read(start..end).filter(|bytes| bytes.len() == len)
+    };
+    let rows_start = BATCH_HEADER_LEN + ops.start as usize * OP_LEN;
+    let rows = read_before(data_start, rows_start, ops.len() * OP_LEN)?;
+    let ops = rows.chunks_exact(OP_LEN).map(Op::decode).collect::<Result<Vec<_>, _>>().ok()?;
+    let data_len: usize = ops.iter().map(|op| op.data_len as usize).sum();
+    let mut data = read_before(payload_len, data_start + ops.first()?.data_pos as usize, data_len)?;
+    let verify = |op: Op| {
+        let records = data.split_to(op.data_len as usize);
+        (crc32c(&records) == op.records_crc32c).then_some(StoredAppend { op, records })
+    };
+    ops.into_iter().map(verify).collect()
 }
 
 struct BatchHeader {
@@ -430,7 +467,7 @@ struct BatchHeader {
 
 impl BatchHeader {
     /// Decodes the header, and checks that the ops and data have the announced length.
-    fn decode(rest: &mut Bytes) -> Result<Self, Error> {
+    fn decode(rest: &mut Bytes, payload_len: usize) -> Result<Self, Error> {
         let stamp = stamp(rest)?;
         let op_count = to_usize(u32_le(rest)?)?;
         let data_len = to_usize(u32_le(rest)?)?;
@@ -438,7 +475,7 @@ impl BatchHeader {
             return Err(malformed("number of appends"));
         }
         let ops_len = op_count * OP_LEN;
-        if ops_len.checked_add(data_len) != Some(rest.len()) {
+        if data_len.checked_add(BATCH_HEADER_LEN + ops_len) != Some(payload_len) {
             return Err(malformed("length"));
         }
         Ok(Self { stamp, ops_len })
@@ -730,7 +767,7 @@ mod tests {
             assert_eq!(op.records(&data).unwrap(), expected.bytes());
             let stored = stored_append(&payload, place).unwrap();
             assert_eq!(stored, StoredAppend { op: *op, records: expected.bytes().clone() });
-            assert_eq!(op.records_crc32c, pyramid_protocol::checksum::crc32c(&stored.records));
+            assert_eq!(op.records_crc32c, crc32c(&stored.records));
             assert!(payload.as_ptr_range().contains(&stored.records.as_ptr()), "copied");
         }
         assert_eq!(stored_append(&payload, 2), Err(malformed("no such append")));
@@ -738,6 +775,20 @@ mod tests {
             stored_append(&Entry::Blank.encode(), 0),
             Err(malformed("the entry is not a batch of appends"))
         );
+    }
+
+    #[test]
+    fn appends_are_read_in_parts() {
+        let payload = batch();
+        let read = |ops| {
+            let header = payload.slice(..BATCH_HEADER_LEN);
+            read_appends(&header, payload.len(), ops, |range| Some(payload.slice(range)))
+        };
+        for ops in [0..1, 1..2, 0..2] {
+            let expected = ops.clone().map(|op| stored_append(&payload, op).unwrap());
+            assert_eq!(read(ops), Some(expected.collect()));
+        }
+        assert_eq!([1..3, 2..3].map(read), [None, None]);
     }
 
     #[test]

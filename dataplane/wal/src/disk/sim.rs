@@ -131,7 +131,6 @@ impl SimDisk {
     }
 
     /// Returns the reads since the last call.
-    #[must_use]
     pub fn take_reads(&self) -> ReadCounts {
         std::mem::take(&mut self.state.lock().reads)
     }
