@@ -199,8 +199,8 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
     let peers = Arc::new(peers);
     peers.update_report(|report| *report = parts.report);
     peers.set_fence(parts.fence);
-    let clients =
-        ClientFactory::new(Arc::clone(&peers), port.as_ref().map(|it| Arc::clone(&it.connect)));
+    let connect = port.as_ref().map(|it| Arc::clone(&it.connect));
+    let clients = ClientFactory::new(Arc::clone(&peers), connect, thread);
     let (mut log, flushed) = LogStore::new(wal.clone(), identity.node_id);
     log.commits_all = is_read_only;
     let shared = Arc::new(SharedStatus {

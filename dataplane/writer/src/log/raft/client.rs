@@ -35,6 +35,7 @@ use pyramid_protocol::pb::v1::raft_client::RaftClient;
 use pyramid_protocol::pb::v1::{self as pb, RaftHeader, ReplicaId};
 use pyramid_runtime::net::{self, Connect};
 use pyramid_runtime::text::error_chain;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -45,6 +46,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::log::raft::members::Members;
 use crate::log::raft::peers::{Peers, SnapshotAttempt};
+use crate::log::raft::thread::RaftThread;
 use crate::log::raft::types::{Node, SnapshotRef, TypeConfig, VoteOf};
 use crate::log::raft::window::{self, Acknowledgement, InflightWindow};
 use crate::log::raft::wire;
@@ -94,8 +96,12 @@ pub(super) struct ClientFactory {
 }
 
 impl ClientFactory {
-    pub(super) fn new(peers: Arc<Peers>, connect: Option<Arc<dyn Connect>>) -> Self {
-        Self { peers, pool: Arc::new(ConnectionPool { connect, by_node: Mutex::default() }) }
+    pub(super) fn new(
+        peers: Arc<Peers>,
+        connect: Option<Arc<dyn Connect>>,
+        thread: &RaftThread,
+    ) -> Self {
+        Self { peers, pool: Arc::new(ConnectionPool::new(connect, thread)) }
     }
 
     /// Exchanges headers with a replica at the address in `node`, which need not be a member.
@@ -234,6 +240,8 @@ impl ClientFactory {
 struct ConnectionPool {
     /// The connector, or `None` for a single replica without a Raft port.
     connect: Option<Arc<dyn Connect>>,
+    /// The runtime of the Raft thread.
+    runtime: Handle,
     /// The connections by node id and address. A replacement has the address of the lost replica.
     by_node: Mutex<BTreeMap<(u64, String), PeerConnections>>,
 }
@@ -247,6 +255,10 @@ struct PeerConnections {
 }
 
 impl ConnectionPool {
+    fn new(connect: Option<Arc<dyn Connect>>, thread: &RaftThread) -> Self {
+        Self { connect, runtime: thread.runtime(), by_node: Mutex::default() }
+    }
+
     fn get(&self, node_id: u64, address: &str) -> Result<PeerConnections, Status> {
         let (mut by_node, key) = (self.by_node.lock(), (node_id, address.to_owned()));
         if let Some(connections) = by_node.get(&key) {
@@ -259,10 +271,13 @@ impl ConnectionPool {
         Ok(connections)
     }
 
-    /// Returns a new connection, which opens on first use.
+    /// Returns a new connection, which opens on first use and runs on the Raft thread.
     fn open(&self, address: &str) -> Result<Channel, Status> {
         let connect = self.connect.as_ref();
         let connect = connect.ok_or_else(|| Status::unavailable("--raft-listen is not set"))?;
+        // A channel's tasks and sockets stay on the runtime that creates it. The first caller is
+        // often a membership change, which runs on the runtime of the clients.
+        let _entered = self.runtime.enter();
         net::channel(Arc::clone(connect), address)
             .map_err(|error| Status::invalid_argument(error_chain(&error)))
     }
@@ -662,7 +677,33 @@ impl<'s> AppendPipeline<'s> {
 
 #[cfg(test)]
 mod tests {
+    use pyramid_runtime::Threads;
+    use pyramid_runtime::net::BoxIo;
+
     use super::*;
+
+    /// Records the name of each thread that connects, and refuses the connection.
+    #[derive(Default)]
+    struct RecordingConnect(Mutex<Vec<String>>);
+
+    #[tonic::async_trait]
+    impl Connect for RecordingConnect {
+        async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
+            self.0.lock().push(std::thread::current().name().unwrap_or_default().to_owned());
+            Err(ErrorKind::ConnectionRefused.into())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_run_on_the_raft_thread_for_any_caller() {
+        let thread = RaftThread::start(Threads::Dedicated, true).unwrap();
+        let connect = Arc::new(RecordingConnect::default());
+        let pool = ConnectionPool::new(Some(Arc::clone(&connect) as Arc<dyn Connect>), &thread);
+        let PeerConnections { mut entries, mut control, .. } = pool.get(2, "peer:7401").unwrap();
+        entries.ping(pb::PingRequest::default()).await.unwrap_err();
+        control.ping(pb::PingRequest::default()).await.unwrap_err();
+        assert_eq!(*connect.0.lock(), ["raft", "raft"]);
+    }
 
     #[test]
     fn transport_errors_are_described_without_library_text() {

@@ -45,6 +45,11 @@ impl RaftThread {
         Ok(Self { runtime: handle, stop, thread: Some(thread), tasks })
     }
 
+    /// Returns the thread's runtime, for libraries that spawn their own tasks.
+    pub(super) fn runtime(&self) -> Handle {
+        self.runtime.clone()
+    }
+
     /// Returns a token that is cancelled when the thread stops.
     pub(super) fn stopping(&self) -> CancellationToken {
         self.stop.clone()
