@@ -1,6 +1,6 @@
 //! The gRPC service of the fake Writer.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -66,8 +66,12 @@ impl Writer for FakeWriterService {
             request.get_mut().message().await?;
             return Err(refusal.into());
         }
-        let session =
-            FakeAppendSession { number, shared: Arc::clone(&self.0), broken: HashSet::new() };
+        let session = FakeAppendSession {
+            number,
+            shared: Arc::clone(&self.0),
+            broken: HashSet::new(),
+            stream_ids: HashMap::new(),
+        };
         let responses = stream::unfold(
             (request.into_inner(), session),
             |(mut requests, mut session)| async move {
@@ -257,6 +261,8 @@ struct FakeAppendSession {
     number: usize,
     shared: Arc<SharedState>,
     broken: HashSet<String>,
+    /// The id that each stream had at the session's first append to it.
+    stream_ids: HashMap<String, u64>,
 }
 
 impl Drop for FakeAppendSession {
@@ -281,8 +287,11 @@ impl FakeAppendSession {
     /// Handles one append. Returns `None` if the connection breaks before the response is sent.
     fn append(&mut self, request: pb::AppendRequest) -> Option<AppendResult> {
         let stream = request.stream.clone();
+        let id = self.shared.lock().streams.get(&stream).map(|stream| stream.id);
         let result = if self.broken.contains(&stream) {
             Err(refusal(Reason::SessionBroken))
+        } else if id.is_some_and(|id| *self.stream_ids.entry(stream.clone()).or_insert(id) != id) {
+            Err(refusal(Reason::StreamRecreated))
         } else {
             self.shared.change(|state| write(state, request))
         };
