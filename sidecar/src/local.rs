@@ -11,6 +11,7 @@ mod limits;
 mod pool;
 mod queue;
 pub(crate) mod read;
+mod session_pool;
 mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +48,7 @@ use self::connection::{Activity, AppendBody, HeadTimeout};
 use self::limits::Limits;
 use self::pool::Share;
 use self::read::ReadResources;
+use self::session_pool::SessionPool;
 use crate::graceful_stop::GracefulStop;
 use crate::routes::{Routes, Upstream};
 use crate::status::{PushStatus as StreamStatus, StatusBoard};
@@ -92,7 +94,9 @@ pub(crate) async fn serve(
     stop: CancellationToken,
 ) {
     let limits = Limits::new();
-    let http = http::router(service.clone(), hosts, Arc::clone(&limits));
+    let appends = service.board.appends().clone();
+    let sessions = Arc::new(SessionPool::new(Arc::clone(&limits.clients), appends));
+    let http = http::router(service.clone(), hosts, Arc::clone(&limits), Arc::clone(&sessions));
     let as_writer = WriterServer::new(service.clone())
         .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -140,7 +144,11 @@ pub(crate) async fn serve(
         serve_connection(connection, share, activity, grpc.clone(), http.clone(), stop.clone())
     };
     // A read with `follow` set would block the shutdown forever without the timeout.
-    net::serve_connections(incoming, &stop, SHUTDOWN_TIMEOUT, serve).await;
+    tokio::select! {
+        biased;
+        () = net::serve_connections(incoming, &stop, SHUTDOWN_TIMEOUT, serve) => {}
+        () = sessions.run_expiry() => {}
+    }
 }
 
 /// Serves one connection. After `stop`, or if the connection loses its `share`, only the requests in
@@ -345,6 +353,15 @@ fn invalid_argument(message: &str) -> Status {
     Refusal::new(Reason::Invalid, message).into()
 }
 
+/// Refuses a name that would outlive the memory that is reserved for its append.
+fn check_name_len(stream: &str) -> Result<(), Refusal> {
+    if stream.len() > STREAM_NAME_BYTES_MAX {
+        let message = format!("the stream name exceeds {STREAM_NAME_BYTES_MAX} bytes");
+        return Err(Refusal::new(Reason::Invalid, message));
+    }
+    Ok(())
+}
+
 /// The maximum number of streams with a refused append in one call. Exceeding it terminates the call.
 const REFUSED_STREAMS_MAX: usize = 1_000;
 
@@ -376,10 +393,8 @@ impl AppendSessions {
     /// Queues an append once its session has capacity. Fails if appends to too many streams were
     /// refused.
     async fn append(&mut self, mut request: pb::AppendRequest) -> Result<PendingAppend, Status> {
-        // Such a name would outlive the memory that is reserved for its append.
-        if request.stream.len() > STREAM_NAME_BYTES_MAX {
-            let message = format!("the stream name exceeds {STREAM_NAME_BYTES_MAX} bytes");
-            return Ok(PendingAppend::Refused(Refusal::new(Reason::Invalid, message)));
+        if let Err(refusal) = check_name_len(&request.stream) {
+            return Ok(PendingAppend::Refused(refusal));
         }
         let (name, upstream) = match self.service.route(&request.stream) {
             Ok(route) => route,

@@ -36,8 +36,9 @@ use tonic::Code;
 use self::problem::Problem;
 use super::limits::Limits;
 use super::pool::Share;
+use super::session_pool::SessionPool;
 use super::upload::{self, Upload};
-use super::{AppendSessions, LocalService};
+use super::{LocalService, check_name_len, strip_redirect};
 
 /// The total size of the names and values of the headers of a request, as for gRPC.
 const HEADERS_BYTES_MAX: usize = 16 << 10;
@@ -48,12 +49,18 @@ const DEFAULT_WAIT_MS: u32 = 10_000;
 struct HttpApi {
     service: LocalService,
     limits: Arc<Limits>,
+    sessions: Arc<SessionPool>,
 }
 
 type PathResult<T> = Result<Path<T>, PathRejection>;
 
 /// Returns the API. Requests may name `hosts` as well as loopback.
-pub(super) fn router(service: LocalService, hosts: Vec<String>, limits: Arc<Limits>) -> Router {
+pub(super) fn router(
+    service: LocalService,
+    hosts: Vec<String>,
+    limits: Arc<Limits>,
+    sessions: Arc<SessionPool>,
+) -> Router {
     let no_path = async || {
         let text = "unknown path; use /v1/streams/NAME/records, and write a / in NAME as %2F";
         Problem::invalid(text).with_status(StatusCode::NOT_FOUND)
@@ -71,7 +78,7 @@ pub(super) fn router(service: LocalService, hosts: Vec<String>, limits: Arc<Limi
         .method_not_allowed_fallback(no_method)
         .layer(middleware::from_fn_with_state(Arc::from(hosts), refuse_forgery))
         .layer(middleware::from_fn(close_after_unread_body))
-        .with_state(HttpApi { service, limits })
+        .with_state(HttpApi { service, limits, sessions })
 }
 
 pub(super) fn refusal_response(refusal: Refusal) -> Response {
@@ -238,10 +245,14 @@ async fn append(
     let (records, _share) = receive(upload, &head.headers)
         .await
         .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
+    check_name_len(&stream)?;
+    let (stream, upstream) = api
+        .service
+        .route(&stream)
+        .inspect_err(|refusal| api.service.record_refusal(&stream, refusal))?;
     let (records_crc32c, records) = (Some(records.crc32c()), records.bytes().clone());
     let request = pb::AppendRequest { stream, records, records_crc32c, ..options };
-    let pending = AppendSessions::new(api.service.clone()).append(request).await?;
-    let appended = pending.into_result().await?;
+    let appended = api.sessions.append(upstream, request).await.map_err(strip_redirect)?;
     Ok(Json(json!({
         "first_offset": appended.first_offset,
         "next_offset": appended.next_offset,

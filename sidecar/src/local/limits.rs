@@ -16,7 +16,8 @@ const CONTAINER_BYTES: usize = 128 << 20;
 /// The memory of an idle pusher, with the connections of its port for probes and metrics.
 const PROCESS_BYTES: usize = 7 << 20;
 
-/// The memory of all connections and calls. Appends that wait may borrow what is unused.
+/// The memory of all connections and calls. Appends that wait and reused sessions may borrow what is
+/// unused.
 const CLIENTS_BYTES: usize = 32 << 20;
 /// The amount by which clients may exceed [`CLIENTS_BYTES`] while idle ones are being closed.
 const CLIENTS_OVERDRAFT_BYTES: usize = 2 << 20;

@@ -60,7 +60,7 @@ impl Pool {
     }
 
     /// Lends `bytes` while enough is left for the pool's own users.
-    fn lend(self: &Arc<Self>, bytes: usize) -> Option<Share> {
+    pub(super) fn lend(self: &Arc<Self>, bytes: usize) -> Option<Share> {
         self.try_acquire_up_to(bytes, self.capacity - self.capacity / UNLENT_DIVISOR)
     }
 

@@ -28,8 +28,8 @@ use crate::{TestPusher, connect, start_all};
 const CONNECTIONS_MAX: usize = 1024;
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// A sleep of this length lets all other tasks run, and triggers no timeout.
-const TICK: Duration = Duration::from_millis(10);
-const HEADERS: &str = "HTTP/1.1\r\nHost: localhost\r\nPyramid-Version: 1\r\n";
+pub(crate) const TICK: Duration = Duration::from_millis(10);
+pub(crate) const HEADERS: &str = "HTTP/1.1\r\nHost: localhost\r\nPyramid-Version: 1\r\n";
 
 /// Starts a pusher whose Writer also has the stream `b`, which is not pushed.
 async fn start() -> (FakeWriter, FakeApplication, TestPusher) {
@@ -48,14 +48,14 @@ fn post(len: usize) -> String {
     partial_post(len, len)
 }
 
-async fn send(pusher: &TestPusher, request: &str) -> BoxIo {
+pub(crate) async fn send(pusher: &TestPusher, request: &str) -> BoxIo {
     let mut connection = connect(pusher.local).await;
     connection.write_all(request.as_bytes()).await.unwrap();
     connection
 }
 
 /// Reads a response, and returns its status and its whole text.
-async fn response(connection: &mut BoxIo) -> (u16, String) {
+pub(crate) async fn response(connection: &mut BoxIo) -> (u16, String) {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(connection.read_u8().await.unwrap());
