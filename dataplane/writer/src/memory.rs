@@ -81,7 +81,7 @@ pub struct MemoryShares {
     pub live_index: u64,
     /// The share for chunks and snapshots that are being built and uploaded.
     pub uploads: u64,
-    /// The share for the archive object that is being built and uploaded.
+    /// The share for the archive objects that are being built and uploaded.
     pub archive: u64,
     /// The share for the metadata of streams, chunks, producers and subscriptions.
     pub state: u64,

@@ -10,6 +10,9 @@
 //! An object omits only those records that are in a committed chunk, or deleted, as of its own last
 //! entry. The end of every object is therefore a complete state. Objects may overlap, because each
 //! leader continues where its own listing ends.
+//!
+//! Several objects are uploaded at a time, so the archive may have a gap near its end. Only the part
+//! before the first gap counts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -29,7 +32,7 @@ use sha2::{Digest as _, Sha256};
 use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::ListPaginator;
 
-/// The largest size at which an object ends, in bytes of memory before compression.
+/// The maximum size of an object, in bytes of memory before compression.
 pub const OBJECT_BYTES_MAX: u64 = 64 << 20;
 
 /// The memory that an entry or an append takes besides its bytes while an object is built.
@@ -60,27 +63,39 @@ struct StreamAppends {
 }
 
 impl ArchiveBuilder {
-    /// Adds the next entry, which this replica has applied.
-    pub(crate) fn push(&mut self, LogEntry { id, payload }: &LogEntry) -> Result<(), entry::Error> {
+    /// Adds the next entry, which this replica has applied. Returns `false` instead if the object would
+    /// then exceed `bytes_max`. The first entry is always added.
+    pub(crate) fn push(
+        &mut self,
+        LogEntry { id, payload }: &LogEntry,
+        bytes_max: u64,
+    ) -> Result<bool, entry::Error> {
         let head = Bytes::copy_from_slice(head(payload));
-        let mut stream_ids = Vec::new();
-        if let Entry::Batch { ops, data, .. } = Entry::decode_up_to(payload, u32::MAX)? {
-            for (position, op) in (0..).zip(ops) {
-                // A slice keeps the whole entry in memory, even after its other appends are omitted.
-                let mut records = op.records(&data)?;
-                if records.len() < SHARED_BYTES_MIN {
-                    records = Bytes::copy_from_slice(&records);
-                }
-                self.len_bytes += ITEM_BYTES + records.len();
-                let stream = self.streams.entry(op.stream_id).or_default();
-                stream.kept.push_back(((id.index, position), op, records));
-                stream_ids.push(op.stream_id.get());
-            }
+        let (ops, data) =
+            if let Entry::Batch { ops, data, .. } = Entry::decode_up_to(payload, u32::MAX)? {
+                (ops, data)
+            } else {
+                (Vec::new(), Bytes::new())
+            };
+        let ops_bytes: usize = ops.iter().map(|op| ITEM_BYTES + op.data_len as usize).sum();
+        let len_bytes = self.len_bytes + ITEM_BYTES + head.len() + ops_bytes;
+        if self.last.is_some() && len_bytes as u64 > bytes_max {
+            return Ok(false);
         }
-        self.len_bytes += ITEM_BYTES + head.len();
+        let mut stream_ids = Vec::new();
+        for (position, op) in (0..).zip(ops) {
+            // A slice keeps the whole entry in memory, even after its other appends are omitted.
+            let mut records = op.records(&data)?;
+            if records.len() < SHARED_BYTES_MIN {
+                records = Bytes::copy_from_slice(&records);
+            }
+            let stream = self.streams.entry(op.stream_id).or_default();
+            stream.kept.push_back(((id.index, position), op, records));
+            stream_ids.push(op.stream_id.get());
+        }
         self.entries.push(ArchivedEntry { term: id.term, head, stream_ids });
-        self.last = Some(*id);
-        Ok(())
+        (self.last, self.len_bytes) = (Some(*id), len_bytes);
+        Ok(true)
     }
 
     /// Omits the records that an entry of this object has committed.
@@ -148,6 +163,8 @@ pub(crate) struct Archive {
     pub(crate) entries: Vec<ReplayEntry>,
     pub(crate) previous_digest: Option<EntryDigest>,
     pub(crate) interval_ms: u64,
+    /// The first entry that was not known to be archived when the upload began.
+    pub(crate) unconfirmed_index: u64,
 }
 
 /// An entry of an object.
@@ -173,8 +190,14 @@ impl Archive {
         let len = content.try_get_u32_le().map_err(|_| MALFORMED)?;
         // Decode from a slice, so that State does not pin the content in memory.
         let index = ArchiveIndex::decode(&*take(&mut content, len as usize)?);
-        let ArchiveIndex { epoch, previous_digest, entries, streams, interval_ms } =
-            index.map_err(|_| MALFORMED)?;
+        let ArchiveIndex {
+            epoch,
+            previous_digest,
+            entries,
+            streams,
+            interval_ms,
+            unconfirmed_index,
+        } = index.map_err(|_| MALFORMED)?;
         if (epoch, entries.last().map(|it| it.term)) != (name.epoch, Some(name.term)) {
             return Ok(None);
         }
@@ -211,7 +234,7 @@ impl Archive {
         });
         let entries = entries.collect::<Result<_, _>>()?;
         let previous_digest = previous_digest.as_ref().try_into().ok();
-        Ok(Some(Self { entries, previous_digest, interval_ms }))
+        Ok(Some(Self { entries, previous_digest, interval_ms, unconfirmed_index }))
     }
 }
 
@@ -304,10 +327,22 @@ mod tests {
     }
 
     #[test]
+    fn only_the_first_entry_may_exceed_the_limit() {
+        let mut builder = ArchiveBuilder::default();
+        assert!(builder.push(&batch(4, &[(1, "a"), (2, "b")]), 0).unwrap());
+        let (next, len) = (batch(5, &[(1, "c"), (2, "d")]), builder.len_bytes());
+        let results = [2 * len - 1, 2 * len].map(|bytes_max| {
+            let is_added = builder.push(&next, bytes_max).unwrap();
+            (is_added, builder.last().unwrap().index, builder.len_bytes())
+        });
+        assert_eq!(results, [(false, 4, len), (true, 5, 2 * len)]);
+    }
+
+    #[test]
     fn entries_come_back_without_their_shipped_records() {
         let log = [batch(4, &[(1, "a"), (2, "b")]), batch(5, &[(1, "c"), (1, "d")])];
         let mut builder = ArchiveBuilder::default();
-        log.iter().for_each(|entry| builder.push(entry).unwrap());
+        log.iter().for_each(|entry| assert!(builder.push(entry, u64::MAX).unwrap()));
         builder.omit(ChunkCommit { stream_id: StreamId::new(1).unwrap(), live_from: Some((5, 1)) });
 
         let (entropy, cluster_id) = (SeededEntropy::new(1), ClusterId::new([7; 16]));

@@ -1,21 +1,38 @@
 //! The archiver uploads the applied entries to the [`archive`], so that a loss of all
 //! volumes costs only the last seconds.
 //!
-//! The leader starts a round at most once per interval, and only after a change. A round uploads
-//! objects one after another until it has caught up. The log does not record how far the archive
-//! reaches: each leader lists it, and continues at the first entry after the newest snapshot that it
-//! lacks. That entry is still in the log, because nothing after a snapshot is purged, and a snapshot
-//! waits for the archive.
+//! The leader starts a round at most once per interval, and only after a change. The log does not
+//! record how far the archive reaches: each leader lists it, and continues at the first entry after
+//! the newest snapshot that it lacks. That entry is still in the log, because nothing after a snapshot
+//! is purged, and a snapshot waits for the archive.
+//!
+//! ```text
+//! first   ████████████░░
+//! parts               ███░░ ███░░         █ holds memory: it is built and uploaded
+//!                      ███░░ ███░░        ░ is read back, and cluster.json is read
+//!                       ███░░
+//! last                            ██░░
+//! ```
+//!
+//! The first object of a round may take all the memory. It is usually the only one, and a large object
+//! omits more records. The rest is cut into parts, which are uploaded concurrently.
+//!
+//! An object is *confirmed* once it and all earlier ones are stored, and a later read of `cluster.json`
+//! has shown no other owner. Only confirmed objects count as progress. Each object records how far
+//! that had got, so a recovery can tell an unfinished upload from a missing object, and the late
+//! objects of a fenced Writer from a second history. The last object of a round waits for the others,
+//! and so confirms all of them.
 //!
 //! An idle leader archives a heartbeat, so that a stale copy of the bucket differs from a quiet one.
-//!
-//! `cluster.json` is read after each upload. A Writer that a recovery has fenced therefore leaves at
-//! most one late object, which a later recovery can tell from a second history.
 
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures::stream::{FuturesOrdered, StreamExt as _};
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{ArchiveIndex, SetTime};
 use pyramid_runtime::text::error_chain;
@@ -24,7 +41,8 @@ use pyramid_state::view::{ChunkCommit, View};
 use pyramid_storage::DamagedError;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::Condition;
-use pyramid_wal::{ReadError, Wal};
+use pyramid_wal::{LogEntry, ReadError, Wal};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::log::appender::AppenderFailure;
@@ -49,14 +67,22 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(240);
 /// The backoff between failed rounds.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
+/// The maximum number of objects whose upload has begun, and that are not confirmed.
+const UNCONFIRMED_OBJECTS_MAX: usize = 16;
+
+/// A part takes at most the memory divided by this, and at most [`PART_BYTES_MAX`]. Smaller parts
+/// would upload faster, but cost more requests.
+const PART_DIVISOR: u64 = 4;
+const PART_BYTES_MAX: u64 = 8 << 20;
+
 /// The maximum bytes of entries that are read at a time.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
 /// How much of an uploaded object is read back and compared, besides its length.
 const READ_BACK_BYTES: usize = 4 << 10;
 
-/// An upload is repeated after this time, plus a second for each [`UPLOAD_RATE_MIN`] bytes. Each
-/// timeout doubles both, so that a slow link still completes it.
+/// An upload is repeated after this time, plus a second for each [`UPLOAD_RATE_MIN`] bytes that may
+/// share its link. Each timeout doubles both, so that a slow link still completes it.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const UPLOAD_RATE_MIN: u64 = 1 << 20;
 
@@ -67,7 +93,7 @@ const STOP_ATTEMPTS_MAX: u32 = 3;
 /// Archives during one term. Never returns.
 pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metrics: Arc<Metrics>) {
     let (view, progress) = (&*handle.view, &period.archive);
-    let mut archiver = Archiver::new(&handle, &period, &metrics);
+    let archiver = Archiver::new(&handle, &period, &metrics);
     let (mut backoff, mut log_limiter) = (BACKOFF, LogLimiter::new());
     let (mut round_at, mut list_at) = (Instant::now(), Instant::now());
     loop {
@@ -100,6 +126,10 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metric
                 );
             }
         }
+        // A long round makes so many requests that it may often fail without being stuck.
+        if next.is_some() && progress.positions().next > next {
+            backoff.reset();
+        }
         sleep(retry_delay(&mut backoff, &*handle.parts.entropy, error.retry_after())).await;
     }
 }
@@ -131,7 +161,7 @@ pub(crate) async fn finish(handle: &ShipperHandle, metrics: &Metrics) {
     if period.archive.recovery_point_ms(&handle.view).is_none() {
         return;
     }
-    let mut archiver = Archiver { is_stopping: true, ..Archiver::new(handle, &period, metrics) };
+    let archiver = Archiver { is_stopping: true, ..Archiver::new(handle, &period, metrics) };
     let attempts = async {
         for _ in 1..STOP_ATTEMPTS_MAX {
             if archiver.run_round(true).await.is_ok() {
@@ -162,19 +192,18 @@ struct Archiver<'a> {
 
 impl<'a> Archiver<'a> {
     fn new(handle: &'a ShipperHandle, period: &'a LeaderPeriod, metrics: &'a Metrics) -> Self {
-        let uploader = ArchiveUploader {
-            wal: handle.parts.wal.clone(),
-            view: Arc::clone(&handle.view),
-            chunks: handle.parts.chunks.clone(),
-            entropy: Arc::clone(&handle.parts.entropy),
-            settings: handle.defaults,
-            timeouts: 0,
-        };
+        let uploader = ArchiveUploader::new(
+            handle.parts.wal.clone(),
+            Arc::clone(&handle.view),
+            handle.parts.chunks.clone(),
+            Arc::clone(&handle.parts.entropy),
+            handle.defaults,
+        );
         Self { handle, period, metrics, uploader, is_stopping: false }
     }
 
     /// Archives the entries that are applied now, if any of them is a change or is required.
-    async fn run_round(&mut self, lists: bool) -> Result<(), Error> {
+    async fn run_round(&self, lists: bool) -> Result<(), Error> {
         let (view, progress) = (&*self.handle.view, &self.period.archive);
         self.check_owner(false).await?;
         let epoch = view.read(|state, _| state.epoch());
@@ -187,20 +216,63 @@ impl<'a> Archiver<'a> {
             return Ok(());
         }
         // A later leader would take an object with entries of its own term for a rollback.
-        let (mut next, term) = (next.unwrap_or(0), self.period.ownership.leadership.term);
+        let (next, term) = (next.unwrap_or(0), self.period.ownership.leadership.term);
         let end = view.read(|state, _| state.next_index());
         let own = self.handle.parts.wal.last_of_terms(next..=end.saturating_sub(1));
         let end = own.iter().rfind(|id| id.term <= term).map_or(next, |id| id.index + 1);
-        while next < end {
-            self.find_recovery_point().await;
-            let (name, len_bytes) = self.uploader.upload(epoch, next..end).await?;
-            self.metrics.archive_objects.inc();
-            self.metrics.archive_bytes.inc_by(len_bytes);
-            self.check_owner(true).await?;
-            next = name.last + 1;
-            progress.advance(next, view, &self.handle.parts.wal).await;
+        self.find_recovery_point().await;
+        Box::pin(self.upload_all(epoch, next..end)).await
+    }
+
+    /// Archives the entries of `range`, and records the progress in their order. An error cancels the
+    /// later uploads, which may still arrive.
+    async fn upload_all(&self, epoch: u32, range: Range<u64>) -> Result<(), Error> {
+        let (uploader, end) = (&self.uploader, range.end);
+        let (mut unconfirmed, mut unread) = (range.start, range.start);
+        let bytes_max = uploader.settings.archive_bytes_max;
+        let part_bytes_max = (bytes_max / PART_DIVISOR).min(PART_BYTES_MAX);
+        let mut collecting = pin!(uploader.collect(range, bytes_max));
+        let (mut collected, mut uploads) = (None::<CollectedObject>, FuturesOrdered::new());
+        while unconfirmed < end {
+            let uploads_max = if unread < end { UNCONFIRMED_OBJECTS_MAX } else { 1 };
+            if let Some(object) = collected.take_if(|_| uploads.len() < uploads_max) {
+                uploads.push_back(self.upload(epoch, object, unconfirmed));
+                collecting.set(uploader.collect(unread..end, part_bytes_max));
+            }
+            tokio::select! {
+                biased;
+                Some(uploaded) = uploads.next() => {
+                    unconfirmed = uploaded?;
+                    let (view, wal) = (&*self.handle.view, &self.handle.parts.wal);
+                    self.period.archive.advance(unconfirmed, view, wal).await;
+                }
+                object = &mut collecting, if collected.is_none() && unread < end => {
+                    let object = object?;
+                    unread = object.next_index();
+                    collected = Some(object);
+                }
+            }
         }
         Ok(())
+    }
+
+    /// Stores an object, and checks that no recovery can have missed it. Returns the next log index.
+    async fn upload(
+        &self,
+        epoch: u32,
+        object: CollectedObject,
+        unconfirmed_index: u64,
+    ) -> Result<u64, Error> {
+        if !self.is_stopping {
+            // This waits while the lease has lapsed.
+            self.period.ownership.claim().await.map_err(Error::Ownership)?;
+        }
+        let next = object.next_index();
+        let len_bytes = self.uploader.store(epoch, object, unconfirmed_index).await?;
+        self.metrics.archive_objects.inc();
+        self.metrics.archive_bytes.inc_by(len_bytes);
+        self.check_owner(true).await?;
+        Ok(next)
     }
 
     async fn check_owner(&self, is_after_upload: bool) -> Result<(), Error> {
@@ -223,16 +295,55 @@ impl<'a> Archiver<'a> {
 
 /// Turns applied entries into archive objects.
 pub(crate) struct ArchiveUploader {
-    pub(crate) wal: Wal,
-    pub(crate) view: Arc<View>,
-    pub(crate) chunks: ChunkStore,
-    pub(crate) entropy: Arc<dyn Entropy>,
-    pub(crate) settings: ShipperSettings,
+    wal: Wal,
+    view: Arc<View>,
+    chunks: ChunkStore,
+    entropy: Arc<dyn Entropy>,
+    settings: ShipperSettings,
+    /// The free bytes of the archive's memory.
+    memory: Arc<Semaphore>,
+    /// The free threads. They have the priority of appends, so they get only half of the cores.
+    threads: Arc<Semaphore>,
     /// The number of uploads in a row that have timed out.
-    pub(crate) timeouts: u32,
+    timeouts: AtomicU32,
+}
+
+/// The entries of one object, and the memory that it holds until it is uploaded.
+struct CollectedObject {
+    first: u64,
+    last: LogId,
+    builder: ArchiveBuilder,
+    memory: OwnedSemaphorePermit,
+}
+
+impl CollectedObject {
+    fn new(
+        first: u64,
+        builder: ArchiveBuilder,
+        memory: OwnedSemaphorePermit,
+    ) -> Result<Self, Error> {
+        let last = builder.last().ok_or(Error::Entries(ReadError::Moved { index: first }))?;
+        Ok(Self { first, last, builder, memory })
+    }
+
+    fn next_index(&self) -> u64 {
+        self.last.index + 1
+    }
 }
 
 impl ArchiveUploader {
+    pub(crate) fn new(
+        wal: Wal,
+        view: Arc<View>,
+        chunks: ChunkStore,
+        entropy: Arc<dyn Entropy>,
+        settings: ShipperSettings,
+    ) -> Self {
+        let memory = Arc::new(Semaphore::new(permits(settings.archive_bytes_max) as usize));
+        let threads = Arc::new(Semaphore::new(chunks.threads.cores().div_ceil(2)));
+        Self { wal, view, chunks, entropy, settings, memory, threads, timeouts: AtomicU32::new(0) }
+    }
+
     /// Returns the first entry after the newest snapshot that the archive lacks in `epoch`.
     pub(crate) async fn first_missing(&self, epoch: u32) -> Result<u64, Error> {
         let snapshot = self.view.snapshot();
@@ -255,26 +366,51 @@ impl ArchiveUploader {
         Ok(next.min(self.view.read(|state, _| state.next_index())))
     }
 
-    /// Uploads one object with the first entries of `range`. Returns its name and its length.
-    pub(crate) async fn upload(
-        &mut self,
+    /// Archives the entries of `range`, and then the `later` ones, which the log does not have yet.
+    ///
+    /// It uploads one object at a time, because a gap at the start of an epoch would stop a recovery.
+    pub(crate) async fn start_epoch(
+        &self,
         epoch: u32,
-        range: Range<u64>,
-    ) -> Result<(ArchiveName, u64), Error> {
-        let (wal, view, first) = (self.wal.clone(), Arc::clone(&self.view), range.start);
+        mut range: Range<u64>,
+        later: &[LogEntry],
+    ) -> Result<(), Error> {
         let bytes_max = self.settings.archive_bytes_max;
-        let builder = self.compute(move || collect(&wal, &view, range, bytes_max)).await?;
-        self.store(epoch, first, builder).await
+        while !range.is_empty() {
+            let (first, object) = (range.start, self.collect(range.clone(), bytes_max).await?);
+            range.start = object.next_index();
+            self.store(epoch, object, first).await?;
+        }
+        let mut builder = ArchiveBuilder::default();
+        for entry in later {
+            builder.push(entry, u64::MAX).map_err(Error::Entry)?;
+        }
+        let memory = acquire(&self.memory, bytes_max).await;
+        let object = CollectedObject::new(range.end, builder, memory)?;
+        self.store(epoch, object, range.end).await.map(drop)
     }
 
-    /// Seals and stores the entries from `first` on.
-    pub(crate) async fn store(
-        &mut self,
+    /// Waits for `bytes_max` of memory, and fills it with the first entries of `range`.
+    async fn collect(&self, range: Range<u64>, bytes_max: u64) -> Result<CollectedObject, Error> {
+        let (wal, view, first) = (self.wal.clone(), Arc::clone(&self.view), range.start);
+        let memory = acquire(&self.memory, bytes_max).await;
+        // The work continues if this call is cancelled, so it holds the memory.
+        let reading = move || (read_entries(&wal, &view, range, bytes_max), memory);
+        let (builder, mut memory) = self.compute(reading).await;
+        let builder = builder?;
+        // A single entry may be larger than a part.
+        let len_bytes = builder.len_bytes().min(self.settings.archive_bytes_max);
+        memory.merge(acquire(&self.memory, len_bytes.saturating_sub(bytes_max)).await);
+        CollectedObject::new(first, builder, memory)
+    }
+
+    /// Seals and stores an object. Returns its length.
+    async fn store(
+        &self,
         epoch: u32,
-        first: u64,
-        builder: ArchiveBuilder,
-    ) -> Result<(ArchiveName, u64), Error> {
-        let last = builder.last().ok_or(Error::Entries(ReadError::Moved { index: first }))?;
+        CollectedObject { first, last, builder, memory }: CollectedObject,
+        unconfirmed_index: u64,
+    ) -> Result<u64, Error> {
         let r = self.entropy.u64();
         let name = ArchiveName { epoch, first, last: last.index, term: last.term, r };
         // State is read after the entries, so no object uses a KEK that one of them retires.
@@ -287,31 +423,49 @@ impl ArchiveUploader {
             let previous =
                 before.last().map(|it| archive::digest(it.id.term, &it.payload).to_vec());
             let previous_digest = previous.unwrap_or_default().into();
-            let index = ArchiveIndex { epoch, previous_digest, interval_ms, ..Default::default() };
-            builder.finish(index).seal(cluster_id, &name, &keks, &*entropy)
+            let index = ArchiveIndex {
+                epoch,
+                previous_digest,
+                interval_ms,
+                unconfirmed_index,
+                ..Default::default()
+            };
+            (builder.finish(index).seal(cluster_id, &name, &keks, &*entropy), memory)
         };
-        let bytes = self.compute(seal).await.expect("an object is far below its size limit");
+        let (bytes, memory) = self.compute(seal).await;
+        let bytes = bytes.expect("an object is far below its size limit");
 
         let (store, key, len) =
-            (&self.chunks.store, self.chunks.names.archive(&name), bytes.len() as u64);
-        let front = bytes.slice(..bytes.len().min(READ_BACK_BYTES));
+            (&self.chunks.store, &self.chunks.names.archive(&name), bytes.len() as u64);
+        // A slice would keep the whole object in memory.
+        let front = bytes.slice(..bytes.len().min(READ_BACK_BYTES)).to_vec();
+        let is_part = (memory.num_permits() as u64) < self.settings.archive_bytes_max;
+        let link_bytes = if is_part { self.settings.archive_bytes_max } else { len };
+        let front_len = front.len() as u64;
         // The name is new, so a condition could only refuse a retry of this put.
-        let storing = async {
-            store.put(&key, bytes, Condition::None).await?;
-            store.get(&key, 0..front.len() as u64).await
+        let storing = async move {
+            store.put(key, bytes, Condition::None).await?;
+            drop(memory);
+            store.get(key, 0..front_len).await
         };
-        let limit = UPLOAD_TIMEOUT + Duration::from_secs(len / UPLOAD_RATE_MIN);
-        let stored = timeout(limit * (1 << self.timeouts.min(10)), storing).await;
-        self.timeouts = if stored.is_err() { self.timeouts + 1 } else { 0 };
+        let limit = UPLOAD_TIMEOUT + Duration::from_secs(link_bytes / UPLOAD_RATE_MIN);
+        let timeouts = self.timeouts.load(Ordering::Relaxed);
+        let stored = timeout(limit * (1 << timeouts.min(10)), storing).await;
+        self.timeouts.store(if stored.is_err() { timeouts + 1 } else { 0 }, Ordering::Relaxed);
         let stored = stored.map_err(|_| Error::Timeout)?.map_err(Error::Store)?;
         if stored.total_len != len || stored.bytes != front {
             return Err(Error::Damaged(DamagedError { object: key.to_string() }));
         }
-        Ok((name, len))
+        Ok(len)
     }
 
     /// Runs `work` on a thread that no chunk can be waiting for.
     async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let thread = acquire(&self.threads, 1).await;
+        let work = move || {
+            let _thread = thread;
+            work()
+        };
         match self.chunks.threads.spawn_blocking(work).await {
             Ok(done) => done,
             // A blocking task is cancelled only when the process is exiting.
@@ -320,26 +474,34 @@ impl ArchiveUploader {
     }
 }
 
+fn permits(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+async fn acquire(semaphore: &Arc<Semaphore>, count: u64) -> OwnedSemaphorePermit {
+    let acquired = Arc::clone(semaphore).acquire_many_owned(permits(count)).await;
+    acquired.expect("the semaphore is never closed")
+}
+
 /// Reads entries until the range ends or the object is full. This call blocks.
-fn collect(
+fn read_entries(
     wal: &Wal,
     view: &View,
     mut range: Range<u64>,
     bytes_max: u64,
 ) -> Result<ArchiveBuilder, Error> {
     let mut builder = ArchiveBuilder::default();
-    while !range.is_empty() && builder.len_bytes() < bytes_max {
+    'object: while !range.is_empty() {
         let entries = wal.entries(range.clone(), Some(READ_BYTES_MAX)).map_err(Error::Entries)?;
         if entries.first().is_none_or(|entry| entry.id.index != range.start) {
             return Err(Error::Entries(ReadError::Moved { index: range.start }));
         }
         for entry in entries {
-            builder.push(&entry).map_err(Error::Entry)?;
+            if !builder.push(&entry, bytes_max).map_err(Error::Entry)? {
+                break 'object;
+            }
             view.chunk_commit(entry.id.index).into_iter().for_each(|commit| builder.omit(commit));
             range.start += 1;
-            if builder.len_bytes() >= bytes_max {
-                break;
-            }
         }
     }
     let state = view.read(|state, _| state.clone());

@@ -34,7 +34,7 @@ pub struct ShipperSettings {
     pub orphan_age: Duration,
     /// The minimum time between two rounds of the archiver.
     pub archive_interval: Duration,
-    /// The size at which an archive object ends, in bytes.
+    /// The memory limit for archive objects that are being built or uploaded. One may take all of it.
     pub archive_bytes_max: u64,
     /// The memory limit for the live index.
     pub live_index_bytes_max: u64,

@@ -100,9 +100,11 @@ pub(super) async fn choose(
 }
 
 /// Keeps the losses that concern the stream `name`. An export is not urgent, so every object that has
-/// moved its end is a loss, however little it costs.
+/// moved its end is a loss, however little it costs. A busy Writer always has unfinished uploads.
 fn narrow_to_export(name: &str, report: &mut RecoveryReport) {
-    let causes = std::mem::take(&mut report.tail).into_iter().filter(|it| it.stream().is_none());
+    let is_cause =
+        |it: &Loss| it.stream().is_none() && !matches!(it, Loss::UnfinishedUpload { .. });
+    let causes = std::mem::take(&mut report.tail).into_iter().filter(is_cause);
     report.losses.retain(|it| it.stream().is_none_or(|stream| stream == name));
     report.losses.splice(..0, causes);
 }

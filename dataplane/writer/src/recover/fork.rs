@@ -62,13 +62,13 @@ impl Fork {
         let progress = watch::Sender::new(RecoveryProgress::default());
         let scanner = BucketScanner::new(chunks.clone(), progress);
         let mut reader = ArchiveReader::new(&scanner, objects);
-        let (mut shared_end, mut other) = (indexes.start, None);
+        let (mut shared_end, mut gap, mut other) = (indexes.start, None, None);
         while let Some(ReadArchive { listed, key, opened }) = reader.next().await? {
             let (first, end) = (listed.name.first.max(indexes.start), listed.name.last + 1);
-            if first > shared_end {
-                other = Some((shared_end, key));
-                break;
-            }
+            // An unfinished upload leaves a gap. Histories never join again, so a matching object
+            // after it shows that the entries in between are shared too.
+            let is_after_gap = first > shared_end;
+            gap = gap.or(is_after_gap.then_some(shared_end));
             let entries = opened.map(|(archive, _)| archive.entries).unwrap_or_default();
             let archived: Vec<_> = entries
                 .into_iter()
@@ -80,13 +80,14 @@ impl Fork {
             let own = own.await.map_err(io::Error::other)??;
             let same = archived.iter().zip(&own).take_while(|(a, b)| a == b).count() as u64;
             if first + same < end {
-                (shared_end, other) = (first + same, Some((first, key)));
+                shared_end = if is_after_gap { shared_end } else { first + same };
+                other = Some((first, key));
                 break;
             }
             shared_end = shared_end.max(end);
         }
-        let (archive_from, other_archive) = other.unzip();
-        let archive_from = archive_from.unwrap_or(shared_end);
+        let (other_from, other_archive) = other.unzip();
+        let archive_from = gap.or(other_from).unwrap_or(shared_end);
         let (wal, range) = (wal.clone(), shared_end..indexes.end);
         let counting = chunks.threads.spawn_blocking(move || count_records(&wal, range));
         let later_records = counting.await.map_err(io::Error::other)??;

@@ -1,7 +1,7 @@
 //! Loads a snapshot and applies the archive with [`State::apply`].
 //!
 //! Whole objects are applied, so the result is a complete prefix of the lost log. Every object that
-//! reaches beyond that prefix, or contradicts it, is reported. The exception is a late upload of a
+//! reaches beyond that prefix, or contradicts it, is reported. The exceptions are the late uploads of a
 //! fenced Writer. A [`Limit`] ends the replay earlier.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ use super::report::{Loss, RecoveryReport, SkippedObject};
 use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
 use super::types::{Error, RecoveryPhase};
 use crate::objects::archive::{self, Archive, EntryDigest, ListedArchive, ReplayEntry};
-use crate::objects::log_listing;
+use crate::objects::log_listing::{self, LogPosition};
 
 /// The number of unused archive objects that are read to name the streams in them.
 const INSPECTED_OBJECTS_MAX: usize = 32;
@@ -476,15 +476,26 @@ impl Replay {
         report.ignored_objects.extend(forged);
         let other = conflicting.first().map(|it| names.archive(&it.name));
         report.losses.extend(other.map(|key| Loss::OtherHistory { key, epoch }));
+        // A snapshot is stored only once the archive has reached it.
+        let has_later_snapshot = newest.is_some();
         let after = unreached.first().map(|it| (it.name.first, names.archive(&it.name))).or(newest);
         let Some((end, key)) = after else { return Ok(()) };
-        let Inspected { streams, newest_ms, unreadable } = inspect(scanner, &unreached).await?;
+        let Inspected { streams, newest_ms, unconfirmed_index, unreadable } =
+            inspect(scanner, &unreached).await?;
         report.newest_ms = report.newest_ms.max(newest_ms);
+        let has_later_epoch = listing.epoch_max() > epoch;
+        let is_unfinished = present_end == next
+            && unreadable.is_none()
+            && !has_later_snapshot
+            && !has_later_epoch
+            && (unconfirmed_index <= next || has_arrived(scanner, listing, (epoch, next)).await?);
         // Nothing shows how far such an object reaches, and it may need a newer key file.
         report.losses.extend(unreadable.map(Loss::Unusable));
         // A newer epoch has readers and producers that this history does not know, however short it is.
-        let list = if listing.epoch_max() > epoch { &mut report.losses } else { &mut report.tail };
-        if present_end == next || present_end < end {
+        let list = if has_later_epoch { &mut report.losses } else { &mut report.tail };
+        if is_unfinished {
+            list.push(Loss::UnfinishedUpload { entries: next..end });
+        } else if present_end == next || present_end < end {
             list.push(Loss::ArchiveGap { entries: present_end..end, next: key });
         }
         list.extend(self.left_out(&streams, epoch));
@@ -521,7 +532,7 @@ impl Replay {
 
     /// Looks at the objects that earlier epochs have stored after their recovery.
     ///
-    /// A fenced Writer leaves at most one, and cannot replace `cluster.json`. More of them arrive
+    /// A fenced Writer confirms none of them, and cannot replace `cluster.json`. Confirmed ones arrive
     /// from another bucket: either a backlog that is older than this history, or the objects of a
     /// Writer that has continued there, for example after a trial recovery from a backup.
     async fn report_earlier_epochs(
@@ -541,10 +552,12 @@ impl Replay {
         for late in late.chunk_by(|a, b| a.name.epoch == b.name.epoch) {
             let Some((first, last)) = late.first().zip(late.last()) else { continue };
             let has_cluster_file = file.is_some_and(|file| file.epoch == last.name.epoch);
-            let has_continued = has_cluster_file || last.name.first > first.name.last;
-            let inspected = if has_continued { late } else { &[] };
-            let Inspected { streams, newest_ms, .. } = inspect(scanner, inspected).await?;
-            if has_cluster_file || newest_ms > self.state.time_ms() {
+            let may_have_continued = has_cluster_file || last.name.first > first.name.last;
+            let inspected = if may_have_continued { late } else { &[] };
+            let Inspected { streams, newest_ms, unconfirmed_index, .. } =
+                inspect(scanner, inspected).await?;
+            let has_continued = unconfirmed_index > first.name.last;
+            if has_cluster_file || (has_continued && newest_ms > self.state.time_ms()) {
                 let (key, epoch) = (scanner.chunks.names.archive(&last.name), self.state.epoch());
                 report.losses.push(Loss::OtherHistory { key, epoch });
                 report.losses.extend(self.left_out(&streams, last.name.epoch));
@@ -568,12 +581,26 @@ impl Replay {
     }
 }
 
+/// Returns whether an archive object that `listing` lacks now starts at this position. A listing takes
+/// time, so it may miss an unfinished upload and yet have a later object that confirms it.
+async fn has_arrived(
+    scanner: &BucketScanner,
+    listing: &BucketListing,
+    (epoch, index): LogPosition,
+) -> Result<bool, Error> {
+    let range = (epoch, index)..(epoch, index.saturating_add(1));
+    let listed = log_listing::archive_in(&scanner.chunks, range).await.map_err(Error::Store)?;
+    Ok(listed.iter().any(|it| !listing.archive.contains(it)))
+}
+
 /// What the last of some unused archive objects hold.
 struct Inspected {
     /// The streams with appends, each with its name or else its id.
     streams: BTreeMap<StreamId, String>,
     /// The newest log time.
     newest_ms: u64,
+    /// The log index below which one of them shows that all entries were archived.
+    unconfirmed_index: u64,
     /// The newest object that cannot be opened.
     unreadable: Option<SkippedObject>,
 }
@@ -582,12 +609,17 @@ async fn inspect(scanner: &BucketScanner, objects: &[ListedArchive]) -> Result<I
     let last = objects.iter().skip(objects.len().saturating_sub(INSPECTED_OBJECTS_MAX));
     let mut reader = ArchiveReader::new(scanner, last.copied().collect());
     let (mut names, mut ids, mut newest_ms) = (BTreeMap::new(), BTreeSet::new(), 0);
-    let mut unreadable = None;
-    while let Some(read) = reader.next().await? {
-        if let Err(error) = &read.opened {
-            unreadable = Some(SkippedObject { key: read.key.clone(), reason: error.to_string() });
-        }
-        for ReplayEntry { head, entry, .. } in read.opened.into_iter().flat_map(|it| it.0.entries) {
+    let (mut unconfirmed_index, mut unreadable) = (0, None);
+    while let Some(ReadArchive { key, opened, .. }) = reader.next().await? {
+        let archive = match opened {
+            Ok((archive, _)) => archive,
+            Err(error) => {
+                unreadable = Some(SkippedObject { key, reason: error.to_string() });
+                continue;
+            }
+        };
+        unconfirmed_index = archive.unconfirmed_index.max(unconfirmed_index);
+        for ReplayEntry { head, entry, .. } in archive.entries {
             newest_ms = entry::stamp_of(&head).map_or(0, |stamp| stamp.time_ms).max(newest_ms);
             if let Entry::Batch { ops, .. } = entry {
                 ids.extend(ops.iter().map(|op| op.stream_id));
@@ -598,5 +630,6 @@ async fn inspect(scanner: &BucketScanner, objects: &[ListedArchive]) -> Result<I
     }
     let name =
         |id: StreamId| (id, names.remove(&id.get()).unwrap_or_else(|| format!("stream {id}")));
-    Ok(Inspected { streams: ids.into_iter().map(name).collect(), newest_ms, unreadable })
+    let streams = ids.into_iter().map(name).collect();
+    Ok(Inspected { streams, newest_ms, unconfirmed_index, unreadable })
 }

@@ -59,7 +59,13 @@ impl RecoveryReport {
     #[must_use]
     pub fn lacks_late_objects(&self) -> bool {
         let mut all = self.losses.iter().chain(&self.tail);
-        all.any(|it| matches!(it, Loss::ArchiveGap { .. } | Loss::MissingObject { .. }))
+        self.has_unfinished_upload()
+            || all.any(|it| matches!(it, Loss::ArchiveGap { .. } | Loss::MissingObject { .. }))
+    }
+
+    /// Returns whether the recovery ends before an upload that had not finished.
+    pub(super) fn has_unfinished_upload(&self) -> bool {
+        self.tail.iter().any(|it| matches!(it, Loss::UnfinishedUpload { .. }))
     }
 
     /// Returns what avoids the losses, as long as the recovery has not run.
@@ -67,6 +73,10 @@ impl RecoveryReport {
     pub fn advice(&self) -> &'static str {
         if self.losses.iter().any(|it| matches!(it, Loss::GoesBack { .. })) {
             "--until takes all streams back, whereas --export reads one without changing anything"
+        } else if self.has_unfinished_upload()
+            && self.losses.iter().all(|it| matches!(it, Loss::EndsEarly { .. }))
+        {
+            "wait if the Writer still runs or the bucket is a copy"
         } else if self.lacks_late_objects() {
             "wait until the copy of the bucket is complete, or restore the missing objects"
         } else {
@@ -116,7 +126,15 @@ pub enum Loss {
     /// No key opens a stream. Its objects are left in place.
     #[error("{stream}: the stream is left out: {reason}")]
     LostStream { stream: String, reason: String },
-    /// The archive continues after a gap.
+    /// The archive continues after a gap, but no later object shows that these entries were stored.
+    #[error(
+        "the log entries {} to {} (exclusive) were still being uploaded, so the recovery ends \
+         before them",
+        entries.start,
+        entries.end
+    )]
+    UnfinishedUpload { entries: Range<u64> },
+    /// The archive continues after a gap that was not an unfinished upload.
     #[error(
         "the archive lacks the log entries {} to {} (exclusive) before {next}",
         entries.start,
@@ -166,7 +184,8 @@ impl Loss {
             Self::MissingRecords { stream, .. }
             | Self::LeftOut { stream, .. }
             | Self::LostStream { stream, .. } => Some(stream),
-            Self::ArchiveGap { .. }
+            Self::UnfinishedUpload { .. }
+            | Self::ArchiveGap { .. }
             | Self::MissingObject { .. }
             | Self::EndsEarly { .. }
             | Self::GoesBack { .. }

@@ -31,7 +31,6 @@ use pyramid_wal::{LogEntry, Vote, Wal, WalIdentity};
 use tokio::sync::oneshot;
 
 use crate::log::raft::Members;
-use crate::objects::archive::ArchiveBuilder;
 use crate::objects::archiver::ArchiveUploader;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::Error as UploadError;
@@ -278,25 +277,19 @@ impl Survivor {
         from: Option<u64>,
         entries: &[LogEntry],
     ) -> Result<(), UploadError> {
-        let mut uploader = ArchiveUploader {
-            wal: self.wal.clone(),
-            view: Arc::clone(&self.view),
-            chunks: chunks.clone(),
-            entropy: Arc::clone(&self.entropy),
-            settings: self.settings,
-            timeouts: 0,
-        };
+        let uploader = ArchiveUploader::new(
+            self.wal.clone(),
+            Arc::clone(&self.view),
+            chunks.clone(),
+            Arc::clone(&self.entropy),
+            self.settings,
+        );
         let end = self.view.read(|state, _| state.next_index());
-        let mut next = match from {
+        let next = match from {
             Some(from) => from,
             None => uploader.first_missing(epoch).await?,
         };
-        while next < end {
-            next = uploader.upload(epoch, next..end).await?.0.last + 1;
-        }
-        let mut builder = ArchiveBuilder::default();
-        entries.iter().try_for_each(|entry| builder.push(entry)).map_err(UploadError::Entry)?;
-        uploader.store(epoch, end, builder).await.map(drop)
+        uploader.start_epoch(epoch, next..end, entries).await
     }
 
     /// Appends and commits the entries that start the epoch.

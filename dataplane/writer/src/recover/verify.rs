@@ -174,8 +174,12 @@ impl Recovery {
                 behind_ms.div_ceil(1_000)
             )));
         }
-        let mut late: Vec<_> =
-            report.tail.iter().map(|it| Finding::general(it.to_string())).collect();
+        let (mut late, is_uploading) = (Vec::new(), report.has_unfinished_upload());
+        for loss in &report.tail {
+            let is_normal = is_uploading && !matches!(loss, Loss::MissingObject { .. });
+            let list = if is_normal { &mut result.notes } else { &mut late };
+            list.push(Finding::general(loss.to_string()));
+        }
         let problem = "is missing or damaged, but a recovery can still rebuild it";
         late.extend(report.rebuilt_objects.iter().map(|key| Finding::of(key, problem)));
         late.extend(self.verify_key_objects().await?);

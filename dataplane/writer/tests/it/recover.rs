@@ -7,6 +7,7 @@ mod keys;
 mod losses;
 mod prefix;
 mod refused;
+mod uploads;
 mod verify;
 mod window;
 

@@ -21,7 +21,7 @@ use crate::machine::Machine;
 use crate::store::{STORE_DOWN, names};
 
 /// An interval that no test waits for.
-const LONG_INTERVAL: [&str; 2] = ["--archive-interval-ms", "600000"];
+pub(super) const LONG_INTERVAL: [&str; 2] = ["--archive-interval-ms", "600000"];
 
 /// Returns whether any archive object has this text, as someone with the key file sees it.
 fn is_in_archive(machine: &Machine, text: &str) -> bool {
@@ -33,7 +33,7 @@ fn is_in_archive(machine: &Machine, text: &str) -> bool {
     })
 }
 
-async fn set_drained(writer: &mut Writer, drained: bool) {
+pub(super) async fn set_drained(writer: &mut Writer, drained: bool) {
     let request = pb::SetDrainedRequest { cluster_id: CLUSTER.to_vec().into(), drained };
     writer.admin.set_drained(request).await.unwrap();
 }

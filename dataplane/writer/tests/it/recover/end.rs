@@ -29,12 +29,16 @@ fn until(time_ms: u64) -> Options {
     Options { until_ms: Some(time_ms), ..TAKE_OVER }
 }
 
-async fn plan(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {
+pub(super) async fn plan(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {
     Ok(open(machine, Arc::clone(&machine.store) as _, options).await?.report().clone())
 }
 
 /// Returns the base offsets of the exported batches.
-async fn export(machine: &Machine, name: &str, options: Options) -> Result<Vec<u64>, Error> {
+pub(super) async fn export(
+    machine: &Machine,
+    name: &str,
+    options: Options,
+) -> Result<Vec<u64>, Error> {
     let (changes, mut bases) = (machine.store.changes(), Vec::new());
     let source = super::source(machine, Arc::clone(&machine.store) as _);
     let opening = Recovery::open_stream(source, options, Some(name), watch::Sender::default());

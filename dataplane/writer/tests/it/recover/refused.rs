@@ -7,6 +7,8 @@ use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_writer::task::Task::{self, Archiver, Shipper, StoreMonitor};
 use tokio::time::sleep;
 
+use super::archive::set_drained;
+use super::uploads::{record, with_gap};
 use super::{DEFAULT, archived, assert_serves, recover, replacement_machine, safe_offset, values};
 use crate::harness::{CLUSTER, Writer, eventually, refusal};
 use crate::machine::Machine;
@@ -88,6 +90,24 @@ async fn unarchived_records_survive_a_copy_that_stored_nothing() {
     continue_from(&writer, false).await;
     writer.stop().await;
     assert_continues(&machine, &["0", "own"], 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn own_objects_after_a_gap_are_no_other_history() {
+    let (mut machine, mut writer) = with_gap().await;
+    set_drained(&mut writer, false).await;
+    machine.kill(writer).await;
+    machine.tasks = &[StoreMonitor];
+    machine.copy().start(&[]).await.stop().await;
+
+    machine.tasks = TASKS;
+    let writer = start_refused(&machine).await;
+    assert_eq!(continue_from(&writer, false).await.error, "");
+    writer.stop().await;
+    let records: Vec<_> = (0..40).map(record).collect();
+    let records: Vec<_> = records.iter().map(String::as_str).collect();
+    // The newest object ends with the twentieth record.
+    assert_continues(&machine, &records, 20).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,272 @@
+//! Tests of concurrent uploads to the archive, and of the gaps and late objects that they leave.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use pyramid_protocol::pb::v1::DrainState;
+use pyramid_runtime::{Entropy as _, SystemEntropy};
+use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
+use pyramid_storage::{MemoryStore, ObjectStore};
+use pyramid_writer::recover::Loss;
+use pyramid_writer::task::Task::Archiver;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::archive::{LONG_INTERVAL, set_drained};
+use super::end::{export, plan};
+use super::verify::{SAMPLE, verify};
+use super::{
+    RecoveryFaults, TAKE_OVER, archive, archived, open, recover, replacement_machine,
+    stream_summaries, with_copy_of_store,
+};
+use crate::harness::{CLUSTER, POLL_INTERVAL, Writer, wait_until};
+use crate::machine::Machine;
+use crate::store::names;
+
+/// With this much memory, the first object of a round holds four [`record`]s, and each part one.
+const MEMORY_BYTES: u64 = 10_000;
+
+/// The link between a Writer and its store.
+#[derive(Debug, Default)]
+struct Link {
+    store: Arc<MemoryStore>,
+    /// The duration of each request, and the time that each of its bytes adds.
+    latency: Duration,
+    byte_time: Duration,
+    /// The archive uploads that wait until they are removed from here, numbered from 0.
+    held: watch::Sender<Vec<usize>>,
+    uploads: Mutex<UploadCounts>,
+}
+
+#[derive(Debug, Default)]
+struct UploadCounts {
+    started: usize,
+    running: usize,
+    running_max: usize,
+}
+
+impl StoreLayer for Link {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
+        &self,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, Error> {
+        let is_upload = request.operation == StoreOperation::Put && request.key.ends_with(".pya");
+        let len = if is_upload { u32::try_from(request.len).unwrap() } else { 0 };
+        if is_upload {
+            let (number, mut held) = (self.start_upload(), self.held.subscribe());
+            held.wait_for(|held| !held.contains(&number)).await.map(drop).unwrap();
+        }
+        sleep(self.latency + self.byte_time * len).await;
+        self.uploads.lock().running -= usize::from(is_upload);
+        forward().await
+    }
+}
+
+impl Link {
+    fn start_upload(&self) -> usize {
+        let mut uploads = self.uploads.lock();
+        uploads.running += 1;
+        uploads.running_max = uploads.running_max.max(uploads.running);
+        uploads.started += 1;
+        uploads.started - 1
+    }
+}
+
+pub(super) fn record(number: u64) -> String {
+    format!("{number:1900}")
+}
+
+async fn wait_until_drained(writer: &Writer) {
+    wait_until("the drain", async || writer.get_info().await.drain_state() == DrainState::Drained)
+        .await;
+}
+
+/// Returns a Writer with the archived, empty stream `a`. Its next round waits for a drain.
+async fn start(link: Link, memory_bytes: u64) -> (Machine, Writer, Arc<Link>) {
+    let (machine, link) = (Machine::with_store(&[Archiver], &link.store), Arc::new(link));
+    let mut config = machine.dir.config(&LONG_INTERVAL);
+    config.chunks.archive_bytes_max = memory_bytes;
+    let store = Arc::clone(&link);
+    let mut writer = machine.start_with(config, |environment| environment.store = store).await;
+    writer.bootstrap(CLUSTER).await.unwrap();
+    writer.put_stream("a").await;
+    set_drained(&mut writer, true).await;
+    wait_until_drained(&writer).await;
+    set_drained(&mut writer, false).await;
+    *link.uploads.lock() = UploadCounts::default();
+    (machine, writer, link)
+}
+
+/// Appends 40 records, and runs a round as far as it gets without the `held` uploads.
+async fn run_round(held: Vec<usize>) -> (Machine, Writer, Arc<Link>) {
+    let (machine, mut writer, link) = start(Link::default(), MEMORY_BYTES).await;
+    for number in 0..40 {
+        writer.append("a", &[&record(number)]).await;
+        sleep(Duration::from_millis(10)).await;
+    }
+    link.held.send_replace(held);
+    set_drained(&mut writer, true).await;
+    sleep(Duration::from_secs(2)).await;
+    (machine, writer, link)
+}
+
+/// Returns a Writer whose archive lacks the record at offset 4, and has the 15 after it.
+pub(super) async fn with_gap() -> (Machine, Writer) {
+    let (machine, writer, _) = run_round(vec![1]).await;
+    (machine, writer)
+}
+
+/// The memory and the rates are a hundredth of those of a Writer with 1 GiB on S3.
+#[tokio::test(start_paused = true)]
+async fn archive_takes_250_mb_per_second_on_a_slow_store() {
+    let (latency, byte_time) = (Duration::from_millis(30), Duration::from_secs(1) / 900_000);
+    let link = Link { latency, byte_time, ..Link::default() };
+    let (_machine, mut writer, link) = start(link, (30 << 20) / 100).await;
+    // These 8 MB compress to about half, like the records of the benchmark.
+    for _ in 0..800 {
+        let value: String = (0..625).map(|_| format!("{:016x}", SystemEntropy.u64())).collect();
+        writer.append("a", &[&value]).await;
+    }
+    let started = Instant::now();
+    set_drained(&mut writer, true).await;
+    while writer.get_info().await.drain_state() != DrainState::Drained {
+        let time = started.elapsed();
+        assert!(time < Duration::from_millis(3_200), "below 2.5 MB/s after {time:?}");
+        sleep(POLL_INTERVAL).await;
+    }
+    assert_eq!(link.uploads.lock().running_max, 4);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_entries_reduce_the_number_of_concurrent_uploads() {
+    for (value_bytes, expected) in [(1_900, 4), (2_900, 3), (4_000, 2), (20_000, 1)] {
+        let link = Link { latency: Duration::from_millis(30), ..Link::default() };
+        let (_machine, mut writer, link) = start(link, MEMORY_BYTES).await;
+        for _ in 0..12 {
+            writer.append("a", &[&"x".repeat(value_bytes)]).await;
+        }
+        set_drained(&mut writer, true).await;
+        wait_until_drained(&writer).await;
+        assert_eq!(link.uploads.lock().running_max, expected, "{value_bytes} bytes");
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_archive_before_a_gap_counts() {
+    let (machine, mut writer, link) = run_round(vec![1]).await;
+    assert_eq!(link.uploads.lock().started, 1 + 16);
+    assert_eq!(writer.get_info().await.drain_state(), DrainState::Draining);
+    let report = plan(&machine, TAKE_OVER).await.unwrap();
+    let point_ms = writer.info("a").await.recovery_point_ms;
+    assert!((report.time_ms..report.newest_ms).contains(&point_ms), "{point_ms}: {report:?}");
+
+    link.held.send_replace(Vec::new());
+    wait_until_drained(&writer).await;
+    assert_eq!(writer.info("a").await.recovery_point_ms, 0);
+    assert_eq!(writer.values("a", 0).await.len(), 40);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_upload_is_no_missing_object() {
+    let (mut machine, writer) = with_gap().await;
+    machine.kill(writer).await;
+    let verified = verify(&machine, SAMPLE).await;
+    assert_eq!((verified.findings, verified.notes.len()), (vec![], 2));
+    assert_eq!(export(&machine, "a", TAKE_OVER).await.unwrap(), [0, 1, 2, 3]);
+    let report = recover(&replacement_machine(&machine), TAKE_OVER).await.unwrap();
+    assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])]);
+    let is_reported =
+        matches!(report.tail[..], [Loss::UnfinishedUpload { .. }, Loss::LeftOut { .. }]);
+    assert!(is_reported, "{report:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_upload_needs_a_flag_after_a_minute() {
+    // The limit is a minute more than the archive interval of 600 s.
+    for (seconds, needs_flag) in [(659, false), (661, true)] {
+        let (mut machine, mut writer, link) = start(Link::default(), MEMORY_BYTES).await;
+        link.held.send_replace(vec![1]);
+        for number in 0..12 {
+            writer.append("a", &[&record(number)]).await;
+            if number == 4 {
+                machine.set_clock_ahead(Duration::from_secs(seconds));
+            }
+        }
+        set_drained(&mut writer, true).await;
+        sleep(Duration::from_secs(2)).await;
+        machine.kill(writer).await;
+        let report = plan(&machine, TAKE_OVER).await.unwrap();
+        assert!(matches!(report.tail[0], Loss::UnfinishedUpload { .. }), "{report:?}");
+        assert_eq!(report.is_complete(), !needs_flag, "{report:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gap_in_a_finished_round_is_a_missing_object() {
+    let (mut lost, writer, _) = run_round(Vec::new()).await;
+    assert_eq!(writer.get_info().await.drain_state(), DrainState::Drained);
+    lost.kill(writer).await;
+    let objects = archive(&lost.store);
+    let [.., middle, newest] = &objects[..] else { panic!("{objects:?}") };
+    let machine = with_copy_of_store(&lost);
+    machine.store.lose(middle);
+    let name = names().parse_archive(middle).unwrap();
+    let gap = Loss::ArchiveGap { entries: name.first..name.last + 1, next: newest.clone() };
+    assert_eq!(verify(&machine, SAMPLE).await.findings[0].message, gap.to_string());
+
+    // The first four listings find the snapshots and the archive. The object arrives after them.
+    let store = RecoveryFaults {
+        store: Arc::clone(&lost.store),
+        calls_left: u64::MAX.into(),
+        unlisted: vec![middle.clone()],
+        stale_listings: 4_u32.into(),
+        ..RecoveryFaults::default()
+    };
+    let recovery = open(&lost, Arc::new(store), TAKE_OVER).await.unwrap();
+    let unfinished = Loss::UnfinishedUpload { entries: name.first..name.last + 1 };
+    assert_eq!(recovery.report().tail.first(), Some(&unfinished));
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_leader_closes_the_gap() {
+    let (mut machine, writer) = with_gap().await;
+    machine.kill(writer).await;
+    let writer = machine.start(&[]).await;
+    wait_until_drained(&writer).await;
+    archived(&writer, &machine.store).await;
+    machine.kill(writer).await;
+    assert_eq!(verify(&machine, SAMPLE).await.findings, []);
+    assert_eq!(export(&machine, "a", TAKE_OVER).await.unwrap(), Vec::from_iter(0..40_u64));
+    assert_eq!(plan(&machine, TAKE_OVER).await.unwrap().tail, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_objects_are_a_second_history_only_if_one_is_confirmed() {
+    for (held, is_confirmed) in [(vec![1], false), (Vec::new(), true)] {
+        let (mut machine, writer, _) = run_round(held).await;
+        machine.kill(writer).await;
+        // The last 15 objects arrive after the recovery.
+        let keys = archive(&machine.store);
+        let mut late = machine.store.objects();
+        late.retain(|(key, _)| keys[keys.len() - 15..].contains(key));
+        late.iter().for_each(|(key, _)| machine.store.lose(key));
+        recover(&replacement_machine(&machine), TAKE_OVER).await.unwrap();
+        late.into_iter().for_each(|(key, bytes)| machine.store.tamper(&key, bytes));
+        let report = plan(&machine, TAKE_OVER).await.unwrap();
+        if is_confirmed {
+            assert!(matches!(report.losses[0], Loss::OtherHistory { .. }), "{report:?}");
+        } else {
+            assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])]);
+            assert_eq!((report.losses, report.late_objects), (vec![], 15));
+        }
+    }
+}
