@@ -65,6 +65,7 @@ struct RunTotals {
     protected_chunks: usize,
     disasters: usize,
     copies: [usize; 2],
+    unfinished_uploads: usize,
     incidents: IncidentCounts,
     compared_offsets: u64,
     recovery_point_max: Duration,
@@ -93,6 +94,7 @@ impl RunTotals {
         self.protected_chunks += run.protected_chunks;
         self.disasters += run.disasters;
         self.copies = [0, 1].map(|kind| self.copies[kind] + run.copies[kind]);
+        self.unfinished_uploads += run.unfinished_uploads;
         self.incidents += run.incidents;
         self.compared_offsets += run.compared_offsets;
         self.recovery_point_max = self.recovery_point_max.max(run.recovery_point);
@@ -241,6 +243,7 @@ fn lost_volumes_are_recovered_to_a_prefix_of_the_log() {
     assert_eq!(total.failed, [0_u64; 0]);
     let is_lively = gone > 0 && total.disasters as u64 >= seeds && !total.copies.contains(&0);
     assert!(is_lively || seeds < VOLUME_LOSS_SEEDS, "too quiet");
+    assert!(total.unfinished_uploads > 0 || seeds < VOLUME_LOSS_SEEDS, "too quiet");
 }
 
 /// `FAILOVERS` sets the number of seeds.

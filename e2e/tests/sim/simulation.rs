@@ -26,6 +26,7 @@ mod contents;
 mod failover;
 mod handovers;
 mod idle;
+mod late_archive;
 mod leaks;
 mod local_reader;
 mod machine;
@@ -149,6 +150,8 @@ pub(crate) struct RunReport {
     pub(crate) disasters: usize,
     /// How many incomplete copies of the bucket were recovered without a loss, and with one.
     pub(crate) copies: [usize; 2],
+    /// How many recoveries ended before an unfinished upload.
+    pub(crate) unfinished_uploads: usize,
     pub(crate) incidents: IncidentCounts,
     /// How often the content of an offset was compared with an earlier observation.
     pub(crate) compared_offsets: u64,
@@ -186,6 +189,7 @@ pub(crate) fn simulate_with(
             protected_chunks: env.leaked.protected_chunks,
             disasters: env.disasters.count(),
             copies: env.disasters.copies,
+            unfinished_uploads: env.disasters.unfinished_uploads,
             incidents: env.incidents,
             compared_offsets,
             recovery_point: env.recovery_point.highest,

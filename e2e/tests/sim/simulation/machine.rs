@@ -29,6 +29,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::late_archive::LateArchive;
 use super::network::{Host, SimNetwork};
 use super::objects;
 use super::observer::InvariantChecker;
@@ -72,6 +73,9 @@ pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest write of a slow disk.
 const SLOW_FLUSH_TIME: Duration = Duration::from_millis(700);
 
+/// The archive's memory if its uploads are late. A round then has several objects of a few entries.
+const LATE_ARCHIVE_BYTES: u64 = 8_000;
+
 /// The kind of crash, which determines what survives on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CrashKind {
@@ -89,6 +93,8 @@ pub(super) struct SimMachine {
     index: usize,
     pub(super) disk: SimDisk,
     pub(super) store: Arc<MemoryStore>,
+    /// The path to `store`, if it delays the uploads to the archive.
+    late_archive: Option<Arc<LateArchive>>,
     pub(super) key_file: KeyFile,
     pub(super) clock: Arc<WallClock>,
     /// The configuration of the WAL.
@@ -140,6 +146,7 @@ impl SimMachine {
             wal: replica::wal_config(&config, &disk),
             disk,
             store: Arc::new(MemoryStore::new()),
+            late_archive: None,
             key_file,
             clock: Arc::new(WallClock::new()),
             config,
@@ -172,7 +179,7 @@ impl SimMachine {
     pub(super) fn peer(&mut self, index: usize) -> anyhow::Result<Self> {
         let (config, key_file) = (self.config.clone(), self.key_file.copy()?);
         let peer = Self::from_parts(index, config, key_file, &self.network, self.rng.random());
-        Ok(Self { store: Arc::clone(&self.store), ..peer })
+        Ok(Self { store: Arc::clone(&self.store), late_archive: self.late_archive.clone(), ..peer })
     }
 
     /// Creates a machine on the same network with the same keys, but with another object store. It
@@ -182,7 +189,7 @@ impl SimMachine {
         index: usize,
         store: Arc<MemoryStore>,
     ) -> anyhow::Result<Self> {
-        Ok(Self { store, has_raft_port: true, ..self.peer(index)? })
+        Ok(Self { store, late_archive: None, has_raft_port: true, ..self.peer(index)? })
     }
 
     /// Sets the WAL budget of the next start.
@@ -243,6 +250,13 @@ impl SimMachine {
         self
     }
 
+    /// Makes the Writer upload several archive objects at a time, which arrive late and in any order.
+    pub(super) fn with_late_archive(mut self, seed: u64) -> Self {
+        self.config.chunks.archive_bytes_max = LATE_ARCHIVE_BYTES;
+        self.late_archive = Some(Arc::new(LateArchive::new(Arc::clone(&self.store), seed)));
+        self
+    }
+
     pub(super) fn with_recovery_window(mut self, window: Duration) -> Self {
         self.config.chunks.recovery_window = window;
         self
@@ -274,8 +288,11 @@ impl SimMachine {
             connect: self.network.connector(host),
             identity: None,
         });
-        let is_other = self.defect() == Some(Fault::OtherStore);
-        let store = if is_other { Arc::default() } else { Arc::clone(&self.store) };
+        let store: Arc<dyn ObjectStore> = match &self.late_archive {
+            _ if self.defect() == Some(Fault::OtherStore) => Arc::new(MemoryStore::new()),
+            Some(late) => Arc::clone(late) as Arc<dyn ObjectStore>,
+            None => Arc::clone(&self.store) as Arc<dyn ObjectStore>,
+        };
         let (is_frozen, defect) = (self.is_frozen.subscribe(), self.defect.subscribe());
         let environment = Environment {
             disk: Arc::new(self.disk.clone()),
@@ -477,7 +494,7 @@ async fn slow_down_disk(disk: SimDisk, mut defect: watch::Receiver<Option<Fault>
 /// One process's access to the object store.
 #[derive(Debug)]
 struct StoreClient {
-    store: Arc<MemoryStore>,
+    store: Arc<dyn ObjectStore>,
     is_frozen: watch::Receiver<bool>,
     defect: watch::Receiver<Option<Fault>>,
 }

@@ -205,6 +205,14 @@ impl Scenario {
         Self::RestoreDrill,
     ];
 
+    /// Returns whether the archive has small objects, whose uploads arrive late and in any order.
+    pub(super) fn has_late_archive(self) -> bool {
+        matches!(
+            self,
+            Self::LostVolume | Self::LostKeyObjects | Self::DefectiveMinority | Self::Fenced
+        )
+    }
+
     fn random(rng: &mut StdRng) -> Self {
         Self::SINGLE_REPLICA[rng.random_range(0..Self::SINGLE_REPLICA.len())]
     }

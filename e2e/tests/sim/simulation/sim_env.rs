@@ -172,6 +172,9 @@ impl SimEnv {
         ) {
             machine = machine.with_small_orphan_age();
         }
+        if plan.scenario.has_late_archive() {
+            machine = machine.with_late_archive(seed);
+        }
         if replicas > 1 {
             // Leaders change while objects are being deleted.
             machine = machine.with_short_waits().with_small_orphan_age();

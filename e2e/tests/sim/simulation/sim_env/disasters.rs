@@ -31,12 +31,17 @@ use crate::simulation::contents::EpochStarts;
 use crate::simulation::machine::CrashKind;
 use crate::simulation::objects;
 use crate::simulation::plan::Fault;
+use crate::simulation::recovery_point::archive_end;
 
 /// A disaster follows one in this many faults.
 const FAULTS_PER_DISASTER: u32 = 5;
 
 /// The number of incomplete copies of the bucket that are tried at each disaster.
 const COPIES: usize = 4;
+
+/// Half of the disasters wait this long for a gap in the archive, with one append per interval.
+const GAP_TIMEOUT: Duration = Duration::from_secs(5);
+const GAP_POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 /// The time in which the pushers deliver what they had read from the lost Writer.
 const DELIVERY_TIME: Duration = Duration::from_secs(10);
@@ -80,6 +85,8 @@ pub(in crate::simulation) struct Disasters {
     earlier: Vec<Vec<(ObjectKey, Bytes)>>,
     /// The number of copies that were recovered without a loss, and of those that reported one.
     pub(in crate::simulation) copies: [usize; 2],
+    /// The number of recoveries that ended before an unfinished upload.
+    pub(in crate::simulation) unfinished_uploads: usize,
 }
 
 impl Disasters {
@@ -113,11 +120,24 @@ impl SimEnv {
         self.load.record_permits.add_permits(self.plan.records_per_step);
         let time = self.random_duration(self.plan.pause_max);
         self.advance(time).await?;
+        if self.rng.random_ratio(1, 2) {
+            self.advance_to_gap().await?;
+        }
         self.destroy()?;
         for _ in 0..COPIES {
             self.check_copy().await.context("a copy of the bucket")?;
         }
         Box::pin(self.resume_from_bucket()).await
+    }
+
+    /// Appends until an archive object has overtaken an earlier one, or until [`GAP_TIMEOUT`].
+    async fn advance_to_gap(&mut self) -> anyhow::Result<()> {
+        let (store, end) = (Arc::clone(&self.writer.store), Instant::now() + GAP_TIMEOUT);
+        while Instant::now() < end && last_archived(&store)? < Some(archive_end(&store)?) {
+            self.load.record_permits.add_permits(1);
+            self.advance(GAP_POLL_INTERVAL).await?;
+        }
+        Ok(())
     }
 
     /// Rolls all volumes back to a backup from the term of the current leader, so that only the
@@ -225,13 +245,23 @@ impl SimEnv {
         // Log time jumps with the clocks, and an upload may hang for longer than chunks may go on.
         let is_explained =
             |loss: &Loss| matches!(loss, Loss::ArchiveEndsEarly | Loss::LeftOut { .. });
-        let losses = &planned.report().losses;
+        let RecoveryReport { losses, tail, index, .. } = planned.report();
+        let is_unfinished = matches!(tail.first(), Some(Loss::UnfinishedUpload { .. }));
+        ensure!(is_unfinished || tail.is_empty(), "the object store lacks an object: {tail:?}");
+        self.disasters.unfinished_uploads += usize::from(is_unfinished);
+        let mut losses = losses.clone();
+        losses.retain(|it| !(is_unfinished && matches!(it, Loss::EndsEarly { .. })));
         ensure!(
             losses.is_empty()
                 || (losses.contains(&Loss::ArchiveEndsEarly) && losses.iter().all(is_explained)),
             "the object store is incomplete: {losses:?}"
         );
-        ensure!(planned.report().index >= last_archived(&store)?, "an archive object is left out");
+        let index_min = if is_unfinished {
+            archive_end(&store)?.checked_sub(1)
+        } else {
+            last_archived(&store)?
+        };
+        ensure!(*index >= index_min, "an archive object is left out");
         if self.plan.faults.contains(&Fault::StoreFailure) {
             let rates = FaultRates {
                 fail_before: 150,
