@@ -1,9 +1,10 @@
 //! The appender orders appends and commands, and proposes them to Raft.
 //!
 //! A single task packs queued work into entries, stamps and proposes them, and delivers the results
-//! in order. It makes no decisions about outcomes. At most two entries are proposed but not yet
-//! flushed locally. The queue fills while they are in flight, and the next entry drains it. This is
-//! the group commit; it uses no timer. The [`Backlog`] decides the order of the work that waits.
+//! in order. It makes no decisions about outcomes. At most two entries with appends are proposed but
+//! not yet flushed locally. The queue fills while they are in flight, and the next entry drains it.
+//! This is the group commit; it uses no timer. Each command has an entry of its own, so many of those
+//! may be unflushed and share a sync. The [`Backlog`] decides the order of the work that waits.
 //!
 //! Entries are numbered within a term, and the state machine accepts only the next number. An entry
 //! that Raft dropped therefore cannot be overtaken by its successor. In that case the appender
@@ -36,7 +37,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::backlog::Backlog;
+use self::backlog::{Backlog, Capacity};
 use crate::log::admission::Permit;
 use crate::log::log_time::LogTime;
 use crate::log::raft::{Consensus, Proposal, ProposeError, RaftStatus};
@@ -438,8 +439,9 @@ impl Appender {
         let mut fences = self.consensus.watch_fences();
         loop {
             self.propose_queued(&usage).await;
-            let accepts = self.accepts_work();
-            let throttled_until = self.backlog.ready_at().filter(|_| accepts);
+            let capacity = self.capacity();
+            let throttled_until = self.backlog.ready_at().filter(|_| capacity.appends);
+            let needs_command = capacity.commands && self.backlog.needs_command();
             let is_elected = self.term.is_none() && self.consensus.leader_term().is_some();
             tokio::select! {
                 biased;
@@ -454,7 +456,7 @@ impl Appender {
                 }
                 result = oldest_result(&mut self.in_flight) => self.complete(result),
                 // Wake-ups are expensive, so wait for a flush only when proposing is blocked.
-                Ok(()) = self.flushed.changed(), if !accepts => {}
+                Ok(()) = self.flushed.changed(), if capacity != Capacity::ALL => {}
                 Ok(()) = self.gate.log.changed(), if self.carried_over.is_some() => {}
                 Ok(()) = self.status.changed() => self.follow_leadership(),
                 Ok(()) = self.progress.changed(), if is_elected => self.follow_leadership(),
@@ -463,10 +465,8 @@ impl Appender {
                     // The caller may have stopped waiting.
                     reply.send(result).ok();
                 }
-                Some(work) = self.commands.recv(), if accepts && self.backlog.needs_command() => {
-                    self.backlog.push(work);
-                }
-                work = self.appends.recv(), if accepts => match work {
+                Some(work) = self.commands.recv(), if needs_command => self.backlog.push(work),
+                work = self.appends.recv(), if capacity.appends => match work {
                     Some(work) => self.backlog.push(work),
                     None => break,
                 },
@@ -515,13 +515,12 @@ impl Appender {
         Ok(())
     }
 
-    /// Returns whether the appender can process more queued work now.
-    fn accepts_work(&self) -> bool {
-        self.carried_over.is_none() && self.term.is_none_or(|term| self.may_propose(&term))
-    }
-
-    fn may_propose(&self, term: &LeaderTerm) -> bool {
-        !term.draining && self.gate.has_capacity()
+    /// Returns which queued work the appender can process now. Without a term, it refuses all work.
+    fn capacity(&self) -> Capacity {
+        if self.carried_over.is_some() || self.term.is_some_and(|term| term.draining) {
+            return Capacity::NONE;
+        }
+        self.term.map_or(Capacity::ALL, |_| self.gate.capacity())
     }
 
     /// Starts serving a term once one of its entries is applied locally, and stops while the lease
@@ -643,7 +642,11 @@ impl Appender {
                 None if appends.is_empty() => return,
                 None => (entry::encode_appends(stamp, appends), None),
             };
-            self.gate.record_proposed(stamp.number, payload.len());
+            if command_reply.is_some() {
+                self.gate.record_command(stamp.number, payload.len());
+            } else {
+                self.gate.record_appends(stamp.number, payload.len());
+            }
             let (next_number, saved_ms) = (stamp.number + 1, stamp.running_ms);
             self.term = Some(LeaderTerm { next_number, saved_ms, is_bootstrapped: true, ..term });
             let proposal = self.consensus.propose(payload).await;
@@ -657,7 +660,7 @@ impl Appender {
         if flushed.term == term.term && flushed.number < term.next_number {
             self.gate.flushed(flushed.number);
         }
-        if !self.may_propose(term) {
+        if term.draining {
             return None;
         }
         let now = Instant::now();
@@ -699,9 +702,12 @@ impl Appender {
         is_due
     }
 
+    /// Returns whether any work waits for which the gate has capacity.
     fn has_work(&self) -> bool {
-        let is_queued = !self.appends.is_empty() || !self.commands.is_empty();
-        self.carried_over.is_some() || !self.backlog.is_empty() || is_queued
+        let Capacity { appends, commands } = self.gate.capacity();
+        self.carried_over.is_some()
+            || (appends && (self.backlog.has_appends() || !self.appends.is_empty()))
+            || (commands && !(self.backlog.needs_command() && self.commands.is_empty()))
     }
 
     fn next_work(&mut self, is_entry_empty: bool, usage: WalUsage) -> Option<AppenderRequest> {
@@ -713,7 +719,10 @@ impl Appender {
         {
             self.backlog.push(work);
         }
-        self.carried_over.take().or_else(|| self.backlog.pop(is_entry_empty, usage))
+        let mut capacity = self.gate.capacity();
+        // A command needs an entry of its own.
+        capacity.commands &= is_entry_empty;
+        self.carried_over.take().or_else(|| self.backlog.pop(capacity, usage))
     }
 
     fn refuse_queued(&mut self) {
@@ -797,8 +806,16 @@ async fn sleep_until_some(deadline: Option<Instant>) {
     }
 }
 
-/// The maximum number of proposed but unflushed entries: one being flushed and one ready.
-const UNFLUSHED_MAX: usize = 2;
+/// The maximum number of unflushed entries with appends: one being flushed and one ready.
+const UNFLUSHED_APPENDS_MAX: usize = 2;
+
+/// Commands wait while the unflushed ones count for this many bytes, which is about 250 small ones.
+/// They thus delay an append no more than one full entry does.
+const UNFLUSHED_COMMAND_BYTES_MAX: u64 = 1 << 20;
+
+/// The bytes that an unflushed command counts for in addition to its length, because it may get a
+/// block of the log to itself.
+const COMMAND_PADDING_BYTES: u64 = 4096;
 
 /// The effect of an entry on log space, which determines how much of the reserve it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -876,8 +893,30 @@ impl EntryClass {
 /// not even serve reads.
 struct ProposalGate {
     log: watch::Receiver<wal::AvailableSpace>,
-    /// The number and length of each entry that may be unflushed, oldest first.
-    unflushed: VecDeque<(u64, u64)>,
+    appends: UnflushedEntries,
+    commands: UnflushedEntries,
+}
+
+/// The entries of one kind that may be unflushed.
+#[derive(Default)]
+struct UnflushedEntries {
+    /// The number and the bytes of each entry, oldest first.
+    entries: VecDeque<(u64, u64)>,
+    /// The bytes of all entries.
+    bytes: u64,
+}
+
+impl UnflushedEntries {
+    fn push(&mut self, number: u64, bytes: u64) {
+        self.entries.push_back((number, bytes));
+        self.bytes += bytes;
+    }
+
+    fn remove_upto(&mut self, upto: u64) {
+        while let Some((_, bytes)) = self.entries.pop_front_if(|(number, _)| *number <= upto) {
+            self.bytes -= bytes;
+        }
+    }
 }
 
 /// Whether work fits in the log.
@@ -892,27 +931,36 @@ enum CapacityCheck {
 
 impl ProposalGate {
     fn new(log: watch::Receiver<wal::AvailableSpace>) -> Self {
-        Self { log, unflushed: VecDeque::new() }
+        Self { log, appends: UnflushedEntries::default(), commands: UnflushedEntries::default() }
     }
 
-    /// Records that an entry was proposed.
-    fn record_proposed(&mut self, number: u64, len_bytes: usize) {
-        self.unflushed.push_back((number, len_bytes as u64));
+    /// Records that an entry with appends was proposed.
+    fn record_appends(&mut self, number: u64, len_bytes: usize) {
+        self.appends.push(number, len_bytes as u64);
+    }
+
+    /// Records that an entry with a command was proposed.
+    fn record_command(&mut self, number: u64, len_bytes: usize) {
+        self.commands.push(number, len_bytes as u64 + COMMAND_PADDING_BYTES);
     }
 
     /// Records that all entries up to number `upto` are flushed.
     fn flushed(&mut self, upto: u64) {
-        while self.unflushed.pop_front_if(|(number, _)| *number <= upto).is_some() {}
+        self.appends.remove_upto(upto);
+        self.commands.remove_upto(upto);
     }
 
     /// Forgets all unflushed entries, because entry numbers may restart.
     fn reset(&mut self) {
-        self.unflushed.clear();
+        self.flushed(u64::MAX);
     }
 
-    /// Returns whether another entry may be in flight.
-    fn has_capacity(&self) -> bool {
-        self.unflushed.len() < UNFLUSHED_MAX
+    /// Returns of which kinds another entry may be in flight.
+    fn capacity(&self) -> Capacity {
+        Capacity {
+            appends: self.appends.entries.len() < UNFLUSHED_APPENDS_MAX,
+            commands: self.commands.bytes < UNFLUSHED_COMMAND_BYTES_MAX,
+        }
     }
 
     fn fits_append(&self, len_bytes: usize) -> CapacityCheck {
@@ -932,7 +980,7 @@ impl ProposalGate {
         let log = *self.log.borrow();
         let reserved_bytes = log.reserve_bytes / 16 * class.reserved_sixteenths();
         let bytes = if class == EntryClass::AddsData { log.append_bytes } else { log.bytes };
-        let unflushed: u64 = self.unflushed.iter().map(|(_, len_bytes)| len_bytes).sum();
+        let unflushed = self.appends.bytes + self.commands.bytes;
         if unflushed + len_bytes as u64 + reserved_bytes <= bytes {
             CapacityCheck::Fits
         } else if log.is_exhausted && unflushed == 0 {
@@ -959,10 +1007,10 @@ mod tests {
         let mut gate = ProposalGate::new(receiver);
         let fits = |gate: &ProposalGate, len: [usize; 2]| len.map(|len| gate.fits_append(len));
         assert_eq!(fits(&gate, [100, 101]), [CapacityCheck::Fits, CapacityCheck::LogFull]);
-        gate.record_proposed(7, 60);
+        gate.record_appends(7, 60);
         assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
-        gate.record_proposed(8, 10);
-        assert!(!gate.has_capacity());
+        gate.record_appends(8, 10);
+        assert_eq!(gate.capacity(), Capacity { appends: false, commands: true });
         assert_eq!(fits(&gate, [30, 31]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
         gate.flushed(7);
         assert_eq!(fits(&gate, [90, 91]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
@@ -971,6 +1019,24 @@ mod tests {
         assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
         files.send_replace(log(120, true));
         assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Fits, CapacityCheck::LogFull]);
+    }
+
+    #[test]
+    fn unflushed_commands_are_limited_by_bytes_and_hold_up_no_append() {
+        let (_files, receiver) = watch::channel(log(UNFLUSHED_COMMAND_BYTES_MAX + 180, true));
+        let mut gate = ProposalGate::new(receiver);
+        (1..256).for_each(|number| gate.record_command(number, 0));
+        assert_eq!(gate.capacity(), Capacity::ALL);
+        gate.record_command(256, 0);
+        assert_eq!(gate.capacity(), Capacity { appends: true, commands: false });
+        let fits = [100, 101].map(|len| gate.fits_append(len));
+        assert_eq!(fits, [CapacityCheck::Fits, CapacityCheck::FitsLater]);
+        gate.flushed(256);
+        gate.record_command(257, (1 << 20) - 4097);
+        assert_eq!(gate.capacity(), Capacity::ALL);
+        gate.reset();
+        gate.record_command(1, (1 << 20) - 4096);
+        assert!(!gate.capacity().commands);
     }
 
     #[test]

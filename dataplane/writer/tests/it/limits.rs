@@ -204,6 +204,18 @@ async fn commands_overtake_a_backlog_and_leave_no_gap_in_a_session() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn commands_share_syncs() {
+    let (machine, mut writer) = Machine::bootstrapped(&[]).await;
+    let names: Vec<_> = (0..100).map(|number| format!("s{number}")).collect();
+    machine.disk.set_sync_time(Duration::from_millis(100));
+    let started = Instant::now();
+    writer.put_streams(&names).await;
+    // Two commands per sync would take 5 s.
+    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+    writer.stop().await;
+}
+
 /// Together, the sessions send more tiny appends than the memory limit admits.
 #[tokio::test(start_paused = true)]
 async fn tiny_appends_wait_without_refusals() {

@@ -24,6 +24,18 @@ const THROTTLED_RATE_MIN: u64 = 4 << 20;
 /// How much unused time throttled appends may make up for, because timers are coarse.
 const BURST: Duration = Duration::from_millis(10);
 
+/// The kinds of work that the log can take now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Capacity {
+    pub(super) appends: bool,
+    pub(super) commands: bool,
+}
+
+impl Capacity {
+    pub(super) const ALL: Self = Self { appends: true, commands: true };
+    pub(super) const NONE: Self = Self { appends: false, commands: false };
+}
+
 pub(super) struct Backlog {
     appends: FairQueue<AppenderRequest>,
     /// The append that did not fit in the previous entry. It precedes all other appends.
@@ -44,8 +56,8 @@ impl Backlog {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.appends.is_empty() && self.next_append.is_none() && self.next_command.is_none()
+    pub(super) fn has_appends(&self) -> bool {
+        !self.appends.is_empty() || self.next_append.is_some()
     }
 
     /// Returns whether a command may be pushed. The backlog holds only the next one.
@@ -68,21 +80,25 @@ impl Backlog {
         self.next_append = Some(append);
     }
 
-    /// Returns the next work for an entry. Only an empty entry can take a command.
-    pub(super) fn pop(&mut self, is_entry_empty: bool, usage: WalUsage) -> Option<AppenderRequest> {
+    /// Returns the next work for which there is capacity.
+    pub(super) fn pop(&mut self, capacity: Capacity, usage: WalUsage) -> Option<AppenderRequest> {
         let now = Instant::now();
-        let is_append_ready = self.next_append.is_some()
-            || (!self.appends.is_empty() && self.throttle.allows(usage, now));
+        let is_append_ready = capacity.appends
+            && (self.next_append.is_some()
+                || (!self.appends.is_empty() && self.throttle.allows(usage, now)));
         let prefers_command = self.is_turn_of_commands || !is_append_ready;
-        if is_entry_empty && prefers_command && self.next_command.is_some() {
+        if capacity.commands && prefers_command && self.next_command.is_some() {
             self.is_turn_of_commands = false;
             return self.next_command.take();
         }
-        self.is_turn_of_commands |= is_append_ready;
+        if !is_append_ready {
+            return None;
+        }
+        self.is_turn_of_commands = true;
         if self.next_append.is_some() {
             return self.next_append.take();
         }
-        let work = is_append_ready.then(|| self.appends.pop())??;
+        let work = self.appends.pop()?;
         if let AppenderRequest::Append(_, reply) = &work {
             self.throttle.charge(reply.permit.bytes, usage, now);
         }
