@@ -251,10 +251,10 @@ impl State {
         self.streams.len()
     }
 
-    /// Returns the number of sealed but unshipped ranges across all streams.
+    /// Returns the number of sealed but unshipped ranges across all streams, in constant time.
     #[must_use]
     pub fn open_seal_count(&self) -> usize {
-        self.streams.pending().map(|stream| stream.open_seals.len()).sum()
+        self.streams.size().open_seals
     }
 
     /// Returns whether a stream with this id was ever created. Such an id is never accepted again.

@@ -97,7 +97,8 @@ impl Stream {
             + permissions_bytes(&self.permissions)
             + self.losses.len() * LOSS_BYTES
             + self.producers.len() * PRODUCER_BYTES;
-        StreamsSize { memory_bytes, chunks: self.chunks.len(), pages: self.pages.len() }
+        let (chunks, pages) = (self.chunks.len(), self.pages.len());
+        StreamsSize { memory_bytes, chunks, pages, open_seals: self.open_seals.len() }
     }
 
     /// Returns the offset up to which the stream is sealed. The next seal starts there.
@@ -170,6 +171,7 @@ pub(super) struct StreamsSize {
     /// The number of chunks that are in no page.
     pub(super) chunks: usize,
     pub(super) pages: usize,
+    pub(super) open_seals: usize,
 }
 
 impl StreamsSize {
@@ -177,6 +179,7 @@ impl StreamsSize {
         self.memory_bytes = self.memory_bytes - before.memory_bytes + after.memory_bytes;
         self.chunks = self.chunks - before.chunks + after.chunks;
         self.pages = self.pages - before.pages + after.pages;
+        self.open_seals = self.open_seals - before.open_seals + after.open_seals;
     }
 }
 
