@@ -38,7 +38,7 @@ pub(crate) mod volume;
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use pyramid_protocol::Canary;
@@ -164,6 +164,10 @@ pub struct Ownership {
     claimed: parking_lot::Mutex<Option<RandomId>>,
     /// When the last successful ownership check started.
     last_checked_at: watch::Sender<Option<Instant>>,
+    /// The number of reads that [`Self::check_before_commit`] has started.
+    commit_checks: AtomicU64,
+    /// The number of the last such read that passed. It is locked during a read.
+    passed_commit_check: Mutex<u64>,
 }
 
 /// The process that claims the objects.
@@ -474,6 +478,8 @@ impl Ownership {
             claim: Mutex::default(),
             claimed: parking_lot::Mutex::default(),
             last_checked_at: watch::Sender::new(None),
+            commit_checks: AtomicU64::new(0),
+            passed_commit_check: Mutex::new(0),
         }
     }
 
@@ -587,14 +593,24 @@ impl Ownership {
     /// Checks, between the upload of a chunk and its commit, that no other Writer has taken over,
     /// because a recovery may have missed this chunk. Unlike [`Self::check`], an unreadable
     /// `cluster.json` does not hold up the chunk.
+    ///
+    /// Concurrent callers share a read, but only one that started after their call.
     pub(super) async fn check_before_commit(&self) -> Result<(), Error> {
+        let started_before = self.commit_checks.load(Ordering::SeqCst);
+        let mut passed = self.passed_commit_check.lock().await;
+        if *passed > started_before {
+            return Ok(());
+        }
+        let number = self.commit_checks.fetch_add(1, Ordering::SeqCst) + 1;
         match self.parts.read_once().await {
             // Run the full check, which reads twice, in case a bit was flipped in transit.
             Ok(Some((file, _))) if Some(file.incarnation) != self.logged_incarnation() => {
-                self.check().await
+                self.check().await?;
             }
-            Ok(_) | Err(_) => Ok(()),
+            Ok(_) | Err(_) => {}
         }
+        *passed = number;
+        Ok(())
     }
 
     /// Ensures that the log is still writable. If it is not, the volume may be attached to another
