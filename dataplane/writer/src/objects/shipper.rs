@@ -3,11 +3,10 @@
 //! It also starts the deletion of a deleted stream's objects, because that must wait for its uploads.
 //!
 //! The shipper is active only on the leader. A seal is a replicated command. Its log index, called
-//! the intent, permanently identifies the range. Open seals are uploaded in offset order per
-//! stream, for several streams concurrently, and are retried forever. An object store failure
-//! therefore never loses a record; it only delays purging the log. Chunks are built ahead of their
-//! upload with low priority, and with the same priority as appends if they are small or overdue, or
-//! once the log fills up.
+//! the intent, permanently identifies the range. Open seals are uploaded concurrently, committed in
+//! offset order per stream, and retried forever. An object store failure therefore never loses a
+//! record; it only delays purging the log. Chunks are built with low priority, and with the same
+//! priority as appends if they are small or overdue, or once the log fills up.
 //!
 //! All of this work is cancelled when leadership ends, and the next leader uploads the open seals
 //! again. Each upload has its own object name, and State accepts one chunk per intent, so an upload

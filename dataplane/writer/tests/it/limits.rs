@@ -7,8 +7,8 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::{Effect, GetInfoRequest, Reason, Refusal, SetDrainedRequest};
-use pyramid_storage::ObjectStore;
 use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
+use pyramid_storage::{MemoryStore, ObjectStore};
 use pyramid_wal::disk::{Disk, File, Lock, Volume};
 use pyramid_writer::config::Config;
 use pyramid_writer::memory::MemoryShares;
@@ -324,12 +324,40 @@ async fn filling_log_throttles_before_it_refuses() {
     writer.stop().await;
 }
 
+/// A store behind a link that carries one chunk in 250 ms, however many are sent at once.
+#[derive(Debug, Default)]
+struct NarrowLink {
+    store: MemoryStore,
+    link: tokio::sync::Mutex<()>,
+}
+
+impl StoreLayer for NarrowLink {
+    fn inner(&self) -> &dyn ObjectStore {
+        &self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
+        &self,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, Error> {
+        if request.operation == StoreOperation::Put && request.key.ends_with(".pyc") {
+            let _link = self.link.lock().await;
+            sleep(Duration::from_millis(250)).await;
+        }
+        forward().await
+    }
+}
+
 /// The first purge waits for two seconds of uploads, and the producer never pauses.
 #[tokio::test(start_paused = true)]
 async fn throttled_log_lasts_until_its_backlog_is_shipped() {
     let flags = ["--wal-bytes-max", "117440512", "--segment-bytes", "16777216"];
-    let (machine, mut writer) = Machine::with_stream_a(PURGING, &flags).await;
-    machine.store.slow_down_puts(".pyc", Duration::from_millis(250));
+    let (machine, store) = (Machine::new(PURGING), Arc::new(NarrowLink::default()));
+    let config = machine.dir.config(&flags);
+    let mut writer = machine.start_with(config, |parts| parts.store = store).await;
+    writer.bootstrap(CLUSTER).await.unwrap();
+    writer.put_stream("a").await;
     let large = append("a", &[&"x".repeat(1_000_000)]);
     let mut session = writer.session().await;
     for _ in 0..150 {

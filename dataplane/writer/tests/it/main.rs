@@ -11,6 +11,7 @@ mod admin;
 mod append;
 mod attach;
 mod authorization;
+mod chunk_rate;
 mod harness;
 mod history;
 mod hostile;

@@ -219,21 +219,39 @@ async fn stalled_log_does_not_cause_a_second_upload() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn next_chunks_are_built_during_an_upload() {
-    let machine = Machine::new(&[Shipper]);
-    let mut writer = machine.bootstrap(&[]).await;
-    machine.store.slow_down_puts(".pyc", Duration::from_secs(10));
-    writer.put_stream("a").await;
-    for value in ["0", "1", "2"] {
+async fn chunks_overtake_a_slow_upload_but_not_its_commit() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
+    writer.ship("a", "0").await;
+    machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(10)));
+    for _ in 1..=40 {
+        writer.append("a", &["x"]).await;
+        writer.seal_only("a").await;
+    }
+    sleep(Duration::from_secs(5)).await;
+    // A stream has up to 32 chunks in flight.
+    assert_eq!(chunk_bases(&machine.store), Vec::from_iter([0].into_iter().chain(2..=32)));
+    assert_eq!(writer.info("a").await.shipped_offset, 1);
+
+    assert_eq!(writer.wait_until_shipped("a").await.chunk_count, 41);
+    assert_eq!(chunk_bases(&machine.store), Vec::from_iter(0..=40));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_upload_repeats_only_the_chunks_from_there_on() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
+    writer.ship("a", "0").await;
+    machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(10)));
+    machine.store.fail_next(StoreOperation::Put, Fault::FailBefore);
+    for value in ["1", "2", "3"] {
         writer.append("a", &[value]).await;
         writer.seal_only("a").await;
     }
-    wait_for_metric(&writer, "uploads_total", 3.0).await;
-    assert_eq!(chunk_bases(&machine.store), [0; 0], "the first upload is still running");
-
-    assert_eq!(writer.wait_until_shipped("a").await.chunk_count, 3);
-    assert_eq!(chunk_bases(&machine.store), [0, 1, 2]);
-    assert_eq!(machine.store.faults_injected(), 0, "a stream has one upload at a time");
+    assert_eq!(writer.wait_until_shipped("a").await.chunk_count, 4);
+    assert_eq!(chunk_bases(&machine.store), [0, 1, 2, 3, 3]);
+    wait_for_metric(&writer, "upload_failures_total{reason=\"store\"}", 1.0).await;
+    let expected: Vec<_> = (0..4).map(|n: u64| (n, n.to_string())).collect();
+    assert_eq!(writer.values("a", 0).await, expected);
     writer.stop().await;
 }
 
@@ -247,14 +265,14 @@ async fn upload_interrupted_by_shutdown_is_resumed() {
     assert_eq!(writer.seal_only("a").await, 3);
     writer.append("a", &["3"]).await;
     assert_eq!(writer.seal_only("a").await, 4);
-    wait_until("the hanging put", async || store.faults_injected() == 1).await;
-    assert_eq!((writer.get_info().await.open_seals, chunk_bases(store)), (2, vec![0]));
+    wait_until("the put after the hanging one", async || chunk_bases(store) == [0, 3]).await;
+    assert_eq!((writer.get_info().await.open_seals, store.faults_injected()), (2, 1));
     assert!(writer.append("a", &["4"]).await.first_offset.is_some(), "appends are still accepted");
     writer.stop().await;
 
     let mut writer = machine.start(&[]).await;
     wait_until("the uploads", async || writer.get_info().await.open_seals == 0).await;
-    assert_eq!(chunk_bases(store), [0, 1, 3]);
+    assert_eq!(chunk_bases(store), [0, 1, 3, 3]);
     let expected: Vec<_> = (0..5).map(|n: u64| (n, n.to_string())).collect();
     assert_eq!(writer.values("a", 0).await, expected);
     assert_eq!(writer.info("a").await.shipped_offset, 4);

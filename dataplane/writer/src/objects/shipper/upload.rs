@@ -1,19 +1,20 @@
-//! Turns the open seals of a stream into chunks in the object store, in offset order.
+//! Turns the open seals of a stream into chunks in the object store.
 //!
 //! The uploader builds a chunk in memory, decrypts and verifies it, puts it under a new name, reads
-//! its head back, and commits `ChunkCommitted`. A crash between any two steps leaves at most an
-//! orphaned object. The seal stays open, and the next attempt uses a new name.
+//! its head back, and commits `ChunkCommitted`. A crash between any two steps leaves at most
+//! orphaned objects. The seals stay open, and the next attempt uses new names.
 //!
-//! Later chunks are built while one is uploaded. Building needs only the log and the CPU, and is
-//! limited by [`ChunkMemory`] and [`BuildSlots`]. All object store requests belong to the upload,
-//! and are limited by [`UploadSlots`].
+//! The chunks of a stream are built and uploaded concurrently, and committed in offset order. If one
+//! fails, those after it start over too. Building needs only the log and the CPU, and is limited by
+//! [`ChunkMemory`] and [`BuildSlots`]. Uploads are limited by [`UploadSlots`]. A chunk that waits for
+//! its commit holds neither a slot nor its bytes.
 
 mod limits;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join;
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::OpenSeal;
@@ -26,7 +27,7 @@ use pyramid_state::{ControlRefusal, Stream};
 use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN, SealedChunk};
 use pyramid_storage::object_store::Condition;
 use pyramid_wal::Wal;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 use tokio::try_join;
 use tokio_util::task::AbortOnDropHandle;
@@ -48,11 +49,20 @@ use crate::objects::shipper::plan::{self, NextBuild, TICK_INTERVAL};
 /// The backoff between upload attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
-/// The maximum number of built chunks per stream that wait for upload, regardless of size.
-const BUILT_CHUNKS_MAX: usize = 64;
+/// The maximum number of concurrent chunk uploads, each with one connection to the object store. At
+/// 30 ms per request, they store about 1,000 small chunks per second.
+const UPLOADS_MAX: usize = 64;
 
-/// The maximum number of concurrent chunk uploads.
-const UPLOADS_MAX: usize = 4;
+/// The maximum number of streams that ship at a time. It keeps the uploads busy while other chunks
+/// are built or committed.
+const STREAMS_MAX: usize = 4 * UPLOADS_MAX;
+
+/// The maximum number of chunks per stream that are uploaded before the first of them is committed.
+/// A failure wastes at most this many uploads.
+const CHUNKS_PER_STREAM_MAX: usize = 32;
+
+/// The memory of a chunk besides its object: its futures, and the buffers of its connection.
+const CHUNK_OVERHEAD_BYTES: u64 = 128 << 10;
 
 /// Stores chunks during one term, for the shipper and the compactor.
 pub(in crate::objects) struct ChunkUploader {
@@ -61,6 +71,8 @@ pub(in crate::objects) struct ChunkUploader {
     pub(in crate::objects) entropy: Arc<dyn Entropy>,
     pub(in crate::objects) metrics: Arc<Metrics>,
     pub(in crate::objects) memory: ChunkMemory,
+    /// Streams take turns in FIFO order, [`STREAMS_MAX`] at a time.
+    turns: Semaphore,
     build_slots: BuildSlots,
     upload_slots: UploadSlots,
     log_limiter: Mutex<LogLimiter<UploadFailure>>,
@@ -70,8 +82,17 @@ pub(in crate::objects) struct ChunkUploader {
 
 /// A chunk that is being built. Dropping it cancels the build unless it has already started.
 struct ChunkBuild {
+    stream_id: StreamId,
     seal: OpenSeal,
     chunk: AbortOnDropHandle<Result<(SealedChunk, ChunkPermit), Error>>,
+}
+
+/// A chunk that is in the object store and is not committed yet.
+struct UploadedChunk {
+    commit: stored::ChunkCommitted,
+    /// When its upload started.
+    started: Instant,
+    _memory: ChunkPermit,
 }
 
 /// Logs a failed upload. This line is the only explanation of why records stay in the log.
@@ -122,6 +143,7 @@ impl ChunkUploader {
             entropy: Arc::clone(&handle.parts.entropy),
             metrics: Arc::clone(metrics),
             memory: handle.memory.clone(),
+            turns: Semaphore::new(STREAMS_MAX),
             build_slots: BuildSlots::new(handle.parts.chunks.threads.cores()),
             upload_slots: UploadSlots::new(UPLOADS_MAX),
             log_limiter: Mutex::new(LogLimiter::new()),
@@ -134,7 +156,11 @@ impl ChunkUploader {
     pub(super) async fn ship(&self, stream_id: StreamId) {
         let mut backoff = BACKOFF;
         while self.has_open_seals(stream_id) {
-            let error = match self.ship_open(stream_id, &mut backoff).await {
+            let turn = self.turns.acquire().await.expect("the semaphore is never closed");
+            // The box keeps the tasks of the waiting streams small. There may be thousands.
+            let shipped = Box::pin(self.ship_open(stream_id, &mut backoff)).await;
+            drop(turn);
+            let error = match shipped {
                 // After a rotation, the chunks are built again with the new key generation.
                 Ok(()) | Err(Error::Refused(ControlRefusal::KeyGenerationMismatch)) => continue,
                 Err(error) => error,
@@ -158,24 +184,26 @@ impl ChunkUploader {
         self.handle.view.read(|state, _| state.stream(stream_id).is_some_and(has_some))
     }
 
-    /// Builds and uploads chunks concurrently until one fails or all are committed. Each commit
-    /// resets `backoff`.
+    /// Takes one turn: builds and uploads chunks concurrently until one fails or all are committed.
+    /// Each commit resets `backoff`.
     async fn ship_open(&self, stream_id: StreamId, backoff: &mut Backoff) -> Result<(), Error> {
         // A failure discards the chunks that were built ahead, so after a failure probe with a
         // single chunk first.
         let builds_ahead = backoff.failures() == 0;
-        let (queue, built) = mpsc::channel(BUILT_CHUNKS_MAX);
+        let (queue, built) = mpsc::channel(1);
         let progress = Notify::new();
         let building = self.build_open(stream_id, builds_ahead, queue, &progress);
         // If a build fails, the chunks before it are still uploaded.
         let building = async { Ok::<_, Error>(building.await) };
-        let uploading = self.upload_built(stream_id, built, &progress, backoff);
+        let uploading = self.ship_built(built, &progress, backoff);
         let (all_built, ()) = try_join!(building, uploading)?;
         all_built
     }
 
     /// Builds the chunks of a stream in offset order. Builds overlap, because each needs only the
-    /// digest of its predecessor. `progress` is notified when a chunk is built or committed.
+    /// digest of its predecessor. `progress` is notified when a chunk frees memory or is committed.
+    ///
+    /// Ranges that are sealed during the turn belong to it only while no other stream waits for one.
     async fn build_open(
         &self,
         stream_id: StreamId,
@@ -185,6 +213,8 @@ impl ChunkUploader {
     ) -> Result<(), Error> {
         // This holds the end offset and digest of the newest chunk.
         let mut newest: Option<(Offset, [u8; DIGEST_LEN])> = None;
+        let sealed_at_start =
+            self.handle.view.read(|state, _| state.stream(stream_id).map(|it| it.sealed()));
         loop {
             // Only shipping frees a full log, so it must not wait for a rotation then.
             let may_wait = !self.handle.usage(&self.wal).refuses_appends();
@@ -226,43 +256,71 @@ impl ChunkUploader {
             let digest_before = newest.map_or(stream.last_digest, |(_, digest)| digest);
             let (building, digest_after) =
                 self.build(&stream, epoch, seal, digest_before, batches, permit)?;
-            if queue.send(building).await.is_err() || !builds_ahead {
+            let end = Offset::new(seal.next_offset);
+            let is_turn_over = Some(end) >= sealed_at_start && self.turns.available_permits() == 0;
+            if queue.send(building).await.is_err() || !builds_ahead || is_turn_over {
                 return Ok(());
             }
             let digest_after = digest_after.await.expect("the digest is sent before the chunk");
-            newest = Some((Offset::new(seal.next_offset), digest_after));
+            newest = Some((end, digest_after));
         }
     }
 
-    /// Uploads and commits the chunks of a stream sequentially.
-    async fn upload_built(
+    /// Uploads the chunks of a stream concurrently, and commits them in order.
+    async fn ship_built(
         &self,
-        stream_id: StreamId,
         mut built: mpsc::Receiver<ChunkBuild>,
         progress: &Notify,
         backoff: &mut Backoff,
     ) -> Result<(), Error> {
-        while let Some(ChunkBuild { seal, chunk }) = built.recv().await {
-            let (sealed, _memory) = chunk.await.expect("sealing does not panic")?;
-            // The chunk has released most of its memory, which the next build may be waiting for.
-            progress.notify_one();
-            let permit = self.upload_slots.acquire().await;
-            let uploaded = self.upload(stream_id, seal, &sealed).await;
-            let result = match &uploaded {
-                Ok(result) => *result,
-                Err(error) if error.is_overload() => UploadResult::Overloaded,
-                Err(_) => UploadResult::Other,
-            };
-            self.upload_slots.release(permit, result);
-            // Nothing is uploaded for a deleted stream, so that case proves nothing about the
-            // store.
-            if uploaded? == UploadResult::Shipped {
-                self.period.errors.lock().record_upload();
-                backoff.reset();
+        let key_lock = AsyncMutex::new(());
+        let mut chunks = FuturesUnordered::new();
+        let mut newest: Option<oneshot::Receiver<()>> = None;
+        loop {
+            let has_room = chunks.len() < CHUNKS_PER_STREAM_MAX;
+            tokio::select! {
+                biased;
+                Some(build) = built.recv(), if has_room => {
+                    let (finished, receiver) = oneshot::channel();
+                    let previous = newest.replace(receiver);
+                    chunks.push(self.ship_chunk(build, &key_lock, progress, previous, finished));
+                }
+                Some(shipped) = chunks.next() => {
+                    let shipped: Result<bool, Error> = shipped;
+                    // Nothing is uploaded for a deleted stream, so that case proves nothing about
+                    // the store.
+                    if shipped? {
+                        self.period.errors.lock().record_upload();
+                        backoff.reset();
+                    }
+                    progress.notify_one();
+                }
+                else => return Ok(()),
             }
-            progress.notify_one();
         }
-        Ok(())
+    }
+
+    /// Uploads a chunk, and commits it once the `previous` one has dropped its `_finished`. A failure
+    /// waits for that too, so that it cancels only later chunks. Returns `false` if the seal was
+    /// closed before the upload.
+    async fn ship_chunk(
+        &self,
+        build: ChunkBuild,
+        key_lock: &AsyncMutex<()>,
+        progress: &Notify,
+        previous: Option<oneshot::Receiver<()>>,
+        _finished: oneshot::Sender<()>,
+    ) -> Result<bool, Error> {
+        let uploaded = self.upload(build, key_lock, progress).await;
+        if let Some(previous) = previous {
+            previous.await.ok();
+        }
+        let Some(UploadedChunk { commit, started, _memory }) = uploaded? else { return Ok(false) };
+        // There is no timeout here, because the log may be full for hours, and a retry would upload
+        // the chunk again.
+        self.commit(commit).await?;
+        self.metrics.upload_latency.observe(started.elapsed());
+        Ok(true)
     }
 
     /// Returns the stream if the seal is still open.
@@ -294,25 +352,61 @@ impl ChunkUploader {
         }
     }
 
+    /// Does all that precedes the commit of a chunk. Returns `None` if its seal was closed.
     async fn upload(
+        &self,
+        ChunkBuild { stream_id, seal, chunk }: ChunkBuild,
+        key_lock: &AsyncMutex<()>,
+        progress: &Notify,
+    ) -> Result<Option<UploadedChunk>, Error> {
+        let (sealed, mut memory) = chunk.await.expect("sealing does not panic")?;
+        // The chunk has released most of its memory, which the next build may be waiting for.
+        progress.notify_one();
+        let permit = self.upload_slots.acquire().await;
+        let started = Instant::now();
+        let uploaded = self.put_if_open(stream_id, seal, &sealed, key_lock).await;
+        let result = match &uploaded {
+            Ok(result) => *result,
+            Err(error) if error.is_overload() => UploadResult::Overloaded,
+            Err(_) => UploadResult::Other,
+        };
+        self.upload_slots.release(permit, result);
+        if uploaded? != UploadResult::Stored {
+            return Ok(None);
+        }
+        let commit = stored::ChunkCommitted {
+            stream_id: stream_id.get(),
+            intent: seal.intent,
+            chunk: Some(sealed.chunk_ref().clone()),
+            digest_before: sealed.digest_before().to_vec().into(),
+            digest_after: sealed.digest_after().to_vec().into(),
+        };
+        drop(sealed);
+        memory.shrink_to(CHUNK_OVERHEAD_BYTES);
+        progress.notify_one();
+        self.period.ownership.check_before_commit().await.map_err(Error::Ownership)?;
+        Ok(Some(UploadedChunk { commit, started, _memory: memory }))
+    }
+
+    /// Stores a chunk and what must precede it. `key_lock` lets only one chunk of the stream store
+    /// the key object.
+    async fn put_if_open(
         &self,
         stream_id: StreamId,
         seal: OpenSeal,
         sealed: &SealedChunk,
+        key_lock: &AsyncMutex<()>,
     ) -> Result<UploadResult, Error> {
+        let preparing = key_lock.lock().await;
         // Look the stream up late: it may have been deleted while waiting for a slot.
         let Some(stream) = self.open_stream(stream_id, seal) else {
             return Ok(UploadResult::Other);
         };
         stream.check_key_generation(sealed.chunk_ref().key_generation).map_err(Error::Refused)?;
-        let started = Instant::now();
         self.prepare(&stream).await?;
+        drop(preparing);
         within_timeout(sealed.chunk_ref().total_len, self.put(sealed)).await??;
-        // There is no timeout here, because the log may be full for hours, and a retry would upload
-        // the chunk again.
-        self.commit(stream_id, seal, sealed).await?;
-        self.metrics.upload_latency.observe(started.elapsed());
-        Ok(UploadResult::Shipped)
+        Ok(UploadResult::Stored)
     }
 
     /// Ensures that this Writer owns the bucket and that the stream's key object is stored.
@@ -368,51 +462,34 @@ impl ChunkUploader {
             // The receiver is gone after a failure.
             let _gone = sender.send(digest_after);
             let sealed = seal_and_verify(&identity, batches, digest_after, &*entropy)?;
-            let memory = permit.finish(sealed.chunk_ref().total_len);
+            // The object's buffer has room for the records without compression.
+            let object_bytes = sealed.chunk_ref().total_len.max(sealed.chunk_ref().plain_bytes);
+            let memory = permit.finish(object_bytes + CHUNK_OVERHEAD_BYTES);
             Ok((sealed, memory))
         });
-        Ok((ChunkBuild { seal, chunk }, digest_after))
+        Ok((ChunkBuild { stream_id, seal, chunk }, digest_after))
     }
 
-    /// Stores a chunk, and reads its head back.
+    /// Stores a chunk, and reads its head back. The caller checks the ownership before the commit.
     pub(in crate::objects) async fn put(&self, sealed: &SealedChunk) -> Result<(), Error> {
         let store = &self.chunks.store;
         store
             .put(sealed.key(), sealed.bytes().clone(), Condition::Absent)
             .await
             .map_err(Error::Store)?;
-        let read_back = store.get(sealed.key(), 0..sealed.head_len());
-        let (head, checked) = join(read_back, self.period.ownership.check_before_commit()).await;
-        let head = head.map_err(Error::Store)?;
-        checked.map_err(Error::Ownership)?;
+        let head = store.get(sealed.key(), 0..sealed.head_len()).await.map_err(Error::Store)?;
         sealed.verify_read_back(&head.bytes, head.total_len).map_err(Error::Damaged)
     }
 
-    async fn commit(
-        &self,
-        stream_id: StreamId,
-        seal: OpenSeal,
-        sealed: &SealedChunk,
-    ) -> Result<(), Error> {
-        let chunk = sealed.chunk_ref().clone();
-        let total_len = chunk.total_len;
-        let command = Command::ChunkCommitted(stored::ChunkCommitted {
-            stream_id: stream_id.get(),
-            intent: seal.intent,
-            chunk: Some(chunk),
-            digest_before: sealed.digest_before().to_vec().into(),
-            digest_after: sealed.digest_after().to_vec().into(),
-        });
-        match self.command(command).await {
+    async fn commit(&self, commit: stored::ChunkCommitted) -> Result<(), Error> {
+        let stream = commit.stream_id;
+        let stored::ChunkRef {
+            base_offset: base, next_offset: next, plain_bytes, total_len, ..
+        } = commit.chunk.clone().unwrap_or_default();
+        match self.command(Command::ChunkCommitted(commit)).await {
             Ok(()) => {
-                self.metrics.shipped(sealed.chunk_ref().plain_bytes, total_len);
-                tracing::debug!(
-                    stream = %stream_id,
-                    base = seal.base_offset,
-                    next = seal.next_offset,
-                    total_len,
-                    "shipped a chunk"
-                );
+                self.metrics.shipped(plain_bytes, total_len);
+                tracing::debug!(stream, base, next, total_len, "shipped a chunk");
                 Ok(())
             }
             // Another leader committed its chunk first, or the stream was deleted. The object is

@@ -43,8 +43,8 @@ impl BuildPermit {
 /// The result of an upload, classified by what it indicates about the available bandwidth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UploadResult {
-    /// The chunk was shipped.
-    Shipped,
+    /// The chunk is in the object store.
+    Stored,
     /// The upload timed out, or the object store did not complete it.
     Overloaded,
     /// The upload failed for another reason, or there was nothing to ship.
@@ -75,9 +75,11 @@ impl UploadSlots {
 
     /// Releases the permit of a finished upload and adjusts the limit.
     pub(super) fn release(&self, permit: SemaphorePermit<'_>, result: UploadResult) {
-        let freed = self.limit.lock().record(result);
+        let mut limit = self.limit.lock();
+        // Take the free permits back too, or a lower limit would not apply to them.
+        let free = self.permits.forget_permits(limit.permits);
         permit.forget();
-        self.permits.add_permits(freed);
+        self.permits.add_permits(limit.record(result, free));
     }
 }
 
@@ -98,14 +100,15 @@ impl UploadLimit {
         Self { max, current: max, permits: max }
     }
 
-    /// Records a finished upload. Returns how many permits to release in place of its own.
-    fn record(&mut self, result: UploadResult) -> usize {
+    /// Records a finished upload. Returns how many permits to release in place of its own and of the
+    /// `free` ones.
+    fn record(&mut self, result: UploadResult, free: usize) -> usize {
         self.current = match result {
-            UploadResult::Shipped => (self.current + 1).min(self.max),
+            UploadResult::Stored => (self.current + 1).min(self.max),
             UploadResult::Overloaded => (self.current / 2).max(1),
             UploadResult::Other => self.current,
         };
-        let others = self.permits.saturating_sub(1);
+        let others = self.permits.saturating_sub(free + 1);
         self.permits = others.max(self.current);
         self.permits - others
     }
@@ -141,17 +144,25 @@ mod tests {
             UploadResult::Overloaded,
             UploadResult::Overloaded,
             UploadResult::Other,
-            UploadResult::Shipped,
-            UploadResult::Shipped,
-            UploadResult::Shipped,
-            UploadResult::Shipped,
+            UploadResult::Stored,
+            UploadResult::Stored,
+            UploadResult::Stored,
+            UploadResult::Stored,
         ]
         .map(|result| {
-            limit.record(result);
+            limit.record(result, 0);
             limit.current
         });
         assert_eq!(after, [2, 1, 1, 1, 2, 3, 4, 4]);
         assert_eq!(UploadLimit::new(0), UploadLimit::new(1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lower_limit_applies_to_free_slots() {
+        let slots = UploadSlots::new(64);
+        let _running = slots.acquire().await;
+        slots.release(slots.acquire().await, UploadResult::Overloaded);
+        assert_eq!(slots.permits.available_permits(), 31);
     }
 
     #[tokio::test(start_paused = true)]
@@ -170,6 +181,6 @@ mod tests {
         assert_eq!(end(UploadResult::Overloaded), 0);
         assert_eq!(end(UploadResult::Other), 0);
         // The last upload succeeds, which raises the limit to 2.
-        assert_eq!(end(UploadResult::Shipped), 2);
+        assert_eq!(end(UploadResult::Stored), 2);
     }
 }

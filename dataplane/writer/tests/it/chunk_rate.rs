@@ -1,0 +1,184 @@
+//! Tests of how fast chunks ship with a network volume and an object store like S3.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use pyramid_runtime::{Entropy as _, SeededEntropy};
+use pyramid_storage::object_store::{Error, Fault, StoreLayer, StoreOperation, StoreRequest};
+use pyramid_storage::{MemoryStore, ObjectStore};
+use pyramid_writer::task::Task::Shipper;
+use tokio::time::{Instant, sleep};
+
+use crate::harness::{BINARY_SEGMENT_FLAGS, CLUSTER, Writer, append};
+use crate::machine::Machine;
+use crate::ops::{scrape, wait_for_metric};
+use crate::store::chunk_bases;
+
+/// The rate of one upload, which is 90 MB/s.
+const BYTES_PER_MS: u64 = 90_000;
+
+/// A store that takes 20 to 40 ms per request and the time of the upload, so it responds out of
+/// order.
+#[derive(Debug)]
+struct RemoteStore {
+    store: Arc<MemoryStore>,
+    traffic: Mutex<Traffic>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Traffic {
+    requests: u64,
+    /// The requests for chunks that are in flight, and the bytes that they upload.
+    in_flight: (u64, u64),
+    /// The highest value of each.
+    in_flight_max: (u64, u64),
+    first_chunk_at: Option<Instant>,
+    /// The keys of the chunks, in the order of their arrival.
+    chunks: Vec<String>,
+}
+
+impl RemoteStore {
+    fn traffic(&self) -> Traffic {
+        self.traffic.lock().unwrap().clone()
+    }
+
+    /// Records the start of a request, and returns its duration.
+    fn start(&self, is_chunk: bool, bytes: u64) -> Duration {
+        let mut traffic = self.traffic.lock().unwrap();
+        traffic.requests += 1;
+        if is_chunk {
+            let (now, max) = (traffic.in_flight, traffic.in_flight_max);
+            traffic.in_flight = (now.0 + 1, now.1 + bytes);
+            traffic.in_flight_max = (max.0.max(now.0 + 1), max.1.max(now.1 + bytes));
+            traffic.first_chunk_at.get_or_insert_with(Instant::now);
+        }
+        Duration::from_millis(20 + traffic.requests * 13 % 21 + bytes / BYTES_PER_MS)
+    }
+
+    fn finish_chunk(&self, key: &str, bytes: u64) {
+        let mut traffic = self.traffic.lock().unwrap();
+        traffic.in_flight = (traffic.in_flight.0 - 1, traffic.in_flight.1 - bytes);
+        traffic.chunks.extend((bytes > 0).then(|| key.to_owned()));
+    }
+}
+
+impl StoreLayer for RemoteStore {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
+        &self,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, Error> {
+        let is_chunk = request.key.ends_with(".pyc");
+        let bytes = if request.operation == StoreOperation::Put { request.len } else { 0 };
+        sleep(self.start(is_chunk, bytes)).await;
+        if is_chunk {
+            self.finish_chunk(request.key, bytes);
+        }
+        forward().await
+    }
+}
+
+/// Starts a replica with a [`RemoteStore`], and a disk that syncs in 3 ms.
+async fn start(machine: &Machine, flags: &[&str]) -> (Writer, Arc<RemoteStore>) {
+    // The simulated log adds a millisecond.
+    machine.disk.set_sync_time(Duration::from_millis(2));
+    let store = RemoteStore { store: Arc::clone(&machine.store), traffic: Mutex::default() };
+    let store = Arc::new(store);
+    let of_replica = Arc::clone(&store);
+    (machine.start_with(machine.dir.config(flags), |parts| parts.store = of_replica).await, store)
+}
+
+async fn create_streams(writer: &mut Writer, count: usize) -> Vec<String> {
+    let streams: Vec<_> = (0..count).map(|number| format!("s{number}")).collect();
+    for some in streams.chunks(500) {
+        writer.put_streams(some).await;
+    }
+    streams
+}
+
+/// Appends one small record to each stream.
+async fn append_to_all(writer: &mut Writer, streams: &[String]) {
+    let mut session = writer.session().await;
+    for some in streams.chunks(500) {
+        for stream in some {
+            session.send(append(stream, &["x"])).await;
+        }
+        for _ in some {
+            session.response().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn thousands_of_streams_ship_within_seconds() {
+    let machine = Machine::new(&[Shipper]);
+    let (mut writer, store) = start(&machine, &["--chunk-age-ms", "1000"]).await;
+    writer.bootstrap(CLUSTER).await.unwrap();
+    let streams = create_streams(&mut writer, 2_000).await;
+    // Each round starts with the chunk age. The first one also stores the key objects.
+    for (shipped, seconds_max, requests_per_chunk) in [(2_000.0, 8, 4), (4_000.0, 5, 2)] {
+        let (started, before) = (Instant::now(), store.traffic().requests);
+        append_to_all(&mut writer, &streams).await;
+        wait_for_metric(&writer, "chunks_shipped_total", shipped).await;
+        assert!(started.elapsed() < Duration::from_secs(seconds_max), "{:?}", started.elapsed());
+        // The chunks share their reads of cluster.json.
+        let requests = store.traffic().requests - before;
+        assert!(requests < 2_000 * requests_per_chunk + 400, "{requests} requests");
+    }
+    let Traffic { in_flight_max, chunks, .. } = store.traffic();
+    assert_eq!((in_flight_max.0, chunks.len()), (64, 4_000));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn chunks_of_one_stream_ship_in_parallel_within_their_memory() {
+    const RECORDS: u64 = 96;
+    let flags = [BINARY_SEGMENT_FLAGS, ["--chunk-bytes", "4MiB"]].concat();
+    let (mut machine, mut writer) = Machine::with_stream_a(&[], &flags).await;
+    let mut random = vec![0; 1_000_000];
+    SeededEntropy::new(1).fill(&mut random);
+    let value: String = random.iter().map(|byte| char::from(byte & 0x7f)).collect();
+    for _ in 0..RECORDS {
+        writer.append("a", &[&value]).await;
+    }
+    writer.seal_only("a").await;
+    writer.stop().await;
+
+    machine.tasks = &[Shipper];
+    let (mut writer, store) = start(&machine, &flags).await;
+    writer.wait_until_shipped("a").await;
+    let Traffic { in_flight_max: (_, bytes), first_chunk_at, chunks, .. } = store.traffic();
+    // One after another, the 24 chunks would take 2.4 s.
+    let took = first_chunk_at.unwrap().elapsed();
+    assert!(took < Duration::from_millis(600), "{took:?}");
+    assert!(!chunks.is_sorted(), "the chunks must arrive out of order");
+    // One stream leaves half of the memory to the others.
+    assert!(bytes <= machine.dir.config(&flags).memory.uploads / 2, "{bytes} bytes in flight");
+    assert_eq!(chunk_bases(&machine.store), Vec::from_iter((0..RECORDS).step_by(4)));
+    let objects = machine.store.objects();
+    assert_eq!(objects.iter().filter(|(key, _)| key.as_str().ends_with(".pyk")).count(), 1);
+    let read = writer.values("a", 0).await;
+    let intact = read.iter().filter(|(_, found)| *found == value).map(|(offset, _)| *offset);
+    assert_eq!(Vec::from_iter(intact), Vec::from_iter(0..RECORDS));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_build_no_chunk_before_their_turn() {
+    let flags = ["--chunk-age-ms", "1000"];
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &flags).await;
+    writer.ship("a", "x").await;
+    let streams = create_streams(&mut writer, 257).await;
+    for _ in 0..64 {
+        machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(30)));
+    }
+    append_to_all(&mut writer, &streams).await;
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(scrape(&writer).await["uploads_total"], 1.0 + 256.0);
+    wait_for_metric(&writer, "chunks_shipped_total", 1.0 + 257.0).await;
+    writer.stop().await;
+}
