@@ -44,6 +44,9 @@ use crate::file_url;
 /// blocking threads available.
 const CONCURRENT_CALLS_MAX: usize = 16;
 
+/// The maximum number of these calls that are puts, so that reads never wait for a queue of uploads.
+const CONCURRENT_PUTS_MAX: usize = CONCURRENT_CALLS_MAX / 2;
+
 /// The maximum number of bytes that a put writes between two syncs. In measurements, pieces of
 /// 1 MiB raised the p99 of appends on the same disk by half.
 const PIECE_BYTES: usize = 256 << 10;
@@ -56,6 +59,7 @@ const VERSION_HASHED_BYTES: usize = 64 << 10;
 pub struct DirectoryStore {
     root: Arc<RootDir>,
     calls: Arc<Semaphore>,
+    puts: Arc<Semaphore>,
 }
 
 impl DirectoryStore {
@@ -85,7 +89,11 @@ impl DirectoryStore {
     }
 
     fn new(root: RootDir) -> Self {
-        Self { root: Arc::new(root), calls: Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX)) }
+        Self {
+            root: Arc::new(root),
+            calls: Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX)),
+            puts: Arc::new(Semaphore::new(CONCURRENT_PUTS_MAX)),
+        }
     }
 
     /// Returns the canonical path of the directory. A [`crate::Fetcher`] needs it to read this
@@ -133,6 +141,8 @@ impl ObjectStore for DirectoryStore {
         bytes: Bytes,
         condition: Condition,
     ) -> Result<Version, Error> {
+        // The semaphore is never closed.
+        let _permit = self.puts.acquire().await;
         let owned = key.clone();
         self.call("put", key.as_str(), move |root| root.put(&owned, &bytes, &condition)).await
     }
@@ -639,6 +649,22 @@ mod tests {
         let error = store.put(&key("a/b"), CONTENT, Condition::Absent).await.unwrap_err();
         assert!(!matches!(error, Error::ConditionFailed { .. }), "{error}");
         assert_eq!(temporary_files(root.path()), Vec::<PathBuf>::new());
+    }
+
+    #[tokio::test]
+    async fn queued_puts_leave_calls_for_reads() {
+        let root = tempfile::tempdir().unwrap();
+        let store = DirectoryStore::open(root.path()).await.unwrap();
+        let all = u32::try_from(CONCURRENT_CALLS_MAX).unwrap();
+        let busy = store.calls.acquire_many(all).await.unwrap();
+        let name = key("a");
+        let mut puts: Vec<_> =
+            (0..all).map(|_| store.put(&name, Bytes::new(), Condition::None)).collect();
+        for put in &mut puts {
+            timeout(Duration::ZERO, put).await.unwrap_err();
+        }
+        drop(busy);
+        assert_eq!(store.calls.available_permits(), CONCURRENT_CALLS_MAX - CONCURRENT_PUTS_MAX);
     }
 
     #[test]

@@ -45,8 +45,9 @@ use super::{
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of idle connections per server.
-const IDLE_MAX: usize = 16;
+/// The maximum number of idle connections per server. It exceeds the concurrent requests of a
+/// Writer that ships, because each connection beyond it costs a handshake per request.
+const IDLE_MAX: usize = 128;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The size of a connection's read buffer in bytes.
