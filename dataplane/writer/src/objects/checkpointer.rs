@@ -12,7 +12,8 @@
 //! too. A voter whose log has overflowed is left behind at once, because nothing else frees its space.
 //!
 //! A candidate normally waits until its records are sealed for their size or age. They are sealed
-//! early if the log fills up, or if objects wait for their deletion and a snapshot is overdue.
+//! early if the log has grown by a quarter of its budget or is half full, or if objects wait for
+//! their deletion and a snapshot is overdue.
 //!
 //! When a replica fails to install the newest snapshot, the leader reads that object itself, and
 //! replaces it if it is missing or damaged. The word of the replica alone forces no snapshot.
@@ -483,8 +484,10 @@ impl SnapshotPublisher {
             .or_else(|| view.read(|state, live| complete_at(state, live, candidate, unshipped)));
         let held_bytes = wal.flushed_lsn().saturating_sub(self.candidate_lsn);
         let limits = limits.within_budget(&parts.consensus);
-        let is_urgent =
-            limits.is_late(held_bytes) || parts.needs_space() || self.needs_snapshot(parts);
+        // Shipping thousands of streams takes seconds, so it starts well before appends are throttled.
+        // The usage includes the live index and the space for the commits, which grow with the streams.
+        let is_filling = shipper.usage(wal).is_half_full() || parts.needs_space();
+        let is_urgent = limits.is_late(held_bytes) || is_filling || self.needs_snapshot(parts);
         if let Some(complete_at) = self.complete_at {
             // The canary is a deliberate bug for `make canaries`.
             if self.period.archive.covers(complete_at) || Canary::PurgesBeforeArchive.is_planted() {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use pyramid_runtime::{Entropy as _, SeededEntropy};
 use pyramid_storage::object_store::{Error, Fault, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_storage::{MemoryStore, ObjectStore};
-use pyramid_writer::task::Task::Shipper;
-use tokio::time::{Instant, sleep};
+use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Shipper};
+use tokio::time::{Instant, interval, sleep};
 
 use crate::harness::{BINARY_SEGMENT_FLAGS, CLUSTER, Writer, append};
 use crate::machine::Machine;
@@ -180,5 +180,41 @@ async fn streams_build_no_chunk_before_their_turn() {
     sleep(Duration::from_secs(10)).await;
     assert_eq!(scrape(&writer).await["uploads_total"], 1.0 + 256.0);
     wait_for_metric(&writer, "chunks_shipped_total", 1.0 + 257.0).await;
+    writer.stop().await;
+}
+
+/// The space for the commits of 600 streams takes a quarter of the budget.
+#[tokio::test(start_paused = true)]
+async fn quiet_streams_are_sealed_once_the_log_is_half_full() {
+    let machine = Machine::new(&[Archiver, Shipper, Checkpointer]);
+    let mut writer = machine.bootstrap(&["--wal-bytes-max", "32MiB"]).await;
+    let streams = create_streams(&mut writer, 600).await;
+    append_to_all(&mut writer, &streams).await;
+    let large = "x".repeat(250_000);
+    // The log grows to 42% and then to 55%, by less than a quarter since the first checkpoint.
+    for (loud, chunk_count) in [(&streams[..20], 0), (&streams[20..36], 1)] {
+        for stream in loud {
+            writer.append(stream, &[&large]).await;
+        }
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(writer.info("s599").await.chunk_count, chunk_count);
+    }
+    writer.stop().await;
+}
+
+/// The streams get 5 MB/s together, for longer than the log lasts. None of them fills a chunk.
+#[tokio::test(start_paused = true)]
+async fn thousand_active_streams_get_no_refusal() {
+    let machine = Machine::new(Task::ALL);
+    let (mut writer, _) = start(&machine, &["--wal-bytes-max", "128MiB"]).await;
+    writer.bootstrap(CLUSTER).await.unwrap();
+    let streams = create_streams(&mut writer, 1_000).await;
+    let (mut session, value) = (writer.session().await, "x".repeat(50_000));
+    append_to_all(&mut writer, &streams).await;
+    let mut tick = interval(Duration::from_millis(10));
+    for stream in streams.iter().cycle().take(3_500) {
+        tick.tick().await;
+        session.append(append(stream, &[&value])).await.unwrap();
+    }
     writer.stop().await;
 }
