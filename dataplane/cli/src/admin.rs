@@ -36,6 +36,7 @@ pub(crate) enum CallerIdentity {
 }
 
 /// A connection to the Admin service of one Writer.
+#[derive(Clone)]
 pub(crate) struct AdminConnection {
     /// The client for the last known leader.
     pub(crate) rpc: AdminClient<Channel>,

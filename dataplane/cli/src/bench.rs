@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Subcommand;
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
 use pyramid_client::read::{BatchOrigin, Options, ReadEvent, Start};
 use pyramid_client::{Client, Reader};
 use pyramid_protocol::limits::APPEND_RECORDS_MAX;
@@ -21,7 +21,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::harness::{
-    AppendStats, BenchResult, LatencySummary, StopCondition, TempStream, Throughput, Workload,
+    AppendStats, BenchResult, CONCURRENT_CALLS, LatencySummary, StopCondition, TempStream,
+    Throughput, Workload,
 };
 use crate::connection::{self, AccessMethod, ChunkArgs, WriterTarget};
 use crate::output::{Output, ProgressIndicator, pluralize, print_notice};
@@ -128,7 +129,7 @@ struct AppendArgs {
         value_parser = clap::value_parser!(u32).range(1..=1024))]
     producers: u32,
 
-    /// Number of streams. Each producer appends to all of them in turn.
+    /// Number of streams. The appends go to them in turn.
     #[arg(long, default_value_t = 1, value_name = "N", conflicts_with = "idempotent",
         value_parser = clap::value_parser!(u16).range(1..))]
     streams: u16,
@@ -142,7 +143,7 @@ struct AppendArgs {
         value_parser = clap::value_parser!(u16).range(1..=i64::from(APPEND_RECORDS_MAX)))]
     records: u16,
 
-    /// Size of each record value in bytes.
+    /// Size of each record value in bytes. The values are generated orders in JSON.
     #[arg(long, default_value_t = 1024, value_name = "SIZE",
         value_parser = size::within(1..=RECORD_BYTES_MAX))]
     record_bytes: u64,
@@ -210,9 +211,10 @@ async fn run_append(
     if args.shipped {
         // All streams are sealed before the first wait, so that their uploads overlap.
         for wait in [false, true] {
-            for stream in &streams {
-                seal_stream(&client, stream, target.access(), wait).await?;
-            }
+            let seal = |stream| seal_stream(&client, stream, target.access(), wait);
+            let seals: Vec<_> = streams.iter().map(seal).collect();
+            let sealed = futures::stream::iter(seals).buffer_unordered(CONCURRENT_CALLS);
+            sealed.try_collect::<Vec<u64>>().await?;
         }
         appended.elapsed = start.elapsed();
     }

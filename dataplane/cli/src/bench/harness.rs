@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryStreamExt};
 use pyramid_client::append::{AppendResult, Options, PendingAppend};
 use pyramid_client::producer::ResumeState;
 use pyramid_client::{AppendSession, Client};
@@ -24,10 +25,22 @@ use crate::admin::{
 };
 use crate::connection::WriterTarget;
 use crate::output::ProgressIndicator;
+use crate::stream::control::CREATE_BATCH_LEN;
 
 /// The amount of unique data that is appended before records repeat. It is large enough that
 /// compression does not benefit from the repetition.
 const UNIQUE_BYTES: usize = 4 << 20;
+
+/// The number of streams that are sealed or deleted at a time, so that their calls share syncs.
+pub(super) const CONCURRENT_CALLS: usize = 32;
+
+// In these templates of a record, `$` is a random hexadecimal digit, `%` a decimal one, and `@` one
+// of 16 letters. e2e/bench/load/load.go generates the same records for other systems.
+const ORDER_START: &str =
+    r#"{"id":"$$$$$$$$-$$$$-$$$$-$$$$-$$$$$$$$$$$$","type":"order.placed","items":["#;
+const ORDER_ITEM: &str =
+    r#"{"sku":"$$$$$$$$$$$$$$","name":"@@@@@@@@@@@@","quantity":1%,"cents":1%%%,"currency":"EUR"}"#;
+const ORDER_END: &str = "]}";
 
 /// The size and concurrency of the appends in a benchmark.
 pub(super) struct Workload {
@@ -76,6 +89,7 @@ impl Workload {
         let streams: Arc<[StreamName]> = streams.into();
         let period = self.rate.map(|rate| Duration::from_secs(self.producers.into()) / rate);
         let appends: Arc<[Records]> = self.generate_appends()?.into();
+        let turns = Arc::new(AtomicUsize::new(0));
         let mut producers = JoinSet::new();
         let start = Instant::now();
         for number in 0..self.producers {
@@ -86,6 +100,7 @@ impl Workload {
                 streams: Arc::clone(&streams),
                 period,
                 appends: Arc::clone(&appends),
+                turns: Arc::clone(&turns),
                 progress: progress.clone(),
             };
             let (deadline, count) = match self.end {
@@ -125,14 +140,32 @@ impl Workload {
     }
 }
 
-/// Returns random text with a 16-letter alphabet, which compresses to about half its size.
+/// Returns an order in JSON with as many items as fit, padded with spaces. A tiny one is cut off.
 pub(super) fn value(len: usize) -> Vec<u8> {
+    let frame_len = ORDER_START.len() + ORDER_END.len();
+    let items = vec![ORDER_ITEM; (len + 1).saturating_sub(frame_len) / (ORDER_ITEM.len() + 1)];
+    let items = items.join(",");
+    let padding = " ".repeat(len.saturating_sub(frame_len + items.len()));
+    let template = format!("{ORDER_START}{items}{padding}{ORDER_END}");
     let mut value = vec![0; len];
     SystemEntropy.fill(&mut value);
-    for byte in &mut value {
-        *byte = b'a' + (*byte & 15);
+    for (byte, letter) in value.iter_mut().zip(template.bytes()) {
+        let alphabet: &[u8] = match letter {
+            b'$' => b"0123456789abcdef",
+            b'%' => b"0123456789",
+            b'@' => b"etaoinshrdlucmfw",
+            _ => std::slice::from_ref(&letter),
+        };
+        *byte = alphabet.get(usize::from(*byte) % alphabet.len()).copied().unwrap_or(letter);
     }
     value
+}
+
+/// Returns the indexes of the stream and of the records of the append with number `turn`.
+/// Neighbours differ both in the log and in a stream, so that compression finds no repetition.
+fn place_append(turn: usize, streams: usize, appends: usize) -> Option<(usize, usize)> {
+    let (round, stream) = (turn.checked_div(streams)?, turn.checked_rem(streams)?);
+    Some((stream, (stream + round).checked_rem(appends)?))
 }
 
 /// Returns the number of appends that producer `number` sends out of the total.
@@ -186,6 +219,8 @@ struct BenchProducer {
     /// The time between two appends, if the rate is limited.
     period: Option<Duration>,
     appends: Arc<[Records]>,
+    /// The number of appends that all producers together have prepared.
+    turns: Arc<AtomicUsize>,
     progress: ProgressIndicator,
 }
 
@@ -195,9 +230,8 @@ impl BenchProducer {
         let mut is_broken = false;
         let mut appended = AppendStats::default();
         let mut pending = FuturesUnordered::new();
-        let mut appends = self.appends.iter().cycle().zip(self.streams.iter().cycle());
         let mut due = self.period.map(|_| Instant::now());
-        let mut next = appends.next();
+        let mut next = self.next_append();
         let mut remaining = count;
         loop {
             let is_done =
@@ -226,11 +260,17 @@ impl BenchProducer {
                     let start = Instant::now();
                     let count = u64::from(records.count());
                     pending.push(async move { (append.await, start.elapsed(), count) });
-                    next = appends.next();
+                    next = self.next_append();
                     remaining -= 1;
                 }
             }
         }
+    }
+
+    fn next_append(&self) -> Option<(&Records, &StreamName)> {
+        let turn = self.turns.fetch_add(1, Ordering::Relaxed);
+        let (stream, records) = place_append(turn, self.streams.len(), self.appends.len())?;
+        self.appends.get(records).zip(self.streams.get(stream))
     }
 
     async fn open(&self) -> anyhow::Result<BenchSession> {
@@ -292,15 +332,18 @@ impl TempStream {
         } else {
             pb::StreamSettings::default()
         };
-        let (stream, id) = create_stream(&mut admin, settings).await?;
-        Ok(Self { created: vec![(stream.clone(), id)], stream, admin, subscription: None })
+        let mut created = Vec::new();
+        create_streams(&mut admin, settings, 1, &mut created).await?;
+        let stream = created.first().context("no stream was created")?.0.clone();
+        Ok(Self { stream, created, admin, subscription: None })
     }
 
     /// Creates streams with the Writer's defaults until there are `count`, and returns all names.
     pub(super) async fn multiply(&mut self, count: usize) -> anyhow::Result<Vec<StreamName>> {
         while self.created.len() < count {
-            let created = create_stream(&mut self.admin, pb::StreamSettings::default()).await?;
-            self.created.push(created);
+            let batch_len = (count - self.created.len()).min(CREATE_BATCH_LEN);
+            let settings = pb::StreamSettings::default();
+            create_streams(&mut self.admin, settings, batch_len, &mut self.created).await?;
         }
         Ok(self.created.iter().map(|(name, _)| name.clone()).collect())
     }
@@ -326,26 +369,43 @@ impl TempStream {
         if let Some(object) = self.subscription {
             self.admin.delete_subscription(self.stream.as_str(), object).await?;
         }
-        for (stream, id) in &self.created {
-            self.admin.delete_stream(stream, *id).await?;
-        }
+        let delete = |(stream, id): (StreamName, u64)| {
+            let mut admin = self.admin.clone();
+            async move { admin.delete_stream(&stream, id).await }
+        };
+        let deletions = futures::stream::iter(self.created).map(delete);
+        deletions.buffer_unordered(CONCURRENT_CALLS).try_collect::<Vec<u64>>().await?;
         Ok(())
     }
 }
 
-/// Creates a stream with a random name, and returns the name and the id.
-async fn create_stream(
+/// Creates streams with random names in one call. Their names and ids are added to `created` even
+/// if one is refused, so that the others are deleted.
+async fn create_streams(
     admin: &mut AdminConnection,
     settings: pb::StreamSettings,
-) -> anyhow::Result<(StreamName, u64)> {
-    let stream: StreamName = format!("bench-{:016x}", SystemEntropy.u64()).parse()?;
+    count: usize,
+    created: &mut Vec<(StreamName, u64)>,
+) -> anyhow::Result<()> {
     let mut permissions = pb::StreamPermissions::default();
     grant_to_creator(&mut permissions, admin.caller())?;
-    let request = create_request(stream.to_string(), &stream, settings, permissions);
-    match admin.put_stream(request).await? {
-        PutOutcome::Applied { info, created: _ } => Ok((stream, info.stream_id)),
-        PutOutcome::Refused(refusal) => bail!("create stream {stream}: {}", refusal.message),
+    let (mut names, mut requests) = (Vec::new(), Vec::new());
+    for _ in 0..count {
+        let stream: StreamName = format!("bench-{:016x}", SystemEntropy.u64()).parse()?;
+        requests.push(create_request(stream.to_string(), &stream, settings, permissions.clone()));
+        names.push(stream);
     }
+    let outcomes = admin.put_streams(requests).await?;
+    let mut result = Ok(());
+    for (stream, outcome) in names.into_iter().zip(outcomes) {
+        match outcome {
+            PutOutcome::Applied { info, created: _ } => created.push((stream, info.stream_id)),
+            PutOutcome::Refused(refusal) => {
+                result = Err(anyhow!("create stream {stream}: {}", refusal.message));
+            }
+        }
+    }
+    result
 }
 
 /// A summary of a latency distribution.
@@ -433,11 +493,20 @@ mod tests {
     }
 
     #[test]
-    fn values_are_text_of_the_requested_length() {
-        let value = value(100);
-        assert_eq!(value.len(), 100);
-        assert!(value.iter().all(u8::is_ascii_lowercase), "{value:?}");
-        assert!(value.iter().any(|letter| *letter != value[0]), "{value:?}");
+    fn values_are_json_of_the_requested_length() {
+        for (len, items) in [(78, 0), (167, 0), (168, 1), (1024, 10)] {
+            let text = value(len);
+            let order: Value = serde_json::from_slice(&text).unwrap();
+            assert_eq!((text.len(), order["items"].as_array().unwrap().len()), (len, items));
+            assert_ne!(text, value(len));
+        }
+        assert_eq!(value(3), b"{\"i");
+    }
+
+    #[test]
+    fn no_stream_gets_the_same_records_twice_in_a_row() {
+        let places: Vec<_> = (0..8).map(|turn| place_append(turn, 4, 2).unwrap()).collect();
+        assert_eq!(places, [(0, 0), (1, 1), (2, 0), (3, 1), (0, 1), (1, 0), (2, 1), (3, 0)]);
     }
 
     #[test]

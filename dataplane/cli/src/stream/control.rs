@@ -23,7 +23,7 @@ use crate::output::{
 };
 
 /// The maximum number of streams that one Admin call creates.
-const CREATE_BATCH_LEN: usize = 1_000;
+pub(crate) const CREATE_BATCH_LEN: usize = 1_000;
 
 /// How long `seal --wait` waits for the next chunk to be uploaded.
 const SHIP_TIMEOUT: Duration = Duration::from_secs(60);
