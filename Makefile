@@ -24,7 +24,7 @@ include e2e/release/release.mk
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
 	examples examples-all generate test test-crates test-servers test-cli test-processes sim torture fuzz canaries \
 	monitoring-test stores-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
-	bench bench-failover bench-handover bench-history bench-soak bench-operator
+	bench bench-publish bench-failover bench-handover bench-history bench-soak bench-operator
 
 help:
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' \
@@ -208,14 +208,21 @@ cluster-test-ipv6: ## run some scenarios on an IPv6-only cluster
 
 ##@ Benchmarks (see e2e/bench/README.md)
 
-LOAD = $(abspath $(TARGET))/bench/pyramid-load
+BENCH = $(abspath $(TARGET))/bench
+# PEERS= leaves out Kafka and NATS.
+PEERS := yes
 
-# BASELINE names directories with other builds of `pyramid`, which then take the place of the other systems.
-bench: programs tools $(if $(BASELINE),,$(KAFKA) $(NATS_SERVER)) ## compare with Kafka and NATS JetStream, or with BASELINE=DIR; ROWS="1 4" selects rows
+bench: programs $(if $(PEERS),$(KAFKA) $(NATS_SERVER)) ## compare with Kafka and NATS JetStream, and with BASELINE=DIR; ROWS="1 4" selects rows
 	$(require_go)
-	CGO_ENABLED=0 go build -C e2e/bench/load $(GO_FLAGS) -o $(LOAD) .
-	e2e/bench/measure.py --programs $(DIST) --weed $(WEED) --load $(LOAD) --json $(TARGET)/performance.json \
-		$(or $(BASELINE:%=--baseline %),--kafka $(KAFKA) --nats $(NATS_SERVER)) $(ROWS)
+	CGO_ENABLED=0 go build -C e2e/bench/load $(GO_FLAGS) -o $(BENCH)/pyramid-load .
+	$(CC) -O2 -Wall -o $(BENCH)/slow-sync e2e/bench/slow_sync.c
+	e2e/bench/measure.py --programs $(DIST) --load $(BENCH)/pyramid-load --slow-sync $(BENCH)/slow-sync \
+		--json $(TARGET)/performance.json $(BASELINE:%=--baseline %) \
+		$(if $(PEERS),--kafka $(KAFKA) --nats $(NATS_SERVER)) $(ROWS)
+
+bench-publish: ## run all rows of `make bench`, or repeat ROWS, and write the results into the documentation
+	$(MAKE) bench ROWS="$(or $(ROWS),all)"
+	e2e/bench/table.py $(TARGET)/performance.json
 
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower
 	e2e/bench/failover.py --programs $(DIST)

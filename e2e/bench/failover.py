@@ -14,9 +14,8 @@ import subprocess
 import time
 from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 
-from systems import WORKLOAD_TIMEOUT, PyramidReplicated
+from systems import WORKLOAD_TIMEOUT, PyramidReplicated, Tools
 
 # Four producers append 10 records of 1 KiB at a time, as fast as they are acknowledged.
 LOAD = ("append", "--idempotent", "--producers", 4, "--records", 10, "--in-flight", 1)
@@ -117,7 +116,7 @@ def parse_arguments():
 
 def main():
     arguments = parse_arguments()
-    tools = SimpleNamespace(pyramid=arguments.programs.resolve() / "pyramid", scratch=None)
+    tools = Tools(arguments.programs.resolve() / "pyramid")
     print("| fault | result |\n| --- | --- |", flush=True)
     if arguments.kills:
         with PyramidReplicated(tools) as system:

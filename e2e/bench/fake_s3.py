@@ -1,5 +1,10 @@
 #!/usr/bin/env python3
-"""An S3 server in memory for `history.py`, which needs millions of objects and a chosen latency.
+"""An S3 server in memory, with a chosen speed and room for millions of objects.
+
+usage: fake_s3.py PORT [SECONDS BYTES_PER_SECOND]
+
+With these arguments, each request takes SECONDS, plus the time to move its bytes at that rate.
+Requests do not slow each other down, as in S3.
 
 It checks no signature. Besides the requests of a Writer, it serves:
 
@@ -12,15 +17,20 @@ import asyncio
 import bisect
 import collections
 import json
+import math
 import sys
+import time
 import urllib.parse
 import zlib
 
 LISTING_LEN_MAX = 1_000
+# A smaller buffer would pause the socket many times during an upload.
+BUFFER_BYTES = 64 << 20
 
 
 class Store:
-    def __init__(self):
+    def __init__(self, request_seconds=0, bytes_per_second=math.inf):
+        self.request_seconds, self.bytes_per_second = request_seconds, bytes_per_second
         # An object is its bytes, or only its length. `keys` is sorted, and keeps deleted keys.
         self.objects, self.keys = {}, []
         self.requests, self.counts = collections.Counter(), collections.Counter()
@@ -33,8 +43,12 @@ class Store:
                 headers = {name.lower(): value for name, _, value in (it.partition(": ") for it in lines)}
                 if "expect" in headers:
                     writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                start, (method, target, _) = time.monotonic(), line.split()
                 body = await reader.readexactly(int(headers.get("content-length", 0)))
-                status, extra, body = await self.handle(*line.split()[:2], headers, body)
+                # An object appears only at the end of its upload.
+                await sleep_until(start + self.request_seconds + len(body) / self.bytes_per_second)
+                status, extra, body = await self.handle(method, target, headers, body)
+                await sleep_until(time.monotonic() + len(body) / self.bytes_per_second)
                 writer.write(f"HTTP/1.1 {status} -\r\nContent-Length: {len(body)}\r\n{extra}\r\n".encode() + body)
         except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()
@@ -92,8 +106,14 @@ class Store:
         return json.dumps({"objects": self.counts, "requests": self.requests}).encode()
 
 
+async def sleep_until(due):
+    if (seconds := due - time.monotonic()) > 0:
+        await asyncio.sleep(seconds)
+
+
 def etag(body):
-    return f'"{zlib.crc32(body):08x}"'
+    """Covers only the start of a large object, because the server shares the cores with the Writer."""
+    return f'"{len(body):x}-{zlib.crc32(body[:1 << 16]):08x}"'
 
 
 def error(code):
@@ -101,7 +121,8 @@ def error(code):
 
 
 async def main():
-    server = await asyncio.start_server(Store().serve, "127.0.0.1", int(sys.argv[1]))
+    store = Store(*map(float, sys.argv[2:]))
+    server = await asyncio.start_server(store.serve, "127.0.0.1", int(sys.argv[1]), limit=BUFFER_BYTES, backlog=4096)
     print("ready", flush=True)
     await server.serve_forever()
 

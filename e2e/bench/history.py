@@ -21,9 +21,9 @@ from pathlib import Path
 
 import grpc
 
-from measure import Tools, print_line
+from measure import print_line
 from plot import plot
-from systems import Program, Pyramid, free_port
+from systems import Program, Pyramid, Tools, free_port
 
 HERE = Path(__file__).resolve().parent
 # The length of a checkpoint's header and of its hash; see docs/formats.md.
@@ -231,7 +231,7 @@ def main():
     parser.add_argument("--plots", type=Path, help="the directory for the plots")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
-        tools = Tools(arguments.programs.resolve(), None, scratch)
+        tools = Tools(arguments.programs.resolve() / "pyramid", scratch)
         for name in [arguments.only] if arguments.only else tables:
             chart = tables[name](tools, arguments)
             if chart and arguments.plots:

@@ -1,90 +1,88 @@
 #!/usr/bin/env python3
-"""Benchmarks Pyramid against Kafka and NATS JetStream, or against other builds of Pyramid.
+"""Benchmarks Pyramid against Kafka, NATS JetStream and another build of Pyramid.
 
-Each workload runs three times on each system, in rotation, and the medians are printed as a Markdown
-table. The results are also written to FILE as JSON, from which table.py updates docs/performance.md.
+The medians are printed as Markdown tables. All runs are written to FILE, from which table.py updates
+docs/performance.md. If FILE is from the same clean commit and baseline, its other rows are kept.
 """
 
 import argparse
-import copy
 import json
 import os
-import signal
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from dataclasses import replace
 from pathlib import Path
 
-from brokers import Kafka
-from rows import DURABLE_COLUMNS, OTHER_COLUMNS, ROWS, by_column
-from summary import describe_machine, goals, shares
-from systems import Nats, Store
+from peers import Kafka, Nats
+from rows import BASELINE, DEFAULT_GROUPS, GROUPS, OURS, PEERS, ROWS, medians
+from summary import describe_machine, goals, lead
+from systems import Tools
 
-RUNS = 3
 # Above this share of steal time, other virtual machines distort the figures, especially percentiles.
 STEAL_MAX = 0.01
-# These columns have a speedup of their own, beside that over the best durable system.
-SPEEDUP_COLUMNS = ("Kafka, synced", "Kafka, not synced")
+FAILURES = (RuntimeError, OSError, subprocess.SubprocessError)
 
 
-class Tools:
-    """The paths of the programs, and the servers that start on first use and serve many runs."""
+class Recorder:
+    """Runs workloads, and saves the results after each run. A failure does not stop the other systems."""
 
-    def __init__(self, programs, weed, scratch, load=None, kafka=None, nats=None):
-        self.pyramid, self.weed, self.scratch = programs / "pyramid", weed, scratch
-        self.load, self.kafka, self.nats = load, kafka, nats
-        # The servers by name. The copies from `with_programs` share them.
-        self.servers = {}
+    def __init__(self, results, file):
+        self.results, self.file, self.failures = results, file, []
 
-    def with_programs(self, directory):
-        """Returns the same tools with another build of Pyramid."""
-        tools = copy.copy(self)
-        tools.pyramid = directory / "pyramid"
-        return tools
-
-    def can_run(self, system):
-        if issubclass(system, Kafka):
-            return self.kafka is not None
-        return self.nats is not None or not issubclass(system, Nats)
-
-    def store(self):
-        if "store" not in self.servers:
-            directory = Path(self.scratch) / "store"
-            directory.mkdir()
-            self.servers["store"] = Store(self.weed, directory)
-            self.servers["store"].start()
-        return self.servers["store"]
-
-
-def run_once(row, system, tools):
-    with system(tools) as running:
-        # Otherwise the kernel would write the dirty pages of the previous system during this run.
+    def run(self, row, column, system):
+        # Otherwise the kernel would write the dirty pages of the previous run during this one.
         os.sync()
-        return row.measure(running)
+        stolen, start = stolen_seconds(), time.monotonic()
+        figures = row.measure(system)
+        entry = self.results["rows"][str(row.number)]
+        entry["steal"] = max(entry["steal"], round((stolen_seconds() - stolen) / (time.monotonic() - start), 3))
+        for name, value in figures.items():
+            entry["columns"].setdefault(column, {}).setdefault(name, []).append(round(value, 3))
+        self.file.write_text(json.dumps(self.results, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
 
+    def fail(self, what, error):
+        self.failures.append(what)
+        print(f"error: {what}: {error}", file=sys.stderr)
 
-def warm_up(row, system, tools):
-    """Repeats the workload for the warm-up time of the system, and discards the figures."""
-    seconds = 0
-    while seconds < system.warm_up_seconds:
-        with system(tools) as running:
-            start = time.monotonic()
-            row.measure(running)
-            seconds += time.monotonic() - start
+    def run_in_rotation(self, row, contestants):
+        """Each run has a new server. The rotation spreads background noise evenly."""
+        for _ in range(row.runs):
+            for column, (system, tools) in contestants.items():
+                try:
+                    with system(tools) as running:
+                        self.run(row, column, running)
+                except FAILURES as error:
+                    self.fail(f"row {row.number}, {column}", error)
 
+    def run_on_one_start(self, rows, system, tools):
+        try:
+            with system(tools) as running:
+                for column in running.columns():
+                    for row in rows:
+                        try:
+                            for _ in range(system.warm_up_runs):
+                                row.measure(running)
+                            for _ in range(row.runs):
+                                self.run(row, column, running)
+                        except FAILURES as error:
+                            self.fail(f"row {row.number}, {column}", error)
+        except FAILURES as error:
+            self.fail(f"the start of {system.name}", error)
 
-def medians(row, contestants, count):
-    """Returns the figures by contestant and name. The rotation spreads background noise evenly."""
-    for system, tools in contestants.values():
-        warm_up(row, system, tools)
-    runs = {label: [] for label in contestants}
-    for _ in range(count):
-        for label, (system, tools) in contestants.items():
-            runs[label].append(run_once(row, system, tools))
-    return {label: {name: statistics.median(run[name] for run in results) for name in row.names}
-            for label, results in runs.items()}
+    def run_group(self, rows, tools, baseline):
+        """Only one system runs at a time."""
+        def can_run(system):
+            return tools.kafka if issubclass(system, Kafka) else tools.nats if issubclass(system, Nats) else True
+        for row in rows:
+            self.results["rows"][str(row.number)] = {"title": row.title, "steal": 0, "columns": {}}
+            contestants = {it.name: (it, tools) for it in row.systems if can_run(it) and not it.is_reused}
+            if baseline:
+                contestants[BASELINE] = (row.systems[0], replace(tools, server=baseline / "pyramid"))
+            self.run_in_rotation(row, contestants)
+        for system in dict.fromkeys(it for row in rows for it in row.systems if can_run(it) and it.is_reused):
+            self.run_on_one_start([row for row in rows if system in row.systems], system, tools)
 
 
 def stolen_seconds():
@@ -103,21 +101,12 @@ def checkout_commit():
         return None
 
 
-def cells(row, name, figures, baselines):
-    """Returns the table cells of one figure."""
-    values = by_column(row, name, figures)
-    ours = values["Pyramid"]
-
-    def speedup(theirs):
-        ratio = row.speedup(name, ours, theirs)
-        return f"{ratio:.2f}" if ratio else ""
-    start = [row.number, row.label(name), row.format(name, ours)]
-    if baselines:
-        others = (figures[baseline.name][name] for baseline in baselines)
-        return start + [cell for value in others for cell in (row.format(name, value), speedup(value))]
-    durable = [values[title] for title in DURABLE_COLUMNS if values[title] is not None]
-    return [*start, *(row.format(name, values[title]) for title in OTHER_COLUMNS),
-            speedup(row.best(name, durable)) if durable else "", *(speedup(values[it]) for it in SPEEDUP_COLUMNS)]
+def earlier_rows(file, results):
+    """Returns the rows in the file if they were measured with the same programs."""
+    if not file.exists() or not results["commit"] or results["commit"].endswith("-dirty"):
+        return {}
+    earlier = json.loads(file.read_text(encoding="utf-8"))
+    return earlier["rows"] if all(earlier.get(key) == results[key] for key in ("commit", "baseline")) else {}
 
 
 def print_line(values):
@@ -129,73 +118,67 @@ def print_header(titles):
     print_line(["---"] * len(titles))
 
 
-def print_summary(results):
-    for titles, lines in ((["#", "limit of the machine", "available", "Pyramid", "share"], list(shares(results))),
-                          (["#", "goal", "measured", "required", "result"], list(goals(results)))):
-        if lines:
-            print()
-            print_header(titles)
-            for line in lines:
-                print_line(line)
+def print_group(results, rows):
+    """A speedup below 1 means that Pyramid is worse."""
+    def ratio(speedup):
+        return f"{speedup:.2f}" if speedup else ""
+    print_header(["#", "workload", OURS, BASELINE, "speedup", *PEERS, "speedup over the best synced"])
+    for row in rows:
+        for name in row.units:
+            values, found = medians(results, row, name), name == row.main_figure and lead(results, row)
+            ours, baseline, *peers = (row.format(name, values.get(title)) for title in (OURS, BASELINE, *PEERS))
+            print_line([row.number, f"{row.title}: {name}", ours, baseline,
+                        ratio(row.speedup(name, values.get(OURS), values.get(BASELINE))), *peers, ratio(found and found[1])])
+    for row in rows:
+        if (steal := results["rows"][str(row.number)]["steal"]) > STEAL_MAX:
+            print(f"warning: a run of row {row.number} had {steal:.1%} steal time", file=sys.stderr)
 
 
 def parse_arguments():
     def path(text):
         return Path(text).resolve()
+
+    def rows(text):
+        if selected := ({str(row.number): [row] for row in ROWS} | GROUPS | {"all": ROWS}).get(text):
+            return selected
+        raise argparse.ArgumentTypeError(f"choose 1 to {len(ROWS)}, {', '.join(GROUPS)} or all")
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--programs", type=path, required=True, help="the directory with `pyramid`")
-    parser.add_argument("--weed", type=path, help="the program `weed` of SeaweedFS; required by rows 12 and 17")
+    parser.add_argument("--load", type=path, required=True, help="the program `pyramid-load`")
+    parser.add_argument("--slow-sync", type=path, required=True, help="the program built from slow_sync.c")
     parser.add_argument("--nats", type=path, help="the program `nats-server`")
     parser.add_argument("--kafka", type=path, help="the directory with the JAR files of Kafka")
-    parser.add_argument("--load", type=path, help="the program `pyramid-load`; required by --kafka, --nats and row 24")
-    parser.add_argument("--baseline", type=path, action="append", default=[], metavar="DIR",
-                        help="compare with the `pyramid` in this directory instead of with other systems")
-    parser.add_argument("--runs", type=int, default=RUNS, help="the number of runs per workload and system")
+    parser.add_argument("--baseline", type=path, metavar="DIR", help="also measure the `pyramid` in this directory")
     parser.add_argument("--json", type=Path, metavar="FILE", default="performance.json")
-    parser.add_argument("rows", type=int, nargs="*", metavar="ROW", help="run only these rows")
-    arguments = parser.parse_args()
-    if (arguments.kafka or arguments.nats) and (arguments.baseline or not arguments.load):
-        parser.error("--kafka and --nats require --load and cannot be combined with --baseline")
-    if not arguments.load and (not arguments.rows or 24 in arguments.rows):
-        parser.error("row 24 requires --load")
-    if not arguments.weed and (not arguments.rows or {12, 17} & set(arguments.rows)):
-        parser.error("rows 12 and 17 require --weed")
-    return arguments
+    parser.add_argument("rows", type=rows, nargs="*", metavar="ROW", default=[GROUPS[it] for it in DEFAULT_GROUPS],
+                        help=f"the number of a row, the name of a group, or `all`; by default {', '.join(DEFAULT_GROUPS)}")
+    return parser.parse_args()
 
 
 def main():
-    arguments = parse_arguments()
-    baselines = arguments.baseline
+    arguments, start = parse_arguments(), time.monotonic()
+    numbers, baseline = {row.number for rows in arguments.rows for row in rows}, arguments.baseline
     with tempfile.TemporaryDirectory() as scratch:
-        tools = Tools(arguments.programs, arguments.weed, scratch, arguments.load, arguments.kafka, arguments.nats)
-        results = {"commit": checkout_commit(), "machine": describe_machine(tools), "rows": []}
-        print(results["machine"]["limits"])
-        columns = [title for baseline in baselines for title in (baseline.name, "speedup")] or [
-            *OTHER_COLUMNS, "speedup over the best durable", *(f"over {title}" for title in SPEEDUP_COLUMNS)]
-        print_header(["#", "workload", "Pyramid", *columns])
-        try:
-            for row in ROWS:
-                if arguments.rows and row.number not in arguments.rows:
-                    continue
-                contestants = {system.name: (system, tools) for system in row.systems if tools.can_run(system)}
-                for baseline in baselines:
-                    contestants[baseline.name] = (row.systems[0], tools.with_programs(baseline))
-                stolen_before, start = stolen_seconds(), time.monotonic()
-                figures = medians(row, contestants, arguments.runs)
-                steal = (stolen_seconds() - stolen_before) / (time.monotonic() - start)
-                if steal > STEAL_MAX:
-                    print(f"warning: row {row.number} ran with {steal:.1%} steal time", file=sys.stderr)
-                for name in row.names:
-                    print_line(cells(row, name, figures, baselines))
-                results["rows"].append({"row": row.number, "title": row.title, "unit": row.unit, "steal": steal,
-                                        **figures})
-                # A later row may fail, so the file is written after each one.
-                arguments.json.write_text(json.dumps(results, indent=1) + "\n")
-        finally:
-            for server in tools.servers.values():
-                server.stop(signal.SIGKILL)
-        print_summary(results)
+        tools = Tools(arguments.programs / "pyramid", scratch, arguments.load, arguments.slow_sync, arguments.kafka,
+                      arguments.nats)
+        results = {"commit": checkout_commit(), "baseline": baseline and baseline.name, "machine": describe_machine(tools)}
+        results["rows"] = earlier_rows(arguments.json, results)
+        print(results["machine"], flush=True)
+        recorder = Recorder(results, arguments.json)
+        for group, rows in GROUPS.items():
+            if rows := [row for row in rows if row.number in numbers]:
+                print(f"\n{group}:\n", flush=True)
+                recorder.run_group(rows, tools, baseline)
+                print_group(results, rows)
+    if lines := list(goals(results)):
+        print()
+        print_header(["#", "goal", "measured", "required", "result"])
+        for line in lines:
+            print_line(line)
+    print(f"\nThe run took {(time.monotonic() - start) / 60:.0f} minutes.")
+    if recorder.failures:
+        sys.exit(f"these runs failed: {'; '.join(dict.fromkeys(recorder.failures))}")
 
 
 if __name__ == "__main__":

@@ -1,288 +1,281 @@
-"""The rows of the comparison: their workloads, their systems and their figures."""
+"""The rows of the benchmark: their workloads, their systems and their figures."""
 
-import os
 import signal
+import statistics
+import subprocess
 import sys
 import time
+from bisect import bisect
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from brokers import Kafka, KafkaDefault, KafkaReplicated, KafkaReplicatedDefault
-from systems import (Nats, NatsAtomic, NatsDefault, NatsReplicated, NatsReplicatedAtomic, Pyramid,
-                     PyramidOnS3, PyramidOverHttp, PyramidReplicated, PyramidWithLargeLog,
-                     PyramidWithMemoryLimit, PyramidWithSmallLog)
+from peers import KAFKA_NOT_SYNCED, KAFKA_SYNCED, NATS_SYNCED, Kafka, KafkaInProduction, Nats, NatsInProduction
+from systems import Pyramid, PyramidInProduction, PyramidOverHttp, client_processor_seconds, pyramid_with
 
+OURS, BASELINE = Pyramid.name, "Baseline"
+DURABLE_PEERS = (KAFKA_SYNCED, NATS_SYNCED)
+PEERS = (*DURABLE_PEERS, KAFKA_NOT_SYNCED)
+
+RECORD_BYTES = 1024
 # The duration of a load that measures latency, and of one that measures a rate.
-SECONDS, RATE_SECONDS = 2, 8
-# The number of streams in row 18. NATS needs half a minute to create three times as many.
-STREAMS = 3_000
-# Row 21 builds this many chunks concurrently, each just below the maximum chunk size.
-CHUNKS, CHUNK_RECORDS = 24, 60_000
-# The pause in row 21 between the load and the first measurement.
-SETTLE_SECONDS = 3
-# Row 22 appends four times the capacity of its WAL.
-LOG_APPENDS = 2_000
-# In row 25, the loud tenant starts this long before the quiet one, and ends this long after it.
+SECONDS, RATE_SECONDS = 3, 5
+# The loud tenant starts this long before the quiet one, and ends this long after it.
 OVERLOAD_MARGIN_SECONDS = 2
-PROCESSOR = "server CPU time per record"
-BESIDE_CHUNKS_UNITS = {"p99": "ms", "p99 while chunks are built": "ms", "ratio of the two": "times",
-                       "chunks shipped in that time": "MB/s"}
-PERCENTILES = ("p50", "p99")
-STREAMS_UNITS = {"created": "/s", "memory per stream": "KB", "kill -9 to the first append": "ms"}
-HTTP_RATE = "16 x 100 records of 1024 B"
-HTTP_UNITS = {"one at a time, p50": "ms", "one at a time, p99": "ms", HTTP_RATE: "/s"}
-QUIET_RATIO = "ratio of the two"
-OVERLOAD_UNITS = {"quiet p99 alone": "ms", "quiet p99 under overload": "ms", QUIET_RATIO: "times",
-                  "quiet appends refused": "", "loud rate": "/s", "loud p99": "ms", "loud max": "ms",
-                  "loud appends refused": ""}
-# The columns of the other systems. A row runs at most one system of each column.
-DURABLE_COLUMNS = {"Kafka, synced": (Kafka, KafkaReplicated),
-                   "NATS, synced": (Nats, NatsAtomic, NatsReplicated, NatsReplicatedAtomic)}
-OTHER_COLUMNS = DURABLE_COLUMNS | {"Kafka, not synced": (KafkaDefault, KafkaReplicatedDefault),
-                                   "NATS, not synced": (NatsDefault,)}
+# NATS needs half a minute to create three times as many streams.
+IDLE_STREAMS = 3_000
+# To take the CPU out of the ceiling, the store and the load are this many times slower than what they model.
+SLOWDOWN = 10
+# The modelled load of the ceiling. The first seconds fill the pipeline, and are not counted.
+CEILING_MEGABYTES_PER_SECOND, CEILING_SECONDS, CEILING_SKIPPED_SECONDS = 400, 60, 15
+SAMPLE_SECONDS = 0.5
+
+# The names of figures.
+RATE, CPU, SYNCS, REFUSED = "rate", "CPU time per record", "syncs per append and replica", "refusals"
+UPLOADED, CHUNKS, ARCHIVE = "rate until all is in the store", "chunks", "archive"
+READ_BYTES, CPU_RATIO = "bytes read per appended byte", "CPU time, relative to one stream"
+LATENCY = {"p50": "ms", "p99": "ms"}
 
 
 @dataclass
 class Row:
     """A workload, with one or several figures."""
 
-    number: int
     title: str
-    # One unit for all figures, or the unit of each figure by name.
-    unit: str | dict
+    # Pyramid's setup comes first.
     systems: tuple
     # Loads a system, and returns its figures by name.
     measure: callable
-    # The names of the figures. The main figure of a row has an empty name.
-    names: tuple = ("",)
+    # The unit of each figure. The first figure decides which system leads.
+    units: dict
+    runs: int = 3
+    # Rows are numbered in the order of `GROUPS`.
+    number: int = 0
 
-    def unit_of(self, name):
-        return self.unit[name] if isinstance(self.unit, dict) else self.unit
+    @property
+    def main_figure(self):
+        return next(iter(self.units))
 
-    def is_better_below(self, name):
-        return self.unit_of(name) in ("ms", "µs", "KB", "times")
-
-    def best(self, name, values):
-        return min(values) if self.is_better_below(name) else max(values)
+    def is_rate(self, name):
+        """Returns whether a higher figure is better."""
+        return self.units[name].endswith("/s")
 
     def speedup(self, name, ours, theirs):
-        """Returns how many times better our figure is, or `None` if either is missing."""
+        """Returns how many times better our figure is, or `None` if either is missing or 0."""
         if not ours or not theirs:
             return None
-        return theirs / ours if self.is_better_below(name) else ours / theirs
+        return ours / theirs if self.is_rate(name) else theirs / ours
 
-    def label(self, name):
-        return ", ".join(filter(None, (self.title, name)))
+    def best(self, name, values):
+        return max(values) if self.is_rate(name) else min(values)
 
     def format(self, name, value):
         """Returns a figure with its unit, or an empty cell for `None`."""
         if value is None:
             return ""
-        unit = self.unit_of(name)
-        digits = 2 if self.is_better_below(name) and value < 100 else 0
+        unit = self.units[name]
+        digits = 0 if value >= 100 or name == REFUSED else 1 if value >= 10 else 2
         return f"{value:,.{digits}f}{'' if unit in ('/s', '') else ' '}{unit}"
 
 
-def rate(report):
+def append(system, *flags, producers=1, records=1, in_flight=1, **shape):
+    report = system.append(*flags, producers=producers, records=records, record_bytes=RECORD_BYTES,
+                           in_flight=in_flight, **shape)
     if report.get("refusals"):
         print(f"warning: appends were refused: {report['refusals']}", file=sys.stderr)
-    return {"": report["rate"]["records_per_second"]}
-
-
-def append(number, producers, records, record_bytes, processor=False):
-    """Each producer has one append in flight. With `processor`, the row also measures the server's CPU time."""
-    shape = dict(producers=producers, records=records, record_bytes=record_bytes, in_flight=1,
-                 seconds=RATE_SECONDS)
-    # NATS is faster with atomic batches from 100 records on.
-    synced = Nats if records < 100 else NatsAtomic
-
-    def measure(system):
-        if not processor:
-            return rate(system.append(**shape))
-        # Pyramid needs two loads, because its CPU time includes building the remaining chunks.
-        unshipped = system.append(**shape) if system.until_shipped else None
-        start = system.processor_seconds()
-        report = system.append(*system.until_shipped, **shape)
-        used = system.processor_seconds() - start
-        appended = rate(report)[""] * report["seconds"]
-        return rate(unshipped or report) | {PROCESSOR: used / appended * 1e6}
-    return Row(number, f"{producers} x {records} records of {record_bytes} B", {"": "/s", PROCESSOR: "µs"},
-               (Pyramid, synced, NatsDefault), measure, ("", PROCESSOR) if processor else ("",))
+    return report
 
 
 def one_append(system):
-    report = system.append(producers=1, records=1, record_bytes=1024, in_flight=1, seconds=SECONDS)
-    return {name: report["latency_ms"][name] for name in PERCENTILES}
+    latency = append(system, seconds=SECONDS)["latency_ms"]
+    return {name: latency[name] for name in LATENCY}
 
 
-def append_beside_chunks(system):
-    """One append at a time: on an idle Writer, and while it builds chunks from earlier records."""
-    records = system.directory / "records"
-    # Random hexadecimal digits compress to half their size.
-    records.write_text("".join(f"{os.urandom(511).hex()}\n" for _ in range(CHUNK_RECORDS)))
-    names = [f"chunk-{number}" for number in range(CHUNKS)]
-    system.stream("create", "--chunk-bytes", 64 << 20, *names)
-    for name in names:
-        system.stream("append", name, "--file", records)
-    chunk_bytes = records.stat().st_size
-    # Writing back this file, or filling spare WAL segments, would inflate the quiet figure.
-    records.unlink()
-    time.sleep(SETTLE_SECONDS)
-    quiet = one_append(system)["p99"]
-    # With --wait, the commands would poll the Writer and compete with the appends.
-    for name in names:
-        system.stream("seal", name)
-    shipped_before, start = system.count_shipped(names), time.monotonic()
-    beside = one_append(system)["p99"]
-    shipped, seconds = system.count_shipped(names), time.monotonic() - start
-    if shipped == CHUNKS:
-        raise RuntimeError("all chunks were built before the appends ended: raise CHUNKS")
-    return {"p99": quiet, "p99 while chunks are built": beside, "ratio of the two": beside / quiet,
-            "chunks shipped in that time": (shipped - shipped_before) * chunk_bytes / seconds / 1e6}
+def one_append_and_its_syncs(system):
+    latency, before = one_append(system), system.count_syncs()
+    # One stream suffices, and `pyramid bench` would also sync to create and delete the others.
+    appends = append(system, seconds=SECONDS, streams=1)["appends"]
+    return latency | {SYNCS: (system.count_syncs() - before) / appends / system.replicas}
+
+
+def small_appends(system):
+    return {RATE: append(system, producers=64, seconds=RATE_SECONDS)["rate"]["records_per_second"]}
+
+
+def batches(records):
+    """The CPU time is that of servers and client together, because Kafka compresses in the client."""
+    def measure(system):
+        def used():
+            return system.processor_seconds() + client_processor_seconds()
+        shape, is_pyramid = dict(producers=16, records=records, seconds=RATE_SECONDS), isinstance(system, Pyramid)
+        before = used()
+        report = append(system, *(["--shipped"] if is_pyramid else []), **shape)
+        figures = {RATE: report["rate"]["records_per_second"], CPU: (used() - before) / report["appends"] / records * 1e6}
+        if is_pyramid:
+            # The first load has included the time to build and upload all chunks.
+            figures |= {UPLOADED: figures[RATE], RATE: append(system, **shape)["rate"]["records_per_second"]}
+        return figures
+    return measure
 
 
 def push(per_second):
-    """Appends at a fixed rate. Latency is measured from the time at which each record was due."""
+    """Appends to one stream at a fixed rate. Latency is measured from the time at which each record was due."""
     def measure(system):
-        report = system.run("push", "--rate", per_second, "--seconds", SECONDS)["pushed_ms"]
-        return {name: report[name] for name in PERCENTILES}
-    # NATS syncs each record and cannot keep up with a higher rate.
-    synced = (Nats,) if per_second <= 1000 else ()
-    return Row(13, f"append to application at {per_second}/s", "ms", (Pyramid, *synced, NatsDefault),
-               measure, PERCENTILES)
+        if isinstance(system, Pyramid) and system.streams > 1:
+            system.create(system.streams - 1)
+        latency = system.run("push", rate=per_second, seconds=SECONDS)["pushed_ms"]
+        return {name: latency[name] for name in LATENCY}
+    return measure
 
 
-def read_rate(system, source, *flags):
-    """Reads the history repeatedly for one second. `source` selects the Writer or chunks for Pyramid."""
-    report = system.run("read", *flags)
-    return report[source if isinstance(system, Pyramid) else "rate"]
+def catch_up(source):
+    """Reads a history repeatedly for one second."""
+    return lambda system: {RATE: system.run("read", megabytes=60)[source]["megabytes_per_second"]}
 
 
-def read(number, title, systems, source):
-    def measure(system):
-        return {"": read_rate(system, source, "--megabytes", 60)["megabytes_per_second"]}
-    return Row(number, title, "MB/s", systems, measure)
-
-
-def fan_out(system):
-    """Eight readers each read all records."""
-    report = read_rate(system, "from_writer", "--readers", 8, "--record-bytes", 100, "--megabytes", 20)
-    return {"": report["records_per_second"]}
-
-
-def many_streams(system):
-    """Creates empty streams."""
+def idle_streams(system):
     empty, start = system.resident_bytes(), time.monotonic()
-    system.create(STREAMS)
-    created = STREAMS / (time.monotonic() - start)
-    memory = (system.resident_bytes() - empty) / STREAMS / 1e3
-    return {"created": created, "memory per stream": memory, "kill -9 to the first append": restarted(system)}
-
-
-def ingest(system):
-    report = system.append(*system.until_shipped, producers=4, records=500, record_bytes=1024, in_flight=4,
-                         seconds=5 * SECONDS)
-    return {"": report["rate"]["megabytes_per_second"]}
-
-
-def more_than_the_log(system):
-    """Appends more than the WAL holds, so the rate depends on building chunks and snapshots."""
-    report = system.append(*system.until_shipped, producers=16, records=1000, record_bytes=1024, in_flight=1,
-                         appends=LOG_APPENDS)
-    return {"": report["rate"]["megabytes_per_second"], "refused appends": sum(report["refusals"].values())}
-
-
-def first_append(system):
-    """Restarts a server whose log holds a few seconds of appends."""
-    system.append(producers=4, records=10, record_bytes=1024, in_flight=1, seconds=SECONDS)
-    return {"": restarted(system)}
-
-
-def restarted(system):
-    """Returns the milliseconds from a restart after kill -9 to the first acknowledgement."""
+    system.create(IDLE_STREAMS)
+    figures = {"created": IDLE_STREAMS / (time.monotonic() - start),
+               "memory per stream": (system.resident_bytes() - empty) / IDLE_STREAMS / 1e3}
+    append(system, producers=4, records=10, seconds=1)
     system.server.stop(signal.SIGKILL)
     start = time.monotonic()
     system.server.start()
     system.append_once()
-    return (time.monotonic() - start) * 1e3
+    return figures | {"`kill -9` to the first append": (time.monotonic() - start) * 1e3}
 
 
 def over_http(system):
     latency = one_append(system)
-    batches = system.append(producers=16, records=100, record_bytes=1024, in_flight=1, seconds=RATE_SECONDS)
-    return {f"one at a time, {name}": latency[name] for name in PERCENTILES} | {HTTP_RATE: rate(batches)[""]}
+    rate = append(system, producers=16, records=100, seconds=RATE_SECONDS)["rate"]["records_per_second"]
+    return latency | {"16 producers × 100 records": rate}
 
 
-def overload(system):
+def two_tenants(system):
     """A quiet tenant appends alone, and then beside a loud one. Each has its own process and streams."""
-    quiet_shape = dict(producers=1, records=1, record_bytes=1024, in_flight=1, seconds=RATE_SECONDS)
-    alone = system.append(**quiet_shape)["latency_ms"]["p99"]
+    alone = one_append(system)["p99"]
     with ThreadPoolExecutor() as pool:
         # These are 260 MB in flight, four times the budget of the Writer.
-        running = pool.submit(system.append, producers=32, streams=8, records=1000, record_bytes=1024, in_flight=8,
-                              seconds=RATE_SECONDS + 2 * OVERLOAD_MARGIN_SECONDS)
+        loud = pool.submit(append, system, producers=32, streams=8, records=1000, in_flight=8,
+                           seconds=RATE_SECONDS + 2 * OVERLOAD_MARGIN_SECONDS)
         time.sleep(OVERLOAD_MARGIN_SECONDS)
-        quiet, loud = system.append(**quiet_shape), running.result()
-    beside = quiet["latency_ms"]["p99"]
-    return {"quiet p99 alone": alone, "quiet p99 under overload": beside, QUIET_RATIO: beside / alone,
-            "quiet appends refused": sum(quiet["refusals"].values()),
-            "loud rate": loud["rate"]["records_per_second"], "loud p99": loud["latency_ms"]["p99"],
-            "loud max": loud["latency_ms"]["max"], "loud appends refused": sum(loud["refusals"].values())}
+        beside = append(system, seconds=RATE_SECONDS)["latency_ms"]["p99"]
+        return {"p99 beside the loud one": beside, "p99 alone": alone,
+                "rate of the loud one": loud.result()["rate"]["records_per_second"]}
 
 
-def with_kafka(row):
-    return replace(row, systems=(*row.systems, Kafka, KafkaDefault))
+def watch_load(system, streams, records, megabytes_per_second, seconds):
+    """Offers a steady load, and returns samples of the Writer's metrics by the seconds since its first append."""
+    command = system.command("append", streams=streams, records=records, record_bytes=RECORD_BYTES, in_flight=64,
+                             rate=round(megabytes_per_second * 1e6 / records / RECORD_BYTES), seconds=24 * 3600)
+    samples, start = {}, None
+    with subprocess.Popen(command, cwd=system.directory, stdout=subprocess.DEVNULL) as load:
+        try:
+            while not samples or max(samples) < seconds:
+                if load.poll() is not None:
+                    raise RuntimeError(f"{' '.join(command)}: {load.returncode}")
+                time.sleep(SAMPLE_SECONDS)
+                if (metrics := system.metrics())["appended_bytes_total"]:
+                    start = start or time.monotonic()
+                    samples[time.monotonic() - start] = metrics
+        finally:
+            # A Writer that refuses appends would keep the client waiting.
+            load.kill()
+    return samples
 
 
-def replicated(number, row, nats=NatsReplicated):
-    """Returns the same workload on three replicas."""
-    return replace(row, number=number, title=f"3 replicas: {row.title}",
-                   systems=(PyramidReplicated, nats, KafkaReplicated, KafkaReplicatedDefault))
+def ceiling(streams):
+    """Measures how fast chunks and the archive advance under more load than the store may take."""
+    def measure(system):
+        samples = watch_load(system, streams, 100, CEILING_MEGABYTES_PER_SECOND / SLOWDOWN, CEILING_SECONDS)
+        times = list(samples)
+        counted = times[bisect(times, CEILING_SKIPPED_SECONDS):]
+
+        def archived_bytes(now):
+            """The archive has what had been appended at the recovery point."""
+            before = bisect(times, now - samples[now]["recovery_point_age_seconds"])
+            return samples[times[before - 1]]["appended_bytes_total"] if before else 0
+
+        def rate(position):
+            return statistics.linear_regression(counted, list(map(position, counted))).slope * SLOWDOWN / 1e6
+        return {CHUNKS: rate(lambda now: samples[now]["chunks_shipped_plain_bytes_total"]), ARCHIVE: rate(archived_bytes)}
+    title = f"{CEILING_MEGABYTES_PER_SECOND} MB/s on {streams} stream{'s' * (streams > 1)}, with the CPU taken out"
+    return Row(title, (pyramid_with(*DEFAULT_POD, s3_slowdown=SLOWDOWN),), measure, {CHUNKS: "MB/s", ARCHIVE: "MB/s"}, runs=1)
 
 
-ONE_APPEND = Row(1, "one append at a time", "ms", (Pyramid, Nats, NatsDefault), one_append, PERCENTILES)
-ROWS = [
-    with_kafka(ONE_APPEND),
-    replicated(2, ONE_APPEND),
-    append(4, 1, 100, 1024),
-    with_kafka(append(6, 16, 1, 1024)),
-    with_kafka(append(7, 16, 100, 1024)),
-    with_kafka(append(8, 16, 1000, 1024, processor=True)),
-    append(9, 16, 1000, 100),
-    append(10, 16, 100, 16384),
-    replicated(11, append(8, 16, 1000, 1024), NatsReplicatedAtomic),
-    Row(12, "4 x 500 records, sustained to S3", "MB/s", (PyramidOnS3,), ingest),
-    with_kafka(push(1000)),
-    push(20000),
-    replicated(15, push(1000)),
-    read(16, "catch-up from the server", (Pyramid, NatsAtomic), "from_writer"),
-    read(17, "catch-up from S3", (PyramidOnS3,), "from_chunks"),
-    Row(18, f"{STREAMS:,} streams", STREAMS_UNITS, (Pyramid, Nats), many_streams, tuple(STREAMS_UNITS)),
-    Row(19, "kill -9 to the first append", "ms", (Pyramid, Nats), first_append),
-    Row(20, "8 readers of 100 B records", "/s", (Pyramid, NatsAtomic), fan_out),
-    # No other system builds chunks.
-    Row(21, "one append at a time", BESIDE_CHUNKS_UNITS, (PyramidWithLargeLog,), append_beside_chunks,
-        tuple(BESIDE_CHUNKS_UNITS)),
-    # No other system has a log with a budget.
-    Row(22, "16 x 1000 records of 1024 B, four times the WAL", {"": "MB/s", "refused appends": ""},
-        (PyramidWithSmallLog,), more_than_the_log, ("", "refused appends")),
-    replicated(23, append(7, 16, 100, 1024), NatsReplicatedAtomic),
-    Row(24, "HTTP appends", HTTP_UNITS, (PyramidOverHttp,), over_http, tuple(HTTP_UNITS)),
-    Row(25, "two tenants", OVERLOAD_UNITS, (PyramidWithMemoryLimit,), overload, tuple(OVERLOAD_UNITS)),
-]
+def active_streams(streams, megabytes_per_second, wal, seconds):
+    """Appends well over what the WAL holds. Refusals are counted by the Writer, because clients retry them."""
+    def measure(system):
+        samples = watch_load(system, streams, 25, megabytes_per_second, seconds)
+        last = samples[max(samples)]
+        return {REFUSED: last["refusals_total"],
+                RATE: (last["appended_records_total"] - samples[min(samples)]["appended_records_total"])
+                * RECORD_BYTES / max(samples) / 1e6,
+                "peak use of the WAL": max(it["wal_used_bytes"] / it["wal_max_bytes"] for it in samples.values()) * 100}
+    title = f"{megabytes_per_second} MB/s on {streams:,} streams for {seconds} s, with a WAL of {wal}"
+    system = pyramid_with("--memory-bytes-max=1GiB", f"--wal-bytes-max={wal.replace(' ', '')}", s3_slowdown=1)
+    return Row(title, (system,), measure, {REFUSED: "", RATE: "MB/s", "peak use of the WAL": "%"}, runs=1)
 
 
-def row_numbered(number):
-    """Returns the first row with this number."""
-    return next(row for row in ROWS if row.number == number)
+def interleaved(records, in_flight, appends):
+    """Builds chunks from the WAL. The smallest memory limit has a cache that a short load exceeds."""
+    def cost(system, streams):
+        read, used = system.process_counter("io", "rchar"), system.processor_seconds()
+        append(system, "--shipped", streams=streams, records=records, in_flight=in_flight, appends=appends)
+        return system.process_counter("io", "rchar") - read, system.processor_seconds() - used
+
+    def measure(system):
+        (_, used_by_one), (read, used) = cost(system, 1), cost(system, 100)
+        return {READ_BYTES: read / (appends * records * RECORD_BYTES), CPU_RATIO: used / used_by_one}
+    return Row(f"100 interleaved streams, {records} record{'s' * (records > 1)} per append",
+               (pyramid_with("--memory-bytes-max=256MiB"),), measure, {READ_BYTES: "", CPU_RATIO: ""})
 
 
-def figures_of(row, results):
-    """Returns the figures of a row by system and name. They are empty if the row did not run."""
-    return next((it for it in results["rows"] if (it["row"], it["title"]) == (row.number, row.title)), {})
+DEFAULT_POD = ("--memory-bytes-max=1GiB", "--wal-bytes-max=6GiB")
+IN_PRODUCTION, BEST_CASE = (PyramidInProduction, KafkaInProduction, NatsInProduction), (Pyramid, Kafka, Nats)
+BATCH_UNITS = {RATE: "/s", UPLOADED: "/s", CPU: "µs"}
+GROUPS = {
+    "main": [
+        Row("One append at a time", IN_PRODUCTION, one_append_and_its_syncs, LATENCY | {SYNCS: ""}),
+        Row("64 producers × 1 record", IN_PRODUCTION, small_appends, {RATE: "/s"}),
+        Row("16 producers × 100 records", IN_PRODUCTION, batches(100), BATCH_UNITS),
+        Row("Append to application, 200/s on one of the streams", IN_PRODUCTION, push(200), LATENCY),
+    ],
+    "best-case": [
+        Row("One append at a time", BEST_CASE, one_append, LATENCY),
+        Row("16 producers × 1,000 records", BEST_CASE, batches(1000), BATCH_UNITS),
+        Row("Append to application, 1,000/s", BEST_CASE, push(1000), LATENCY),
+        Row("Catch-up from the server", (Pyramid, Nats), catch_up("from_writer"), {RATE: "MB/s"}),
+        Row(f"{IDLE_STREAMS:,} idle streams", (Pyramid, Nats), idle_streams,
+            {"created": "/s", "memory per stream": "KB", "`kill -9` to the first append": "ms"}),
+    ],
+    "pyramid": [
+        Row("HTTP: one append at a time", (PyramidOverHttp,), over_http, LATENCY | {"16 producers × 100 records": "/s"}),
+        Row("Catch-up from the model of S3", (pyramid_with(s3_slowdown=1),), catch_up("from_chunks"), {RATE: "MB/s"}),
+        Row("A quiet tenant while a loud one overloads the Writer", (pyramid_with("--memory-bytes-max=1GiB"),), two_tenants,
+            {"p99 beside the loud one": "ms", "p99 alone": "ms", "rate of the loud one": "/s"}),
+    ],
+    "limits": [
+        ceiling(streams=1),
+        ceiling(streams=8),
+        active_streams(3_000, megabytes_per_second=5, wal="512 MiB", seconds=200),
+        active_streams(10_000, megabytes_per_second=50, wal="6 GiB", seconds=200),
+        interleaved(records=10, in_flight=64, appends=20_000),
+        interleaved(records=1, in_flight=256, appends=100_000),
+    ],
+}
+# The limits take too long to be part of every run.
+DEFAULT_GROUPS = ("main", "best-case", "pyramid")
+ROWS = [row for rows in GROUPS.values() for row in rows]
+for position, numbered in enumerate(ROWS, 1):
+    numbered.number = position
 
 
-def by_column(row, name, figures):
-    """Returns one figure by column title, with `None` for a system that did not run."""
-    return {title: next((figures[system.name][name] for system in systems if system.name in figures), None)
-            for title, systems in ({"Pyramid": row.systems[:1]} | OTHER_COLUMNS).items()}
+def runs_of(results, row, name):
+    """Returns the values of one figure in all runs, by column. A column without the figure is left out."""
+    columns = results["rows"].get(str(row.number), {}).get("columns", {})
+    return {title: figures[name] for title, figures in columns.items() if name in figures}
+
+
+def medians(results, row, name):
+    return {title: statistics.median(values) for title, values in runs_of(results, row, name).items()}

@@ -23,9 +23,9 @@ from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from measure import Tools, print_header, print_line
+from measure import print_header, print_line
 from plot import plot
-from systems import WORKLOAD_TIMEOUT, PyramidReplicated
+from systems import WORKLOAD_TIMEOUT, PyramidReplicated, Tools
 
 BUSY_STREAMS = [f"busy-{number}" for number in range(4)]
 SLOW_STREAMS = [f"slow-{number}" for number in range(20)]
@@ -193,7 +193,7 @@ def main():
     arguments = parser.parse_args()
     application = Application()
     with tempfile.TemporaryDirectory() as scratch:
-        system = PyramidReplicated(Tools(arguments.programs.resolve(), None, scratch))
+        system = PyramidReplicated(Tools(arguments.programs.resolve() / "pyramid", scratch))
         system.options += WRITER_FLAGS
         with system:
             # --subscribe would create the streams with the default settings.

@@ -1,33 +1,27 @@
-"""The limits of the machine, and the summary of a run: the shares of these limits, and the goals."""
+"""The limits of the machine, and the goals that a run is checked against."""
 
+import json
 import mmap
 import os
 import platform
 import re
-import socket
 import subprocess
 import tempfile
-import threading
 import time
 from pathlib import Path
 
-from rows import QUIET_RATIO, by_column, figures_of, row_numbered
+from rows import (ARCHIVE, BASELINE, CHUNKS, CPU_RATIO, DURABLE_PEERS, GROUPS, OURS, READ_BYTES, REFUSED, ROWS,
+                  SYNCS, medians, runs_of)
+from systems import SYNC_DELAY_US
 
 BANDWIDTH_SECONDS = 2
 # The disk is measured by overwriting a file, as the WAL does with its segments.
 FILE_BYTES, WRITE_BYTES = 512 << 20, 16 << 20
-MESSAGE_BYTES = 1 << 20
 
-# Each goal has a row number, the name of a figure, a column and the speedup to reach over that column.
-GOALS = [
-    (1, "p50", "NATS, synced", 1.2),
-    (13, "p50", "NATS, synced", 1.0),
-    (7, "", "Kafka, synced", 1.5),
-    (8, "", "Kafka, synced", 1.5),
-    (11, "", "Kafka, synced", 1.5),
-    (11, "", "Kafka, not synced", 1.0),
-]
-QUIET_RATIO_MAX = 3
+# The goal for a figure in every row that has it. The syncs leave room for background work and idle blocks.
+GOALS = {SYNCS: 1.1, CHUNKS: 250, ARCHIVE: 250, REFUSED: 0, READ_BYTES: 3, CPU_RATIO: 1.3}
+# Runs of one build differ by about this factor.
+NOISE = 1.1
 
 
 def bandwidth(transfer):
@@ -53,67 +47,44 @@ def disk_bandwidth(directory):
             os.close(descriptor)
 
 
-def loopback_bandwidth():
-    """Measures one TCP connection."""
-    def discard(connection):
-        buffer = bytearray(MESSAGE_BYTES)
-        with connection:
-            while connection.recv_into(buffer):
-                pass
-    message = os.urandom(MESSAGE_BYTES)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        with socket.create_connection(listener.getsockname()) as sender:
-            threading.Thread(target=discard, args=(listener.accept()[0],)).start()
-            return bandwidth(lambda _: sender.send(message))
-
-
 def describe_machine(tools):
-    """Returns the CPU model, the number of usable cores, and the limits as text."""
+    """Returns the CPU model, the number of usable cores, and the speed of the disk with and without the delay."""
+    def sync_ms(*prefix):
+        command = [*prefix, tools.pyramid, "bench", "machine", "--output=json", "--dir", tools.scratch]
+        report = subprocess.run(command, cwd=tools.scratch, check=True, stdout=subprocess.PIPE).stdout
+        return json.loads(report)["synced_write_ms"]["p50"]
     model = re.search(r"(?m)^model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
-    limits = subprocess.run([tools.pyramid, "bench", "machine", "--dir", tools.scratch], check=True,
-                            capture_output=True, text=True).stdout
-    limits += (f"disk bandwidth:        {disk_bandwidth(tools.scratch):.0f} MB/s, sequential and synced\n"
-               f"loopback bandwidth:    {loopback_bandwidth():.0f} MB/s, one connection\n")
     return {"cpu": model[1] if model else platform.machine(), "cores": len(os.sched_getaffinity(0)),
-            "limits": limits}
+            "sync_ms": sync_ms(), "delayed_sync_ms": sync_ms(tools.slow_sync, str(SYNC_DELAY_US), "syncs"),
+            "disk_megabytes_per_second": round(disk_bandwidth(tools.scratch))}
 
 
-def columns(results, number, name):
-    row = row_numbered(number)
-    return by_column(row, name, figures_of(row, results))
+def lead(results, row):
+    """Returns the best other system that syncs, and Pyramid's speedup over it. Returns `None` without one."""
+    values = medians(results, row, row.main_figure)
+    speedups = {title: row.speedup(row.main_figure, values.get(OURS), values.get(title)) for title in DURABLE_PEERS}
+    return min(((title, it) for title, it in speedups.items() if it), key=lambda it: it[1], default=None)
 
 
-def shares(results):
-    """Yields a table line for each limit of the machine whose row was measured."""
-    def limit(label):
-        return float(re.search(rf"{label}:\s+(?:p50 )?([\d.]+)", results["machine"]["limits"])[1])
-    floor = limit("synced write of 4 KiB") + limit("loopback round trip")
-    if latency := columns(results, 1, "p50")["Pyramid"]:
-        yield [1, "a sync and a round trip", f"{floor:.2f} ms", f"{latency:.2f} ms", f"{floor / latency:.0%}"]
-    cores, disk, loopback = results["machine"]["cores"], limit("disk bandwidth"), limit("loopback bandwidth")
-    # The last value converts the figure of the row to MB/s.
-    for number, label, available, factor in [
-        (8, "disk bandwidth", disk, 1024 / 1e6),
-        (11, "disk bandwidth, for three copies", disk, 3 * 1024 / 1e6),
-        (8, "loopback bandwidth", loopback, 1024 / 1e6),
-        (16, "loopback bandwidth", loopback, 1),
-        (22, f"chunks sealed on {cores} cores", cores * limit("chunks sealed"), 1),
-        (17, f"chunks opened on {cores} cores", cores * limit("chunks opened"), 1),
-    ]:
-        if figure := columns(results, number, "")["Pyramid"]:
-            reached = figure * factor
-            yield [number, label, f"{available:,.0f} MB/s", f"{reached:,.0f} MB/s", f"{reached / available:.0%}"]
+def is_regression(results, row, name):
+    """Returns whether the median is worse by more than the noise, and each run is worse than all of the baseline."""
+    runs, values = runs_of(results, row, name), medians(results, row, name)
+    if row.is_rate(name):
+        return max(runs[OURS]) < min(runs[BASELINE]) and values[OURS] * NOISE < values[BASELINE]
+    return min(runs[OURS]) > max(runs[BASELINE]) and values[OURS] > values[BASELINE] * NOISE
 
 
 def goals(results):
-    """Yields a table line for each goal whose figures were measured."""
-    def verdict(is_met):
-        return "met" if is_met else "missed"
-    for number, name, column, goal in GOALS:
-        row, values = row_numbered(number), columns(results, number, name)
-        if speedup := row.speedup(name, values["Pyramid"], values[column]):
-            yield [number, f"{row.label(name)}: speedup over {column}", f"{speedup:.2f}", f"at least {goal}",
-                   verdict(speedup >= goal)]
-    if ratio := columns(results, 25, QUIET_RATIO)["Pyramid"]:
-        yield [25, "a quiet tenant's p99 under overload, relative to its p99 alone", f"{ratio:.2f}",
-               f"at most {QUIET_RATIO_MAX}", verdict(ratio <= QUIET_RATIO_MAX)]
+    """Yields a table line for each goal whose figures were measured, and for each regression."""
+    def line(row, name, measured, required, is_met):
+        return [row.number, f"{row.title}: {name}", measured, required, "met" if is_met else "MISSED"]
+    for row in ROWS:
+        if row in GROUPS["main"] and (found := lead(results, row)):
+            yield line(row, f"speedup over {found[0]}", f"{found[1]:.2f}", "above 1", found[1] > 1)
+        for name in row.units:
+            values = medians(results, row, name)
+            if name in GOALS and OURS in values:
+                yield line(row, name, row.format(name, values[OURS]), f"{row.format(name, GOALS[name])} or better",
+                           row.best(name, [values[OURS], GOALS[name]]) == values[OURS])
+            if {OURS, BASELINE} <= set(values) and is_regression(results, row, name):
+                yield line(row, name, row.format(name, values[OURS]), f"baseline: {row.format(name, values[BASELINE])}", False)

@@ -1,4 +1,4 @@
-"""The benchmarked systems: how to start each one and how to put load on it.
+"""How to start a benchmarked system and put load on it, and the setups of Pyramid.
 
 All of them listen on loopback and store their data in a temporary directory.
 """
@@ -6,6 +6,7 @@ All of them listen on loopback and store their data in a temporary directory.
 import json
 import os
 import re
+import resource
 import signal
 import socket
 import subprocess
@@ -13,11 +14,32 @@ import sys
 import tempfile
 import time
 import urllib.request
+from collections import Counter
+from contextlib import ExitStack
+from dataclasses import dataclass
 from pathlib import Path
 
 # Both timeouts are in seconds.
 START_TIMEOUT = 60
 WORKLOAD_TIMEOUT = 300
+# A network volume adds this to each sync.
+SYNC_DELAY_US = 2_000
+# S3 takes this long for each request, and moves the bytes of each at this rate.
+S3_SECONDS, S3_BYTES_PER_SECOND = 0.030, 90e6
+
+
+@dataclass
+class Tools:
+    """The paths of the programs, and of the directory for their data."""
+
+    pyramid: Path
+    scratch: str | None = None
+    load: Path | None = None
+    slow_sync: Path | None = None
+    kafka: Path | None = None
+    nats: Path | None = None
+    # Another build of `pyramid`, to run as the server. The client stays the same, and so does the load.
+    server: Path | None = None
 
 
 class Program:
@@ -38,17 +60,13 @@ class Program:
         while not re.search(self.ready, log.read_text(errors="replace")):
             if self.process.poll() is not None or time.monotonic() > deadline:
                 self.stop()
-                sys.exit(f"{self.arguments[0]} did not start:\n{log.read_text(errors='replace')}")
+                raise RuntimeError(f"{self.arguments} did not start:\n{log.read_text(errors='replace')}")
             time.sleep(0.005)
 
     def stop(self, how=signal.SIGTERM):
         if self.process and self.process.poll() is None:
             self.process.send_signal(how)
             self.process.wait()
-
-    def processor_seconds(self):
-        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 class Cluster:
@@ -70,71 +88,113 @@ class Cluster:
         for program in self.programs:
             program.stop(how)
 
-    def processor_seconds(self):
-        return sum(program.processor_seconds() for program in self.programs)
-
 
 class System:
     """A server with an empty log. Use it as a context manager."""
 
+    # The title of its column.
     name = ""
-    # The flags that make `append` wait until all records are in the object store.
-    until_shipped = ()
-    # The workload of a row runs for at least this long before it is measured.
-    warm_up_seconds = 0
+    replicas, streams, sync_delay_us = 1, 1, 0
+    # Whether one start serves all runs, because it takes too long to repeat.
+    is_reused = False
+    # A reused system runs the workload of a row this often before it is measured.
+    warm_up_runs = 0
+    client_environment = None
 
     def __init__(self, tools):
         self.tools = tools
 
     def __enter__(self):
-        self.scratch = tempfile.TemporaryDirectory(dir=self.tools.scratch)
-        self.directory = Path(self.scratch.name)
-        self.server = self.program()
-        self.server.start()
+        with ExitStack() as self.cleanup:
+            self.directory = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory(dir=self.tools.scratch)))
+            self.server = self.program()
+            self.cleanup.callback(lambda: self.server.stop())
+            self.server.start()
+            self.prepare()
+            self.cleanup = self.cleanup.pop_all()
         return self
 
     def __exit__(self, *_):
-        self.server.stop()
-        self.scratch.cleanup()
+        self.cleanup.close()
 
-    def run(self, *arguments):
+    def prepare(self):
+        """Makes a started server ready for workloads."""
+
+    def columns(self):
+        """Yields the title of each column that the running server fills, after switching to its settings."""
+        yield self.name
+
+    def on_volume(self, *arguments):
+        """Returns the command that runs a server with the sync delay of this setup."""
+        return [self.tools.slow_sync, self.sync_delay_us, "syncs", *arguments] if self.sync_delay_us else arguments
+
+    def count_syncs(self):
+        """Returns how many syncs all servers have made. Only delayed syncs are counted."""
+        files = [*self.directory.glob("syncs"), *self.directory.glob("*/syncs")]
+        return sum(int.from_bytes(file.read_bytes(), sys.byteorder) for file in files)
+
+    def command(self, *arguments, **flags):
+        """Returns the command of a workload. `in_flight=1` becomes `--in-flight=1`."""
+        words = (f"--{name.replace('_', '-')}={value}" for name, value in flags.items())
+        return list(map(str, [*self.client(), *arguments, *words]))
+
+    def run(self, *arguments, **flags):
         """Runs a workload and returns the report of the client."""
-        command = list(map(str, [*self.client(), *arguments]))
-        done = subprocess.run(command, cwd=self.directory, capture_output=True, text=True, timeout=WORKLOAD_TIMEOUT)
+        command = self.command(*arguments, **flags)
+        done = subprocess.run(command, cwd=self.directory, env=self.client_environment, capture_output=True,
+                              text=True, timeout=WORKLOAD_TIMEOUT)
         if done.returncode != 0:
             raise RuntimeError(f"{' '.join(command)}: {done.returncode}\n{done.stdout}{done.stderr}")
         return json.loads(done.stdout)
 
     def append(self, *flags, **shape):
-        """`producers=1` becomes `--producers 1`."""
-        words = ((f"--{name.replace('_', '-')}", value) for name, value in shape.items())
-        return self.run("append", *flags, *(word for pair in words for word in pair))
-
-    def append_once(self):
-        self.append(seconds=0)
-
-    def create(self, streams):
-        self.run("create", "--streams", streams)
+        return self.run("append", *flags, **{"streams": self.streams} | shape)
 
     def processor_seconds(self):
-        """Returns the CPU time of the server since it started."""
-        return self.server.processor_seconds()
+        """Returns the CPU time of the servers since they started."""
+        stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids())
+        return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
 
     def resident_bytes(self):
-        """Returns the resident set size of the server."""
-        status = Path(f"/proc/{self.server.process.pid}/status").read_text()
-        return int(re.search(r"VmRSS:\s+(\d+) kB", status)[1]) * 1024
+        """Returns the resident set size of the servers."""
+        return self.process_counter("status", "VmRSS") * 1024
+
+    def process_counter(self, file, name):
+        texts = (Path(f"/proc/{pid}/{file}").read_text() for pid in self.pids())
+        return sum(int(re.search(rf"{name}:\s+(\d+)", text)[1]) for text in texts)
+
+
+class Production:
+    """The setup of the main rows. It is the same for all systems."""
+
+    replicas, streams, sync_delay_us = 3, 1_000, SYNC_DELAY_US
 
 
 class Pyramid(System):
-    """Pyramid with its defaults: TLS is on, and chunks are built and stored during the load."""
+    """Pyramid with its defaults: TLS is on, and chunks and the archive are stored during the load."""
 
     name = "Pyramid"
     options = ()
-    until_shipped = ("--shipped",)
+    # The store is a model of S3 that is this many times slower than S3. With 0, it is a directory.
+    s3_slowdown = 0
 
     def program(self):
-        return Program([self.tools.pyramid, "dev", *self.options], r"(?m)^ready|pyramid stream", self.directory)
+        ports = (f"--{port}=127.0.0.1:0" for port in ("listen", "admin-listen", "local-listen"))
+        options = [f"--replicas={self.replicas}", *ports, *self.options, *(self.start_s3() if self.s3_slowdown else ())]
+        return Program(self.on_volume(self.tools.server or self.tools.pyramid, "dev", *options),
+                       r"(?m)^ready|pyramid stream", self.directory)
+
+    def start_s3(self):
+        """Returns the flags that select the store."""
+        directory, port = self.directory / "s3", free_port()
+        directory.mkdir()
+        for name in ("accessKeyId", "secretAccessKey"):
+            (directory / name).write_text("unused")
+        speed = (S3_SECONDS * self.s3_slowdown, S3_BYTES_PER_SECOND / self.s3_slowdown)
+        store = Program([sys.executable, Path(__file__).resolve().with_name("fake_s3.py"), port, *speed], "ready", directory)
+        store.start()
+        self.cleanup.callback(store.stop)
+        return ["--object-store=s3://bench", f"--store-endpoint=http://127.0.0.1:{port}", f"--store-credentials={directory}"]
 
     def client(self):
         return [self.tools.pyramid, "bench", "--output", "json"]
@@ -150,183 +210,54 @@ class Pyramid(System):
         command = [self.tools.pyramid, "stream", *map(str, arguments)]
         return subprocess.run(command, cwd=self.directory, stdout=subprocess.PIPE, check=True).stdout
 
-    def count_shipped(self, names):
-        """Returns how many of the streams have all their records in the object store."""
-        streams = map(json.loads, self.stream("ls", "--output", "json").splitlines())
-        return sum(it["name"] in names and it["shipped_offset"] == it["next_offset"] for it in streams)
+    def info(self):
+        return json.loads((self.directory / ".pyramid/dev.json").read_text())
 
+    def pids(self):
+        replicas = self.info()["replicas"] if self.replicas > 1 else []
+        return [self.server.process.pid, *(int(Path(it["data_dir"], "pid").read_text()) for it in replicas)]
 
-class PyramidWithLargeLog(Pyramid):
-    """Pyramid with a WAL so large that row 21 causes neither early seals nor urgent builds."""
-
-    name = "Pyramid with a large log"
-    options = ("--wal-bytes-max", 8 << 30)
-
-
-class PyramidWithSmallLog(Pyramid):
-    """Pyramid with a WAL that fills within seconds unless chunks are built as fast as records arrive."""
-
-    name = "Pyramid with a small log"
-    options = ("--wal-bytes-max", 512 << 20)
-
-
-class PyramidWithMemoryLimit(Pyramid):
-    """Pyramid with the memory of a default Pod, which admits about 60 MB of unacknowledged appends."""
-
-    name = "Pyramid with a memory limit"
-    options = ("--memory-bytes-max", 1 << 30)
-
-
-class PyramidOverHttp(Pyramid):
-    """Pyramid with producers that append through the HTTP API of the pusher."""
-
-    name = "Pyramid over HTTP"
-
-    def __enter__(self):
-        self.address = f"127.0.0.1:{free_port()}"
-        self.options = ("--local-listen", self.address)
-        return super().__enter__()
-
-    def append(self, *flags, **shape):
-        name = f"bench-{os.urandom(8).hex()}"
-        self.stream("create", name)
-        self.url = f"http://{self.address}/v1/streams/{name}/records"
-        return super().append(*flags, **shape)
-
-    def client(self):
-        return [self.tools.load, "http", self.url]
+    def metrics(self):
+        """Returns the metrics of the first replica without their prefix, each summed over its labels."""
+        values = Counter()
+        with urllib.request.urlopen(f"http://{self.info()['ops']}/metrics") as response:
+            for name, value in re.findall(r"(?m)^pyramid_writer_(\w+).* (\S+)$", response.read().decode()):
+                values[name] += float(value)
+        return values
 
 
 class PyramidReplicated(Pyramid):
     """Three replicas as processes that share this machine and its disk, with TLS between them."""
 
-    name = "Pyramid, 3 replicas"
-    options = ("--replicas", 3, "--listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0",
-               "--local-listen", "127.0.0.1:0")
+    replicas = 3
 
 
-class Nats(System):
-    """JetStream that acknowledges a record after it is synced to disk."""
+class PyramidInProduction(Production, Pyramid):
+    """Each replica has the memory of a default Pod, and the WAL budget of a default volume."""
 
-    name = "NATS, synced"
-    sync = "sync_interval: always"
-    kind = "nats"
+    options = ("--memory-bytes-max=3GiB", "--wal-bytes-max=6GiB")
+    s3_slowdown = 1
 
-    def program(self):
-        port = free_port()
-        self.address = f"127.0.0.1:{port}"
-        (self.directory / "nats.conf").write_text(
-            f'listen: "{self.address}"\njetstream {{ store_dir: "data", {self.sync} }}\n')
-        return Program([self.tools.nats, "-c", "nats.conf"], "Server is ready", self.directory)
+
+class PyramidOverHttp(Pyramid):
+    """Pyramid with producers that append through the HTTP API of the pusher."""
+
+    def prepare(self):
+        self.stream("create", "bench")
 
     def client(self):
-        return [self.tools.load, self.kind, self.address]
+        return [self.tools.load, "http", f"http://{self.info()['local']}/v1/streams/bench/records"]
 
 
-class NatsAtomic(Nats):
-    """Synced JetStream with each append as one atomic batch."""
-
-    name = "NATS, synced, atomic batches"
-    kind = "nats-atomic"
+def pyramid_with(*options, s3_slowdown=0):
+    """Returns a setup with one replica and these flags."""
+    return type("Pyramid", (Pyramid,), {"options": options, "s3_slowdown": s3_slowdown})
 
 
-class NatsReplicated(Nats):
-    """Three synced JetStream servers, with a replica of each stream on every one. Clients use its leader."""
-
-    name = "NATS R3, synced"
-
-    def program(self):
-        listen, routes = ([f"127.0.0.1:{free_port()}" for _ in range(3)] for _ in range(2))
-        self.address = ",".join(listen)
-        urls = ", ".join(f'"nats://{route}"' for route in routes)
-        servers = []
-        for number, (address, route) in enumerate(zip(listen, routes)):
-            directory = self.directory / f"server-{number}"
-            directory.mkdir()
-            (directory / "nats.conf").write_text(
-                f'server_name: "server-{number}"\nlisten: "{address}"\n'
-                f'jetstream {{ store_dir: "data", {self.sync} }}\n'
-                f'cluster {{ name: "bench", listen: "{route}", routes: [{urls}] }}\n')
-            servers.append(Program([self.tools.nats, "-c", "nats.conf"], "Server is ready", directory))
-        return Cluster(servers)
-
-
-class NatsReplicatedAtomic(NatsReplicated):
-    """Replicated, synced JetStream with each append as one atomic batch."""
-
-    name = "NATS R3, synced, atomic batches"
-    kind = "nats-atomic"
-
-
-class NatsDefault(Nats):
-    """JetStream with its defaults, which syncs every two minutes."""
-
-    name = "NATS, not synced"
-    sync = ""
-
-
-class Store(Program):
-    """SeaweedFS as an S3 server without authentication."""
-
-    def __init__(self, weed, directory):
-        master, volume, filer, self.port = (free_port() for _ in range(4))
-        ports = {"master": master, "volume": volume, "filer": filer, "s3": self.port}
-        options = ["ip=127.0.0.1", "ip.bind=127.0.0.1", "dir=.", "volume.max=1000",
-                   "master.volumeSizeLimitMB=256", "master.telemetry=false", "s3.port.iceberg=0",
-                   # Otherwise the server refuses anonymous requests.
-                   "s3.iam=false",
-                   *(f"{part}.port={port}" for part, port in ports.items()),
-                   *(f"{part}.port.grpc={free_port()}" for part in ports)]
-        arguments = [weed, "server", "-filer", "-s3", *(f"-{option}" for option in options)]
-        super().__init__(arguments, "Start Seaweed S3 API Server", directory)
-        self.url, self.buckets = f"http://127.0.0.1:{self.port}", 0
-
-    def start(self):
-        """Starts the server and waits for its warm-up, which takes about 20 s and would distort the first run.
-
-        Until then it creates only one volume, and concurrent puts may fail. The first bucket takes that
-        volume, so the second has to wait.
-        """
-        super().start()
-        try:
-            self.new_bucket()
-            self.new_bucket()
-        except BaseException:
-            self.stop(signal.SIGKILL)
-            raise
-
-    def new_bucket(self):
-        """Creates a bucket and waits until it accepts objects, which takes longer than creating it."""
-        self.buckets += 1
-        name, deadline = f"bench-{self.buckets}", time.monotonic() + START_TIMEOUT
-        # An empty object would be accepted before the bucket has a volume.
-        for path, body in ((name, b""), (f"{name}/first", b"first")):
-            while True:
-                request = urllib.request.Request(f"{self.url}/{path}", body, method="PUT")
-                try:
-                    urllib.request.urlopen(request).close()
-                    break
-                except OSError:
-                    if time.monotonic() > deadline:
-                        raise
-                    time.sleep(0.1)
-        return name
-
-
-class PyramidOnS3(Pyramid):
-    """Pyramid with its chunks in a bucket. It acknowledges before the upload."""
-
-    name = "Pyramid on S3"
-
-    def program(self):
-        store = self.tools.store()
-        keys = self.directory / "keys"
-        keys.mkdir()
-        for name in ("accessKeyId", "secretAccessKey"):
-            (keys / name).write_text("unused")
-        self.options = ["--object-store", f"s3://{store.new_bucket()}", "--store-endpoint", store.url,
-                        "--s3-region", "us-east-1", "--store-credentials", keys]
-        return super().program()
+def client_processor_seconds():
+    """Returns the CPU time of all child processes that have ended."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 def free_port():

@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Writes the table of docs/performance.md and its chart from the JSON results of a complete `make bench`."""
+"""Publishes the results of `make bench ROWS=all`: in docs/performance.md, its chart, README.md and results.json.
+
+It replaces the text between each `<!-- bench: NAME -->` and the next `<!-- end -->`.
+"""
 
 import argparse
 import json
@@ -7,110 +10,96 @@ import re
 import sys
 from pathlib import Path
 
-from chart import CHART, chart
-from rows import (DURABLE_COLUMNS, HTTP_RATE, OTHER_COLUMNS, PERCENTILES, PROCESSOR, ROWS, STREAMS, by_column,
-                  figures_of, row_numbered)
+from chart import chart
+from peers import KAFKA_NOT_SYNCED, KAFKA_SYNCED, Kafka
+from rows import DURABLE_PEERS, GROUPS, OURS, PEERS, ROWS, medians, runs_of
+from summary import NOISE, lead
 
-HERE = Path(__file__).resolve().parent
-PAGE = HERE.parents[1] / "docs" / "performance.md"
-START, END = "<!-- table: written by e2e/bench/table.py -->", "<!-- end of table -->"
-
-# Each line of the table has a row number, a label and the names of its figures. If several rows have
-# the same number, the line shows the first.
-LINES = [
-    (1, "One append at a time, p50 / p99", PERCENTILES),
-    (2, "The same with three replicas", PERCENTILES),
-    (6, "16 producers × 1 record", [""]),
-    (7, "16 producers × 100 records", [""]),
-    (8, "16 producers × 1,000 records", [""]),
-    (8, "Server CPU time per record", [PROCESSOR]),
-    (23, "16 producers × 100 records, three replicas", [""]),
-    (11, "16 producers × 1,000 records, three replicas", [""]),
-    (9, "16 producers × 1,000 records of 100 B", [""]),
-    (10, "16 producers × 100 records of 16 KiB", [""]),
-    (24, "HTTP: one append at a time, p50 / p99", [f"one at a time, {name}" for name in PERCENTILES]),
-    (24, "HTTP: 16 producers × 100 records", [HTTP_RATE]),
-    (12, "Sustained to S3", [""]),
-    (13, "Append to application at 1,000/s, p50 / p99", PERCENTILES),
-    (15, "The same with three replicas", PERCENTILES),
-    (16, "Catch-up from the server", [""]),
-    (17, "Catch-up from S3", [""]),
-    (18, f"Creating {STREAMS:,} streams", ["created"]),
-    (18, "Memory per stream", ["memory per stream"]),
-    (19, "Restart after `kill -9`", [""]),
-    (21, "One append at a time, p99: idle / building chunks", ["p99", "p99 while chunks are built"]),
-    (25, "A quiet tenant's p99: alone / while another overloads the Writer",
-     ["quiet p99 alone", "quiet p99 under overload"]),
-]
+ROOT = Path(__file__).resolve().parents[2]
+RESULTS, CHART = ROOT / "e2e/bench/results.json", ROOT / "docs/performance.svg"
+PAGES = (ROOT / "docs/performance.md", ROOT / "README.md")
 
 
 def missing(results):
-    """Describes what the results lack of a complete run."""
-    absent_rows, absent_systems = set(), set()
+    """Yields what the results lack of a complete run."""
+    if not results.get("commit") or not isinstance(results.get("rows"), dict):
+        yield "the commit or the rows"
+        return
     for row in ROWS:
-        figures = figures_of(row, results)
-        if figures:
-            absent_systems |= {system.name for system in row.systems
-                               if not set(row.names) <= set(figures.get(system.name, ()))}
-        else:
-            absent_rows.add(row.number)
-    problems = [f"the {key}" for key in ("commit", "machine") if not results.get(key)]
-    if absent_rows:
-        problems.append(f"rows {', '.join(map(str, sorted(absent_rows)))}")
-    return problems + [f'figures of "{name}"' for name in sorted(absent_systems)]
+        runs = runs_of(results, row, row.main_figure)
+        is_current = results["rows"].get(str(row.number), {}).get("title") == row.title
+        columns = (title for it in row.systems
+                   for title in ((KAFKA_SYNCED, KAFKA_NOT_SYNCED) if issubclass(it, Kafka) else (it.name,)))
+        if not is_current or any(len(runs.get(title, ())) < row.runs for title in columns):
+            yield f"row {row.number}"
 
 
-def line(number, label, names, results):
-    """Returns the cells of one line. The best figure of the systems that sync is bold."""
-    row = row_numbered(number)
-    columns = {}
-    for name in names:
-        values = by_column(row, name, figures_of(row, results))
-        durable = {title: values[title] for title in ("Pyramid", *DURABLE_COLUMNS) if values[title] is not None}
-        best = row.best(name, durable.values()) if len(durable) > 1 else None
-        for title, value in values.items():
-            text = row.format(name, value)
-            is_best = title in durable and value == best
-            columns.setdefault(title, []).append(f"**{text}**" if is_best else text)
-    return [str(number), label, *(" / ".join(filter(None, texts)) for texts in columns.values())]
+def table(results, rows):
+    """The best figure of the systems that sync is bold."""
+    titles = (OURS, *PEERS) if any(len(row.systems) > 1 for row in rows) else (OURS,)
+    lines = [["Row", "Workload", "Figure", *titles], ["---"] * (3 + len(titles))]
+    for row in rows:
+        for name in row.units:
+            values = medians(results, row, name)
+            cells = {title: row.format(name, values.get(title)) for title in titles}
+            durable = [title for title in (OURS, *DURABLE_PEERS) if title in values]
+            if len(durable) > 1 and row.units[name]:
+                best = row.format(name, row.best(name, [values[title] for title in durable]))
+                cells |= {title: f"**{best}**" for title in durable if cells[title] == best}
+            lines.append([*((str(row.number), row.title) if name == row.main_figure else ("", "")), name, *cells.values()])
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
-def table(results):
-    machine = results["machine"]
-    sync = re.search(r"synced write of 4 KiB: p50 ([\d.]+ ms)", machine["limits"])[1]
-    caption = (f"Commit {results['commit']}, measured on {machine['cores']} cores ({machine['cpu']}) "
-               f"with a disk that syncs a write in {sync}:")
-    header = ["Row", "Workload", "Pyramid", *OTHER_COLUMNS]
-    lines = [header, ["---"] * len(header), *(line(*it, results) for it in LINES)]
-    return "\n".join([caption, "", *(f"| {' | '.join(cells)} |" for cells in lines)])
+def summary(results):
+    """Describes the main rows in two sentences."""
+    def ours(row):
+        return row.format(row.main_figure, medians(results, row, row.main_figure)[OURS])
+    rows = one_append, _, batches, _ = GROUPS["main"]
+    speedups = [lead(results, row)[1] for row in rows]
+    counts = {"ahead": sum(it > NOISE for it in speedups), "level": sum(1 / NOISE <= it <= NOISE for it in speedups),
+              "behind": sum(it < 1 / NOISE for it in speedups)}
+    standing = " and ".join(f"{word} in {count}" for word, count in counts.items() if count)
+    return (f"With three replicas, 1,000 streams and syncs of 2 ms, all on {results['machine']['cores']} cores, an append "
+            f"takes {ours(one_append)}, and bursts of batches reach {ours(batches).removesuffix('/s')} records of 1 KiB per second.\n"
+            f"Against the better of synced Kafka and synced NATS, Pyramid is {standing} of the {len(rows)} main workloads.")
+
+
+def machine(results):
+    found = results["machine"]
+    steal = max(row["steal"] for row in results["rows"].values())
+    return (f"Commit {results['commit']} was measured on {found['cores']} cores ({found['cpu']}). "
+            f"The disk writes {found['disk_megabytes_per_second']:,} MB/s, and syncs in {found['sync_ms']:.2f} ms, or in "
+            f"{found['delayed_sync_ms']:.2f} ms with the delay of the main rows. "
+            f"Other virtual machines took up to {steal:.0%} of the CPU time of a run.")
+
+
+def files(results):
+    """Returns the published files by path."""
+    parts = {"summary": summary(results), "machine": machine(results)}
+    parts |= {group: table(results, rows) for group, rows in GROUPS.items()}
+    pages = {page: re.sub(r"(?s)(<!-- bench: (\S+) -->).*?(<!-- end -->)", lambda it: f"{it[1]}\n\n{parts[it[2]]}\n\n{it[3]}",
+                          page.read_text(encoding="utf-8")) for page in PAGES}
+    return pages | {CHART: chart(results), RESULTS: json.dumps(results, indent=1, ensure_ascii=False) + "\n"}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("results", type=Path, nargs="?", default=HERE / "results.json", metavar="RESULTS",
+    parser.add_argument("results", type=Path, nargs="?", default=RESULTS, metavar="RESULTS",
                         help="the file that `measure.py --json` wrote; by default e2e/bench/results.json")
-    parser.add_argument("--check", action="store_true", help="change nothing, and fail if page or chart differ")
+    parser.add_argument("--check", action="store_true", help="change nothing, and fail if a published file differs")
     arguments = parser.parse_args()
     try:
         results = json.loads(arguments.results.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         sys.exit(f"read {arguments.results}: {error}")
-    if problems := missing(results):
-        sys.exit(f"{arguments.results} is not from a complete run: it lacks {'; '.join(problems)}\n"
-                 "run `make bench` in a git checkout, without ROWS and BASELINE")
-    page = PAGE.read_text(encoding="utf-8")
-    before, _, rest = page.partition(START)
-    _, end, after = rest.partition(END)
-    if not end:
-        sys.exit(f"{PAGE} must have the line {START} followed by {END}")
-    updated = f"{before}{START}\n\n{table(results)}\n\n{END}{after}"
-    if not arguments.check:
-        PAGE.write_text(updated, encoding="utf-8")
-        CHART.write_text(chart(results), encoding="utf-8")
-    elif updated != page:
-        sys.exit(f"the table in {PAGE} differs from {arguments.results}; run e2e/bench/table.py to update it")
-    elif not CHART.exists() or CHART.read_text(encoding="utf-8") != chart(results):
-        sys.exit(f"{CHART} differs from {arguments.results}; run e2e/bench/chart.py to update it")
+    if problems := list(missing(results)):
+        sys.exit(f"{arguments.results} is not from a complete run: it lacks {', '.join(problems)}\n"
+                 "run `make bench-publish` in a git checkout")
+    for path, content in files(results).items():
+        if not arguments.check:
+            path.write_text(content, encoding="utf-8")
+        elif not path.exists() or path.read_text(encoding="utf-8") != content:
+            sys.exit(f"{path} differs from {arguments.results}; run e2e/bench/table.py to update it")
 
 
 if __name__ == "__main__":

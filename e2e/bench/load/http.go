@@ -8,20 +8,15 @@ import (
 )
 
 // httpProducers returns a function that creates producers, each with its own HTTP/1.1 connection.
-func httpProducers(url string, shape shape) func(int) (producer, error) {
+func httpProducers(url string, shape shape) func() (producer, error) {
 	var bodies [][]byte
 	for _, records := range distinctAppends(shape) {
-		var body []byte
-		for _, record := range records {
-			// A line must be JSON, so quotes replace the first and the last letter.
-			body = fmt.Appendf(body, "\"%s\"\n", record[1:len(record)-1])
-		}
-		bodies = append(bodies, body)
+		bodies = append(bodies, append(bytes.Join(records, []byte("\n")), '\n'))
 	}
-	return func(int) (producer, error) {
+	return func() (producer, error) {
 		// The buffer holds a whole request, which is then sent with one system call.
 		client := &http.Client{Transport: &http.Transport{WriteBufferSize: len(bodies[0]) + 4096}}
-		return connected(func(number int) error { return post(client, url, bodies[number%len(bodies)]) })
+		return func(_, number int) error { return post(client, url, bodies[number%len(bodies)]) }, nil
 	}
 }
 

@@ -2,11 +2,11 @@ package main
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
-	"fmt"
+	"math/rand/v2"
 	"runtime"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -19,10 +19,10 @@ const (
 	// The history is read repeatedly for this long.
 	readDuration            = time.Second
 	historyRecordsPerAppend = 500
-	// The number of streams that are created concurrently.
-	createConcurrency = 128
+	// Clients connect on first use. This many appends reach all servers, and are not measured.
+	connectingAppends = 8
 	// A new cluster refuses to create a stream until its servers have found each other.
-	clusterTimeout = 60 * time.Second
+	clusterTimeout = 180 * time.Second
 	retryInterval  = 50 * time.Millisecond
 )
 
@@ -30,54 +30,54 @@ var background = context.Background()
 
 // shape is the size and the duration of a load.
 type shape struct {
-	producers, records, recordBytes, seconds, rate, partitions, megabytes, readers, streams int
+	producers, records, recordBytes, seconds, rate, megabytes, streams int
 }
 
 type report map[string]any
 
-// A producer sends the append with the given number and waits for the acknowledgement.
-type producer func(number int) error
+// A producer sends the append with the given number to a stream, and waits for the acknowledgement.
+type producer func(stream, number int) error
 
 // A consumer waits for the next records, and returns how many arrived together.
 type consumer func(context.Context) (int, error)
 
-// connected sends an append that is not measured, for clients that connect on first use.
-func connected(send producer) (producer, error) {
-	return send, send(0)
-}
-
 // measureAppends appends as fast as the server acknowledges, with one append in flight per producer.
-func measureAppends(shape shape, connect func(index int) (producer, error)) (report, error) {
+func measureAppends(shape shape, connect func() (producer, error)) (report, error) {
+	var started atomic.Int64
+	sendNext := func(send producer) error {
+		// Neighbours differ both in the log and in a stream, so compression finds no repetition.
+		turn := int(started.Add(1) - 1)
+		return send(turn%shape.streams, turn%shape.streams+turn/shape.streams)
+	}
 	producers := make([]producer, shape.producers)
-	for index := range producers {
-		var err error
-		if producers[index], err = connect(index); err != nil {
-			return nil, err
+	err := concurrently(len(producers), func(index int) (err error) {
+		producers[index], err = connect()
+		for range min(connectingAppends, shape.streams) {
+			if err == nil {
+				err = sendNext(producers[index])
+			}
 		}
+		return err
+	})
+	if err != nil || shape.seconds == 0 {
+		return report{}, err
 	}
 	latencies, begin := make([][]time.Duration, len(producers)), time.Now()
 	end := begin.Add(time.Duration(shape.seconds) * time.Second)
-	err := concurrently(len(producers), func(index int) (err error) {
-		latencies[index], err = produce(producers[index], end)
-		return err
+	err = concurrently(len(producers), func(index int) error {
+		for sent := time.Now(); sent.Before(end); sent = time.Now() {
+			if err := sendNext(producers[index]); err != nil {
+				return err
+			}
+			latencies[index] = append(latencies[index], time.Since(sent))
+		}
+		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
 	seconds, all := time.Since(begin).Seconds(), slices.Concat(latencies...)
-	return report{"rate": rate(len(all)*shape.records, shape, seconds), "latency_ms": latency(all), "seconds": seconds}, nil
-}
-
-func produce(send producer, end time.Time) ([]time.Duration, error) {
-	var latencies []time.Duration
-	for number := 0; number == 0 || time.Now().Before(end); number++ {
-		begin := time.Now()
-		if err := send(number); err != nil {
-			return nil, err
-		}
-		latencies = append(latencies, time.Since(begin))
-	}
-	return latencies, nil
+	return report{"appends": started.Load(), "rate": rate(len(all)*shape.records, shape, seconds), "latency_ms": latency(all)}, nil
 }
 
 // measurePushes appends at a steady rate. Latency is measured from the time at which a record was due.
@@ -122,51 +122,31 @@ func measurePushes(shape shape, send func(done func(error)), receive consumer) (
 	return report{"acknowledged_ms": latency(acknowledged), "pushed_ms": latency(pushed)}, context.Cause(ctx)
 }
 
-// measureReads appends a history. Each reader then reads all of it repeatedly, each time with a new consumer.
+// measureReads appends a history, and then reads all of it repeatedly, each time with a new consumer.
 func measureReads(shape shape, send producer, consume func() (consumer, func(), error)) (report, error) {
 	appendBytes := shape.records * shape.recordBytes
 	appends := (shape.megabytes*1e6 + appendBytes - 1) / appendBytes
 	for number := range appends {
-		if err := send(number); err != nil {
+		if err := send(0, number); err != nil {
 			return nil, err
 		}
 	}
-	history, begin := appends*shape.records, time.Now()
-	var passes atomic.Int64
-	err := concurrently(shape.readers, func(int) error {
-		for time.Since(begin) < readDuration {
-			receive, disconnect, err := consume()
+	history, passes, begin := appends*shape.records, 0, time.Now()
+	for ; time.Since(begin) < readDuration; passes++ {
+		receive, disconnect, err := consume()
+		if err != nil {
+			return nil, err
+		}
+		for read := 0; read < history; {
+			records, err := receive(background)
 			if err != nil {
-				return err
+				return nil, err
 			}
-			for read := 0; read < history; {
-				records, err := receive(background)
-				if err != nil {
-					return err
-				}
-				read += records
-			}
-			disconnect()
-			passes.Add(1)
+			read += records
 		}
-		return nil
-	})
-	return report{"rate": rate(int(passes.Load())*history, shape, time.Since(begin).Seconds())}, err
-}
-
-// measureCreates creates empty streams.
-func measureCreates(shape shape, create func(stream string) error) (report, error) {
-	var started atomic.Int64
-	begin := time.Now()
-	err := concurrently(createConcurrency, func(int) error {
-		for number := started.Add(1) - 1; number < int64(shape.streams); number = started.Add(1) - 1 {
-			if err := create(fmt.Sprintf("idle-%08d", number)); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
-	return report{"created_per_second": float64(shape.streams) / time.Since(begin).Seconds()}, err
+		disconnect()
+	}
+	return report{"from_writer": rate(passes*history, shape, time.Since(begin).Seconds())}, nil
 }
 
 // concurrently runs count goroutines, and waits for all of them.
@@ -213,12 +193,25 @@ func distinctAppends(shape shape) [][][]byte {
 	return appends
 }
 
-// value returns text from an alphabet of 16 letters, which compresses to half its size.
+// The records are those of `pyramid bench`. In these templates, $ is a random hexadecimal digit, % a
+// decimal one, and @ one of 16 letters.
+const (
+	orderStart = `{"id":"$$$$$$$$-$$$$-$$$$-$$$$-$$$$$$$$$$$$","type":"order.placed","items":[`
+	orderItem  = `{"sku":"$$$$$$$$$$$$$$","name":"@@@@@@@@@@@@","quantity":1%,"cents":1%%%,"currency":"EUR"}`
+	orderEnd   = `]}`
+)
+
+var alphabets = map[byte]string{'$': "0123456789abcdef", '%': "0123456789", '@': "etaoinshrdlucmfw"}
+
+// value returns an order in JSON with as many items as fit, padded with spaces. A tiny one is cut off.
 func value(size int) []byte {
-	text := make([]byte, size)
-	rand.Read(text)
-	for index := range text {
-		text[index] = 'a' + text[index]&15
+	items := max(size+1-len(orderStart)-len(orderEnd), 0) / (len(orderItem) + 1)
+	order := orderStart + strings.Join(slices.Repeat([]string{orderItem}, items), ",")
+	text := []byte(order + strings.Repeat(" ", max(size-len(order)-len(orderEnd), 0)) + orderEnd)[:size]
+	for index, letter := range text {
+		if letter == '$' || letter == '%' || letter == '@' {
+			text[index] = alphabets[letter][rand.IntN(len(alphabets[letter]))]
+		}
 	}
 	return text
 }

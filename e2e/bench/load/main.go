@@ -13,12 +13,13 @@ import (
 )
 
 var errUsage = errors.New(`usage:
-  pyramid-load kafka|kafka-synced BROKER[,BROKER...] append|push|delete [FLAGS]
-  pyramid-load nats|nats-atomic SERVER[,SERVER...] append|push|read|create [FLAGS]
+  pyramid-load kafka|kafka-synced BROKER[,BROKER...] create|append|push [FLAGS]
+  pyramid-load nats SERVER[,SERVER...] create|append|push|read [FLAGS]
   pyramid-load http URL append [FLAGS]
 
-A workload creates its topics or streams with a replica on every server. "delete" deletes all topics.
-"nats-atomic" publishes the records of an append as one atomic batch.
+"create" creates the streams that the other workloads use, with a replica on every server. For Kafka,
+they are the partitions of one topic. "push" uses the first stream, and "read" needs it to be empty.
+Kafka and NATS are reached with TLS; SSL_CERT_FILE names their certificate.
 URL is that of the records of an existing stream.`)
 
 func main() {
@@ -41,16 +42,14 @@ func run(args []string) (report, error) {
 	system, address, workload := args[0], args[1], args[2]
 	var shape shape
 	flags := flag.NewFlagSet(workload, flag.ExitOnError)
-	flags.IntVar(&shape.producers, "producers", 1, "concurrent producers, each with its own connection")
+	flags.IntVar(&shape.producers, "producers", 1, "concurrent producers, each with its own connections")
 	flags.IntVar(&shape.records, "records", 1, "records per append")
 	flags.IntVar(&shape.recordBytes, "record-bytes", 1024, "size of a record")
 	flags.IntVar(&shape.seconds, "seconds", 3, "duration of the load; with 0, each producer appends once")
 	flags.IntVar(&shape.rate, "rate", 1000, "records per second of push")
 	inFlight := flags.Int("in-flight", 1, "appends in flight per producer; must be 1")
-	flags.IntVar(&shape.partitions, "partitions", 1, "partitions of a Kafka topic; each producer of append keeps to one")
 	flags.IntVar(&shape.megabytes, "megabytes", 60, "size of the history of read")
-	flags.IntVar(&shape.readers, "readers", 1, "concurrent consumers of read")
-	flags.IntVar(&shape.streams, "streams", 10_000, "streams of create")
+	flags.IntVar(&shape.streams, "streams", 1, "number of streams; the appends go to them in turn")
 	flags.Parse(args[3:])
 	if *inFlight != 1 {
 		return nil, errors.New("--in-flight must be 1")
@@ -58,8 +57,8 @@ func run(args []string) (report, error) {
 	switch servers := strings.Split(address, ","); {
 	case system == "kafka" || system == "kafka-synced":
 		return runKafka(servers, system == "kafka-synced", workload, shape)
-	case system == "nats" || system == "nats-atomic":
-		return runNats(servers, system == "nats-atomic", workload, shape)
+	case system == "nats":
+		return runNats(servers, workload, shape)
 	case system == "http" && workload == "append":
 		return measureAppends(shape, httpProducers(address, shape))
 	}

@@ -2,8 +2,10 @@ package main
 
 import (
 	"context"
-	"crypto/rand"
+	"errors"
 	"fmt"
+	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/nats-io/nats.go"
@@ -20,102 +22,116 @@ const (
 	requestTimeout = time.Minute
 	// A cluster without a leader does not answer, so the creation of a stream is retried sooner.
 	attemptTimeout = 5 * time.Second
+	// The number of streams that are created concurrently.
+	createConcurrency = 32
+	// From this many records on, an append is faster as one atomic batch.
+	atomicRecordsMin = 100
 )
 
 // jetStream is a NATS server, or a cluster in which each stream has a replica on every server.
 type jetStream struct {
 	servers []string
-	// With isAtomic, the records of an append are one atomic batch. Otherwise each is published alone.
-	isAtomic bool
-	admin    jetstream.JetStream
+	// The index of each stream's leader in servers. Any other server would add a hop, which
+	// Pyramid's clients do not have.
+	leaders []int
 }
 
-func runNats(servers []string, isAtomic bool, workload string, shape shape) (report, error) {
-	admin, err := connectNats(servers[0])
+func runNats(servers []string, workload string, shape shape) (report, error) {
+	j := jetStream{servers: servers, leaders: make([]int, shape.streams)}
+	clients, err := j.connect()
 	if err != nil {
 		return nil, err
 	}
-	j := jetStream{servers: servers, isAtomic: isAtomic, admin: admin}
 	if workload == "create" {
-		return measureCreates(shape, j.createStream)
+		return report{}, j.createStreams(clients[0])
 	}
-	stream := "bench-" + rand.Text()
-	if err := j.createStream(stream); err != nil {
-		return nil, err
+	if len(servers) > 1 {
+		if err := retry(func() error { return j.findLeaders(clients) }); err != nil {
+			return nil, err
+		}
 	}
 	switch workload {
 	case "append":
-		return measureAppends(shape, j.producers(stream, shape))
+		return measureAppends(shape, j.producers(shape))
 	case "push":
-		return j.measurePushes(stream, shape)
+		return j.measurePushes(clients[j.leaders[0]], shape)
 	case "read":
-		return j.measureReads(stream, shape)
+		return j.measureReads(shape)
 	}
 	return nil, errUsage
 }
 
+func streamName(stream int) string {
+	return fmt.Sprint("bench-", stream)
+}
+
 func connectNats(server string) (jetstream.JetStream, error) {
-	connection, err := nats.Connect(server, nats.NoReconnect(), nats.SyncQueueLen(consumerQueueLen))
+	connection, err := nats.Connect("tls://"+server, nats.NoReconnect(), nats.Timeout(requestTimeout), nats.SyncQueueLen(consumerQueueLen))
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", server, err)
 	}
 	// The callers limit the records in flight, so this limit only has to fit the largest append.
-	return jetstream.New(connection, jetstream.WithPublishAsyncMaxPending(100_000), jetstream.WithDefaultTimeout(requestTimeout))
+	return jetstream.New(connection, jetstream.WithPublishAsyncMaxPending(100_000),
+		jetstream.WithPublishAsyncTimeout(requestTimeout), jetstream.WithDefaultTimeout(requestTimeout))
 }
 
-// connectToLeader opens a connection to the leader of the stream. Any other server would add a hop,
-// which Pyramid's clients do not have.
-func (j jetStream) connectToLeader(stream string) (jetstream.JetStream, error) {
-	if len(j.servers) == 1 {
-		return connectNats(j.servers[0])
-	}
-	found, err := j.admin.Stream(background, stream)
-	if err != nil {
-		return nil, err
-	}
-	leader := found.CachedInfo().Cluster.Leader
-	for _, server := range j.servers {
-		client, err := connectNats(server)
-		if err != nil || client.Conn().ConnectedServerName() == leader {
-			return client, err
-		}
-		client.Conn().Close()
-	}
-	return nil, fmt.Errorf("none of the servers is the stream's leader %q", leader)
-}
-
-func (j jetStream) createStream(stream string) error {
-	config := jetstream.StreamConfig{
-		Name:               stream,
-		Subjects:           []string{stream},
-		Replicas:           len(j.servers),
-		AllowAtomicPublish: j.isAtomic,
-	}
-	create := func(ctx context.Context) error {
-		if _, err := j.admin.CreateStream(ctx, config); err != nil {
-			return fmt.Errorf("create a stream: %w", err)
-		}
-		return nil
-	}
-	if len(j.servers) == 1 {
-		return create(background)
-	}
-	return retry(func() error {
-		ctx, cancel := context.WithTimeout(background, attemptTimeout)
-		defer cancel()
-		return create(ctx)
+// connect opens a connection to each server.
+func (j jetStream) connect() ([]jetstream.JetStream, error) {
+	clients := make([]jetstream.JetStream, len(j.servers))
+	return clients, concurrently(len(clients), func(index int) (err error) {
+		clients[index], err = connectNats(j.servers[index])
+		return err
 	})
 }
 
-// producers returns a function that creates producers, each with its own connection.
-func (j jetStream) producers(stream string, shape shape) func(int) (producer, error) {
+func (j jetStream) findLeaders(clients []jetstream.JetStream) error {
+	list, leaders := clients[0].ListStreams(background), map[string]string{}
+	for info := range list.Info() {
+		if info.Cluster != nil {
+			leaders[info.Config.Name] = info.Cluster.Leader
+		}
+	}
+	for stream := range j.leaders {
+		j.leaders[stream] = slices.IndexFunc(clients, func(client jetstream.JetStream) bool {
+			return client.Conn().ConnectedServerName() == leaders[streamName(stream)]
+		})
+		if j.leaders[stream] < 0 {
+			return errors.Join(fmt.Errorf("stream %s has no leader", streamName(stream)), list.Err())
+		}
+	}
+	return nil
+}
+
+func (j jetStream) createStreams(admin jetstream.JetStream) error {
+	var started atomic.Int64
+	return concurrently(createConcurrency, func(int) error {
+		for stream := int(started.Add(1) - 1); stream < len(j.leaders); stream = int(started.Add(1) - 1) {
+			config := jetstream.StreamConfig{Name: streamName(stream), Replicas: len(j.servers), AllowAtomicPublish: true}
+			err := retry(func() error {
+				ctx, cancel := context.WithTimeout(background, attemptTimeout)
+				defer cancel()
+				_, err := admin.CreateStream(ctx, config)
+				return err
+			})
+			if err != nil {
+				return fmt.Errorf("create a stream: %w", err)
+			}
+		}
+		return nil
+	})
+}
+
+// producers returns a function that creates producers, each with its own connections.
+func (j jetStream) producers(shape shape) func() (producer, error) {
 	appends, publish := distinctAppends(shape), publishEach
-	if j.isAtomic {
+	if shape.records >= atomicRecordsMin {
 		publish = publishBatch
 	}
-	return func(int) (producer, error) {
-		client, err := j.connectToLeader(stream)
-		return func(number int) error { return publish(client, stream, appends[number%len(appends)]) }, err
+	return func() (producer, error) {
+		clients, err := j.connect()
+		return func(stream, number int) error {
+			return publish(clients[j.leaders[stream]], streamName(stream), appends[number%len(appends)])
+		}, err
 	}
 }
 
@@ -154,10 +170,10 @@ func awaitAck(future jetstream.PubAckFuture) error {
 	}
 }
 
-// consume reads from the first record, on its own connection. An ordered push consumer has flow
-// control, and needs neither acknowledgements nor requests. Only the client's older API offers it.
-func (j jetStream) consume(stream string) (receive consumer, disconnect func(), err error) {
-	client, err := j.connectToLeader(stream)
+// consume reads the first stream on its own connection. An ordered push consumer has flow control,
+// and needs neither acknowledgements nor requests. Only the client's older API offers it.
+func (j jetStream) consume(start nats.SubOpt) (receive consumer, disconnect func(), err error) {
+	client, err := connectNats(j.servers[j.leaders[0]])
 	if err != nil {
 		return nil, nil, err
 	}
@@ -165,19 +181,15 @@ func (j jetStream) consume(stream string) (receive consumer, disconnect func(), 
 	if err != nil {
 		return nil, nil, err
 	}
-	subscription, err := older.SubscribeSync(stream, nats.BindStream(stream), nats.OrderedConsumer(), nats.DeliverAll())
+	subscription, err := older.SubscribeSync(streamName(0), nats.BindStream(streamName(0)), nats.OrderedConsumer(), start)
 	return func(ctx context.Context) (int, error) {
 		_, err := subscription.NextMsgWithContext(ctx)
 		return 1, err
 	}, client.Conn().Close, err
 }
 
-func (j jetStream) measurePushes(stream string, shape shape) (report, error) {
-	client, err := j.connectToLeader(stream)
-	if err != nil {
-		return nil, err
-	}
-	receive, disconnect, err := j.consume(stream)
+func (j jetStream) measurePushes(client jetstream.JetStream, shape shape) (report, error) {
+	receive, disconnect, err := j.consume(nats.DeliverNew())
 	if err != nil {
 		return nil, err
 	}
@@ -189,7 +201,7 @@ func (j jetStream) measurePushes(stream string, shape shape) (report, error) {
 			await()
 		}
 	}()
-	record := value(shape.recordBytes)
+	stream, record := streamName(0), value(shape.recordBytes)
 	return measurePushes(shape, func(done func(error)) {
 		if future, err := client.PublishAsync(stream, record); err != nil {
 			done(err)
@@ -199,11 +211,11 @@ func (j jetStream) measurePushes(stream string, shape shape) (report, error) {
 	}, receive)
 }
 
-func (j jetStream) measureReads(stream string, shape shape) (report, error) {
+func (j jetStream) measureReads(shape shape) (report, error) {
 	shape.records = historyRecordsPerAppend
-	send, err := j.producers(stream, shape)(0)
+	send, err := j.producers(shape)()
 	if err != nil {
 		return nil, err
 	}
-	return measureReads(shape, send, func() (consumer, func(), error) { return j.consume(stream) })
+	return measureReads(shape, send, func() (consumer, func(), error) { return j.consume(nats.DeliverAll()) })
 }
