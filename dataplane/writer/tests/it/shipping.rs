@@ -202,6 +202,25 @@ async fn uploads_are_serialized_on_a_slow_link() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_stream_wastes_little_of_a_slow_link() {
+    let (mut machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
+    for _ in 0..40 {
+        writer.append("a", &["x"]).await;
+        writer.seal_only("a").await;
+    }
+    writer.stop().await;
+
+    machine.store.slow_down_puts(".pyc", Duration::from_secs(1));
+    machine.tasks = &[Shipper];
+    let mut writer = machine.start(&[]).await;
+    let started = Instant::now();
+    assert_eq!(writer.wait_until_shipped("a").await.chunk_count, 40);
+    // If uploads overlapped again after each success, this would take 80 s.
+    assert!(started.elapsed() < Duration::from_secs(65), "{:?}", started.elapsed());
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn stalled_log_does_not_cause_a_second_upload() {
     let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     writer.ship("a", "0").await;

@@ -7,6 +7,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use crate::objects::chunk_memory::ChunkPermit;
 
+/// The number of successful uploads that do not raise the limit after it has fallen to one.
+const SERIAL_UPLOADS: usize = 8;
+
 /// Limits the chunks that are being read or built to one per core, in FIFO order.
 ///
 /// Additional builds would only wait for a thread with their records in memory. With this limit,
@@ -55,7 +58,8 @@ pub(super) enum UploadResult {
 ///
 /// Uploads share the bandwidth. On a slow link, concurrent uploads can all time out and restart
 /// from their first byte. So each overload failure halves the limit, down to one, and each success
-/// raises it by one.
+/// raises it by one. A limit of one lasts for [`SERIAL_UPLOADS`], because on a link that carries only
+/// one upload, every other attempt would fail otherwise.
 pub(crate) struct UploadSlots {
     permits: Semaphore,
     limit: Mutex<UploadLimit>,
@@ -92,22 +96,28 @@ struct UploadLimit {
     /// The number of used and free permits. It exceeds `current` only while more uploads than that
     /// are still running.
     permits: usize,
+    /// The number of successes for which `current` still stays at one.
+    serial_uploads: usize,
 }
 
 impl UploadLimit {
     fn new(max: usize) -> Self {
         let max = max.max(1);
-        Self { max, current: max, permits: max }
+        Self { max, current: max, permits: max, serial_uploads: 0 }
     }
 
     /// Records a finished upload. Returns how many permits to release in place of its own and of the
     /// `free` ones.
     fn record(&mut self, result: UploadResult, free: usize) -> usize {
-        self.current = match result {
-            UploadResult::Stored => (self.current + 1).min(self.max),
-            UploadResult::Overloaded => (self.current / 2).max(1),
-            UploadResult::Other => self.current,
-        };
+        match result {
+            UploadResult::Stored if self.serial_uploads > 0 => self.serial_uploads -= 1,
+            UploadResult::Stored => self.current = (self.current + 1).min(self.max),
+            UploadResult::Overloaded => {
+                self.current = (self.current / 2).max(1);
+                self.serial_uploads = if self.current == 1 { SERIAL_UPLOADS } else { 0 };
+            }
+            UploadResult::Other => {}
+        }
         let others = self.permits.saturating_sub(free + 1);
         self.permits = others.max(self.current);
         self.permits - others
@@ -141,20 +151,31 @@ mod tests {
         let mut limit = UploadLimit::new(4);
         let after = [
             UploadResult::Overloaded,
-            UploadResult::Overloaded,
-            UploadResult::Overloaded,
             UploadResult::Other,
             UploadResult::Stored,
             UploadResult::Stored,
             UploadResult::Stored,
-            UploadResult::Stored,
+            UploadResult::Overloaded,
+            UploadResult::Overloaded,
+            UploadResult::Overloaded,
         ]
         .map(|result| {
             limit.record(result, 0);
             limit.current
         });
-        assert_eq!(after, [2, 1, 1, 1, 2, 3, 4, 4]);
+        assert_eq!(after, [2, 2, 3, 4, 4, 2, 1, 1]);
         assert_eq!(UploadLimit::new(0), UploadLimit::new(1));
+    }
+
+    #[test]
+    fn limit_of_one_outlasts_eight_successes() {
+        let mut limit = UploadLimit::new(3);
+        limit.record(UploadResult::Overloaded, 0);
+        let after = [UploadResult::Stored; 10].map(|result| {
+            limit.record(result, 0);
+            limit.current
+        });
+        assert_eq!(after, [1, 1, 1, 1, 1, 1, 1, 1, 2, 3]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -180,7 +201,6 @@ mod tests {
         assert_eq!(end(UploadResult::Overloaded), 0);
         assert_eq!(end(UploadResult::Overloaded), 0);
         assert_eq!(end(UploadResult::Other), 0);
-        // The last upload succeeds, which raises the limit to 2.
-        assert_eq!(end(UploadResult::Stored), 2);
+        assert_eq!(end(UploadResult::Stored), 1);
     }
 }
