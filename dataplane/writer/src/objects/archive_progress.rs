@@ -5,6 +5,7 @@ use pyramid_state::entry::{self, Entry};
 use pyramid_state::view::{View, is_change};
 use pyramid_wal::Wal;
 use tokio::sync::Notify;
+use tokio_util::task::TaskTracker;
 
 /// How far the archive reaches, as one leader knows it.
 #[derive(Debug, Default)]
@@ -12,6 +13,8 @@ pub(super) struct ArchiveProgress {
     positions: Mutex<Positions>,
     /// Signals that an object was archived.
     advanced: Notify,
+    /// The running uploads that are slow. Chunks leave the link to them.
+    pub(super) slow_uploads: TaskTracker,
 }
 
 #[derive(Clone, Copy, Debug, Default)]

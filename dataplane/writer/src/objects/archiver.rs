@@ -44,6 +44,7 @@ use pyramid_storage::object_store::Condition;
 use pyramid_wal::{LogEntry, ReadError, Wal};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::TaskTracker;
 
 use crate::log::appender::AppenderFailure;
 use crate::metrics::Metrics;
@@ -85,6 +86,9 @@ const READ_BACK_BYTES: usize = 4 << 10;
 /// share its link. Each timeout doubles both, so that a slow link still completes it.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const UPLOAD_RATE_MIN: u64 = 1 << 20;
+
+/// An upload that runs for longer is slow. On S3, the largest object takes less than half of this.
+const SLOW_UPLOAD_AFTER: Duration = Duration::from_secs(2);
 
 /// How long a shutdown waits for the last entries to be archived, and how often it tries.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -199,6 +203,8 @@ impl<'a> Archiver<'a> {
             Arc::clone(&handle.parts.entropy),
             handle.defaults,
         );
+        let slow_uploads = period.archive.slow_uploads.clone();
+        let uploader = ArchiveUploader { slow_uploads, ..uploader };
         Self { handle, period, metrics, uploader, is_stopping: false }
     }
 
@@ -306,6 +312,7 @@ pub(crate) struct ArchiveUploader {
     threads: Arc<Semaphore>,
     /// The number of uploads in a row that have timed out.
     timeouts: AtomicU32,
+    slow_uploads: TaskTracker,
 }
 
 /// The entries of one object, and the memory that it holds until it is uploaded.
@@ -341,7 +348,8 @@ impl ArchiveUploader {
     ) -> Self {
         let memory = Arc::new(Semaphore::new(permits(settings.archive_bytes_max) as usize));
         let threads = Arc::new(Semaphore::new(chunks.threads.cores().div_ceil(2)));
-        Self { wal, view, chunks, entropy, settings, memory, threads, timeouts: AtomicU32::new(0) }
+        let (timeouts, slow_uploads) = (AtomicU32::new(0), TaskTracker::new());
+        Self { wal, view, chunks, entropy, settings, memory, threads, timeouts, slow_uploads }
     }
 
     /// Returns the first entry after the newest snapshot that the archive lacks in `epoch`.
@@ -450,6 +458,7 @@ impl ArchiveUploader {
         };
         let limit = UPLOAD_TIMEOUT + Duration::from_secs(link_bytes / UPLOAD_RATE_MIN);
         let timeouts = self.timeouts.load(Ordering::Relaxed);
+        let storing = track_if_slow(&self.slow_uploads, storing);
         let stored = timeout(limit * (1 << timeouts.min(10)), storing).await;
         self.timeouts.store(if stored.is_err() { timeouts + 1 } else { 0 }, Ordering::Relaxed);
         let stored = stored.map_err(|_| Error::Timeout)?.map_err(Error::Store)?;
@@ -472,6 +481,16 @@ impl ArchiveUploader {
             Err(_) => std::future::pending().await,
         }
     }
+}
+
+/// Awaits `upload`, which is among the `slow_uploads` from [`SLOW_UPLOAD_AFTER`] until it ends.
+async fn track_if_slow<T>(slow_uploads: &TaskTracker, upload: impl Future<Output = T>) -> T {
+    let mut upload = pin!(upload);
+    if let Ok(done) = timeout(SLOW_UPLOAD_AFTER, upload.as_mut()).await {
+        return done;
+    }
+    let _token = slow_uploads.token();
+    upload.await
 }
 
 fn permits(count: u64) -> u32 {
@@ -512,4 +531,22 @@ fn read_entries(
         }
     }
     Ok(builder)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn upload_is_slow_from_two_seconds_until_it_ends() {
+        let slow_uploads = TaskTracker::new();
+        for (upload_ms, expected) in [(1_999, 0), (2_001, 1)] {
+            let upload = async {
+                sleep(Duration::from_millis(upload_ms)).await;
+                slow_uploads.len()
+            };
+            let at_its_end = track_if_slow(&slow_uploads, upload).await;
+            assert_eq!((at_its_end, slow_uploads.len()), (expected, 0), "{upload_ms} ms");
+        }
+    }
 }

@@ -9,10 +9,10 @@ use pyramid_storage::{MemoryStore, ObjectStore};
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Shipper};
 use tokio::time::{Instant, interval, sleep};
 
-use crate::harness::{BINARY_SEGMENT_FLAGS, CLUSTER, Writer, append};
+use crate::harness::{BINARY_SEGMENT_FLAGS, CLUSTER, Writer, append, wait_until};
 use crate::machine::Machine;
 use crate::ops::{scrape, wait_for_metric};
-use crate::store::chunk_bases;
+use crate::store::{chunk_bases, names};
 
 /// The rate of one upload, which is 90 MB/s.
 const BYTES_PER_MS: u64 = 90_000;
@@ -216,5 +216,62 @@ async fn thousand_active_streams_get_no_refusal() {
         tick.tick().await;
         session.append(append(stream, &[&value])).await.unwrap();
     }
+    writer.stop().await;
+}
+
+/// A store behind a link that the uploads share evenly, in turns of 2 ms. Alone, a chunk takes 20 ms
+/// and an archive object 500 ms.
+#[derive(Debug)]
+struct SharedLink {
+    store: Arc<MemoryStore>,
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl StoreLayer for SharedLink {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
+        &self,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, Error> {
+        let is_put = request.operation == StoreOperation::Put;
+        let turns = match request.key.rsplit_once('.') {
+            Some((_, "pyc")) if is_put => 10,
+            Some((_, "pya")) if is_put => 250,
+            _ => 0,
+        };
+        for _ in 0..turns {
+            let _turn = self.turn.lock().await;
+            sleep(Duration::from_millis(2)).await;
+        }
+        forward().await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn chunks_leave_a_saturated_link_to_the_archive() {
+    let machine = Machine::new(&[Archiver, Shipper]);
+    let link = SharedLink { store: Arc::clone(&machine.store), turn: tokio::sync::Mutex::new(()) };
+    let config = machine.dir.config(&["--chunk-age-ms", "1000"]);
+    let mut writer = machine.start_with(config, |parts| parts.store = Arc::new(link)).await;
+    writer.bootstrap(CLUSTER).await.unwrap();
+    let streams = create_streams(&mut writer, 1_000).await;
+    append_to_all(&mut writer, &streams).await;
+    let chunk_count = || chunk_bases(&machine.store).len();
+    wait_until("the first chunk", async || chunk_count() > 0).await;
+
+    let before = writer.get_info().await.applied_index;
+    writer.append("s0", &["late"]).await;
+    wait_until("the archive", async || {
+        let (objects, names) = (machine.store.objects(), names());
+        objects.iter().filter_map(|(key, _)| names.parse_archive(key)).any(|it| it.last > before)
+    })
+    .await;
+    // With one share in 65, the archive would finish no object before the last chunk.
+    assert!(chunk_count() < 600, "{} chunks came first", chunk_count());
+    wait_until("all chunks", async || chunk_count() > 1_000).await;
     writer.stop().await;
 }

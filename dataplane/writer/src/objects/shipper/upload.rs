@@ -365,7 +365,11 @@ impl ChunkUploader {
         let permit = self.upload_slots.acquire().await;
         let started = Instant::now();
         let uploaded = self.put_if_open(stream_id, seal, &sealed, key_lock).await;
+        // A link is shared by connection, so many chunks would leave little of it to the archive, on
+        // which the recovery point depends.
+        let is_archive_slow = !self.period.archive.slow_uploads.is_empty();
         let result = match &uploaded {
+            _ if is_archive_slow => UploadResult::Overloaded,
             Ok(result) => *result,
             Err(error) if error.is_overload() => UploadResult::Overloaded,
             Err(_) => UploadResult::Other,

@@ -48,7 +48,8 @@ impl BuildPermit {
 pub(super) enum UploadResult {
     /// The chunk is in the object store.
     Stored,
-    /// The upload timed out, or the object store did not complete it.
+    /// The upload timed out, the object store did not complete it, or it competed with a slow upload
+    /// of the archive.
     Overloaded,
     /// The upload failed for another reason, or there was nothing to ship.
     Other,
