@@ -8,6 +8,7 @@ use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{Reason, StreamSettings};
 use pyramid_storage::ObjectKey;
+use pyramid_storage::object_store::{Fault, StoreOperation};
 use pyramid_writer::recover::{Error, Loss, Options};
 use pyramid_writer::task::Task::{self, Archiver, Shipper};
 use tokio::time::sleep;
@@ -20,7 +21,7 @@ use super::{
 };
 use crate::harness::{read, wait_until};
 use crate::machine::Machine;
-use crate::store::names;
+use crate::store::{chunk_bases, names};
 
 /// The orphan age is also the time for which a recovered Writer deletes nothing.
 const SHORT_HOLD: [&str; 4] = ["--chunk-age-ms", "3000", "--orphan-age-seconds", "24"];
@@ -112,6 +113,29 @@ async fn old_missing_chunk_needs_a_flag_and_can_be_restored() {
         assert_eq!(writer.values("a", 0).await[..3], values(&["0", "1", "2"]));
         writer.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn overtaken_chunk_is_a_gap_only_without_the_log() {
+    let (mut lost, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
+    writer.ship("a", "0").await;
+    lost.store.fail_next(StoreOperation::Put, Fault::Hang);
+    for value in ["1", "2"] {
+        writer.append("a", &[value]).await;
+        writer.seal_only("a").await;
+    }
+    wait_until("the later chunk", async || chunk_bases(&lost.store) == [0, 2]).await;
+    writer.stop().await;
+    lost.tasks = &[Archiver];
+    let mut writer = lost.start(&[]).await;
+    writer.append("a", &["3"]).await;
+    archived(&writer, &lost.store).await;
+    lost.kill(writer).await;
+
+    let machine = replacement_machine(&lost);
+    assert_eq!(refused(&machine, FROM_CHUNKS).await, [missing(1, 2), left_out("a", 3)]);
+    recover(&machine, TAKE_OVER).await.unwrap();
+    assert_serves(&machine, &["0", "1", "2", "3"]).await;
 }
 
 #[tokio::test(start_paused = true)]
