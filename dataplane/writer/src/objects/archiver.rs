@@ -87,8 +87,10 @@ const READ_BACK_BYTES: usize = 4 << 10;
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const UPLOAD_RATE_MIN: u64 = 1 << 20;
 
-/// An upload that runs for longer is slow. On S3, the largest object takes less than half of this.
+/// An upload is slow after this time, plus a second for each [`SLOW_UPLOAD_RATE`] bytes. That is a tenth
+/// of the rate of one request to S3.
 const SLOW_UPLOAD_AFTER: Duration = Duration::from_secs(2);
+const SLOW_UPLOAD_RATE: u64 = 9_000_000;
 
 /// How long a shutdown waits for the last entries to be archived, and how often it tries.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -458,7 +460,7 @@ impl ArchiveUploader {
         };
         let limit = UPLOAD_TIMEOUT + Duration::from_secs(link_bytes / UPLOAD_RATE_MIN);
         let timeouts = self.timeouts.load(Ordering::Relaxed);
-        let storing = track_if_slow(&self.slow_uploads, storing);
+        let storing = track_if_slow(&self.slow_uploads, len, storing);
         let stored = timeout(limit * (1 << timeouts.min(10)), storing).await;
         self.timeouts.store(if stored.is_err() { timeouts + 1 } else { 0 }, Ordering::Relaxed);
         let stored = stored.map_err(|_| Error::Timeout)?.map_err(Error::Store)?;
@@ -483,10 +485,15 @@ impl ArchiveUploader {
     }
 }
 
-/// Awaits `upload`, which is among the `slow_uploads` from [`SLOW_UPLOAD_AFTER`] until it ends.
-async fn track_if_slow<T>(slow_uploads: &TaskTracker, upload: impl Future<Output = T>) -> T {
+/// Awaits an upload of `len` bytes. Once it is slow, it is among the `slow_uploads` until it ends.
+async fn track_if_slow<T>(
+    slow_uploads: &TaskTracker,
+    len: u64,
+    upload: impl Future<Output = T>,
+) -> T {
+    let limit = SLOW_UPLOAD_AFTER + Duration::from_millis(len * 1_000 / SLOW_UPLOAD_RATE);
     let mut upload = pin!(upload);
-    if let Ok(done) = timeout(SLOW_UPLOAD_AFTER, upload.as_mut()).await {
+    if let Ok(done) = timeout(limit, upload.as_mut()).await {
         return done;
     }
     let _token = slow_uploads.token();
@@ -538,14 +545,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn upload_is_slow_from_two_seconds_until_it_ends() {
+    async fn upload_is_slow_after_two_seconds_and_one_per_9_mb() {
         let slow_uploads = TaskTracker::new();
-        for (upload_ms, expected) in [(1_999, 0), (2_001, 1)] {
+        for (len, upload_ms, expected) in
+            [(0, 1_999, 0), (0, 2_001, 1), (18_000_000, 3_999, 0), (18_000_000, 4_001, 1)]
+        {
             let upload = async {
                 sleep(Duration::from_millis(upload_ms)).await;
                 slow_uploads.len()
             };
-            let at_its_end = track_if_slow(&slow_uploads, upload).await;
+            let at_its_end = track_if_slow(&slow_uploads, len, upload).await;
             assert_eq!((at_its_end, slow_uploads.len()), (expected, 0), "{upload_ms} ms");
         }
     }
