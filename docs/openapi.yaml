@@ -75,7 +75,8 @@ paths:
       operationId: initProducer
       summary: Create or take over a producer, and fence its earlier instances.
       parameters:
-        - {name: resume_sequence, in: query, schema: {type: integer, minimum: 0}, description: With it an unknown name is refused.}
+        - {name: resume, in: query, schema: {type: string}, description: The `producer` of an earlier response. The call is refused if that producer was removed or lost.}
+        - {name: allow_restart, in: query, schema: {type: boolean}, description: Lets a removed name start again at sequence 0.}
       responses:
         "200":
           description: The producer.

@@ -112,14 +112,20 @@ class Api(TestCase):
 
     def check_producers(self):
         init = "/streams/orders/producers/shop"
-        self.assert_problem(self.api.post(init, params={"resume_sequence": 0}), 404, "UNKNOWN_PRODUCER")
+        self.assert_problem(self.api.post(init, params={"resume": "7:1"}), 404, "UNKNOWN_PRODUCER")
         producer = {"Pyramid-Producer": self.api.post(init).json()["producer"]}
         twice = [self.append("c", producer | {"Pyramid-Sequence": "0"}).json() for _ in range(2)]
         self.assertEqual([(it["first_offset"], it["duplicate"]) for it in twice], [(3, False), (3, True)])
         self.assert_problem(self.append("d", producer | {"Pyramid-Sequence": "2"}), 409, "OUT_OF_ORDER", expected_sequence=1)
         self.assert_problem(self.append("d", producer), 400, "INVALID")
-        self.assertEqual(self.api.post(init, params={"resume_sequence": 1}).json()["next_sequence"], 1)
+        self.assertEqual(self.api.post(init, params={"resume": producer["Pyramid-Producer"]}).json()["next_sequence"], 1)
         self.assert_problem(self.append("d", producer | {"Pyramid-Sequence": "1"}), 409, "FENCED")
+        self.assert_problem(self.api.post(init, params={"resume": "7"}), 400, "INVALID")
+        self.pyramid("stream", "rm-producer", "orders", "shop", "--yes")
+        self.assert_problem(self.api.post(init), 404, "UNKNOWN_PRODUCER")
+        self.assertEqual(self.api.post(init, params={"allow_restart": "true"}).json()["next_sequence"], 0)
+        self.assert_problem(self.api.post(init, params={"resume": producer["Pyramid-Producer"]}), 404, "UNKNOWN_PRODUCER")
+        self.assert_problem(self.append("c", producer | {"Pyramid-Sequence": "0"}), 404, "UNKNOWN_PRODUCER")
 
     def check_reads(self):
         self.pyramid("stream", "seal", "orders", "--wait")

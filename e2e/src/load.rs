@@ -259,15 +259,13 @@ impl Appender {
     async fn init_producer(&mut self, client: &ServiceClient) -> anyhow::Result<()> {
         let recorder = Arc::clone(&self.load.recorder);
         let (stream, name) = (self.stream.clone(), self.name.clone());
-        // A producer that has sent before resumes its sequence, so that a Writer that has forgotten
-        // it does not restart at 0.
-        let first = self.pending.front().map_or(self.next_sequence, |item| item.sequence);
-        let resume_sequence = self.producer.map(|_| first);
+        // With the id, a Writer that has forgotten the producer does not restart it at 0.
+        let resume_id = self.producer.map(|(id, _)| id);
         let op = recorder.invoke(
             &self.name,
             Invocation::InitProducer { stream: stream.clone(), name: name.clone() },
         );
-        let request = InitProducerRequest { stream, name, resume_sequence };
+        let request = InitProducerRequest { stream, name, resume_id, allow_restart: false };
         match timeout(RESPONSE_TIMEOUT, client.init_producer(request)).await {
             Ok(Ok(response)) => {
                 let pb::InitProducerResponse { id, epoch, next_sequence, known, .. } = response;

@@ -404,17 +404,18 @@ impl ReplicaClient {
         self.call(AdminCall::DeleteStream, self.rpc().delete_stream(request)).await.map(drop)
     }
 
-    /// Closes a stream for appends, or reopens it.
+    /// Closes a stream for appends, or reopens it. Closing it `for_good` removes its producers.
     pub(crate) async fn set_closed(
         &self,
         cluster_id: [u8; 16],
         name: &str,
         stream_id: u64,
         closed: bool,
+        for_good: bool,
     ) -> Result<(), AdminError> {
         let cluster_id = cluster_id.to_vec().into();
         let name = name.to_owned();
-        let request = pb::SetClosedRequest { cluster_id, name, stream_id, closed };
+        let request = pb::SetClosedRequest { cluster_id, name, stream_id, closed, for_good };
         let pb::SetClosedResponse {} =
             self.call(AdminCall::SetClosed, self.rpc().set_closed(request)).await?;
         Ok(())

@@ -506,6 +506,13 @@ impl Writer for LocalService {
         Err(unsupported_call())
     }
 
+    async fn remove_producers(
+        &self,
+        _request: Request<pb::RemoveProducersRequest>,
+    ) -> Result<Response<pb::RemoveProducersResponse>, Status> {
+        Err(unsupported_call())
+    }
+
     async fn accept_loss(
         &self,
         _request: Request<pb::AcceptLossRequest>,

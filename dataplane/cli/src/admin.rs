@@ -307,6 +307,18 @@ impl AdminConnection {
         removed.map(drop).with_context(|| format!("delete subscription {name}"))
     }
 
+    /// Removes producers of a stream, and returns their number.
+    pub(crate) async fn remove_producers(
+        &mut self,
+        request: pb::RemoveProducersRequest,
+    ) -> anyhow::Result<u64> {
+        let (cluster_id, request) = (self.cluster_id.clone(), Some(request));
+        let request = pb::AdminRemoveProducersRequest { cluster_id, request };
+        let removed =
+            self.call(request, |mut rpc, it| async move { rpc.remove_producers(it).await });
+        Ok(removed.await?.map_err(status_error)?.into_inner().removed)
+    }
+
     /// Deletes a stream and returns the number of its objects that remain in the object store.
     pub(crate) async fn delete_stream(
         &mut self,

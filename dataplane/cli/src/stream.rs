@@ -5,6 +5,7 @@ pub(crate) mod control;
 pub(crate) mod input;
 mod loss;
 mod permissions;
+mod producer;
 pub(crate) mod read;
 mod scan;
 pub(crate) mod selection;
@@ -66,6 +67,8 @@ enum Command {
     Grant(permissions::GrantArgs),
     /// Revoke permissions on a stream.
     Revoke(permissions::RevokeArgs),
+    /// Remove a producer name, or all of them, to free the Writer's memory.
+    RmProducer(producer::RemoveArgs),
     /// Remove a stream and its records.
     Rm(control::RemoveArgs),
 }
@@ -86,6 +89,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Permissions(args) => permissions::show(args, backend, output).await,
         Command::Grant(args) => permissions::grant(args, backend, output).await,
         Command::Revoke(args) => permissions::revoke(args, backend, output).await,
+        Command::RmProducer(args) => producer::remove(args, backend, output).await,
         Command::Rm(args) => control::remove(args, backend, output).await,
     }
 }

@@ -60,6 +60,19 @@ impl Client {
         self.call(request, |mut grpc, request| async move { grpc.trim(request).await }).await
     }
 
+    /// Removes producers of a stream. Requires the `manage` permission.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses the call or does not respond in time.
+    pub async fn remove_producers(
+        &self,
+        request: pb::RemoveProducersRequest,
+    ) -> Result<pb::RemoveProducersResponse, Error> {
+        self.call(request, |mut grpc, request| async move { grpc.remove_producers(request).await })
+            .await
+    }
+
     /// Accepts the known losses of a stream. Requires the `manage` permission.
     ///
     /// # Errors

@@ -10,8 +10,8 @@ use crate::connection::{Client, Error};
 ///
 /// The producer keeps as many appends in flight as the Writer can deduplicate, and resends them
 /// with the same sequence numbers until they complete. After a failed append, all later ones are
-/// refused. To continue, open a new producer with [`ResumeState::From`] and the first sequence
-/// number that is not known to be written.
+/// refused. To continue, open a new producer with [`ResumeState::Id`], and resend from its
+/// [`Producer::next_sequence`].
 #[derive(Debug)]
 pub struct Producer {
     session: AppendSession,
@@ -25,11 +25,15 @@ pub struct Producer {
 /// Whether a producer name has been used before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResumeState {
-    /// Nothing has been sent under this name. An unknown name starts at sequence 0.
+    /// The caller has no id for this name. A new name starts at sequence 0, a known one continues,
+    /// and a recently removed one is refused.
     New,
-    /// Resumes at the first sequence number that is not known to be written. An unknown name is
-    /// refused, because the Writer no longer knows what was written.
-    From(u64),
+    /// Resumes the producer that had this [`Producer::id`]. If it was removed or lost, the call is
+    /// refused, even if the name is in use again.
+    Id(u64),
+    /// Works like [`ResumeState::New`], but a removed name starts again at sequence 0. Use it after
+    /// `UNKNOWN_PRODUCER`, once you have found out which records are in the stream.
+    AllowRestart,
 }
 
 impl Producer {
@@ -50,10 +54,11 @@ impl Producer {
         let request = pb::InitProducerRequest {
             stream: stream.to_string(),
             name: name.to_owned(),
-            resume_sequence: match resume {
-                ResumeState::New => None,
-                ResumeState::From(sequence) => Some(sequence),
+            resume_id: match resume {
+                ResumeState::New | ResumeState::AllowRestart => None,
+                ResumeState::Id(id) => Some(id),
             },
+            allow_restart: resume == ResumeState::AllowRestart,
         };
         let ready = client.init_producer(request).await?;
         let pb::InitProducerResponse { id, epoch, next_sequence, .. } = ready;
@@ -64,6 +69,12 @@ impl Producer {
             AppendSession::new(client.clone(), append::Options { in_flight_max, ..options });
         let written_crc32c = ready.written_crc32c;
         Ok(Self { session, stream, id, epoch, next_sequence, written_crc32c })
+    }
+
+    /// Returns the id to keep for [`ResumeState::Id`].
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.id
     }
 
     /// Returns the sequence number of the next append, counted in records.

@@ -85,7 +85,11 @@ pub const PRODUCERS_PER_STREAM_MAX: usize = 1024;
 /// The number of appends remembered per producer, which also limits its unacknowledged appends.
 pub const PRODUCER_BATCHES_MAX: usize = 16;
 
-/// The log time after which an idle producer may be dropped.
+/// The number of removed producer names that a stream remembers, in order to refuse them. It covers
+/// all producers of a stream that is closed for good.
+pub const PRODUCER_TOMBSTONES_MAX: usize = PRODUCERS_PER_STREAM_MAX;
+
+/// The running time after which an idle producer may be evicted.
 pub const PRODUCER_IDLE_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The largest stream or producer id. Every language can represent it exactly.

@@ -61,6 +61,7 @@ impl State {
             }
             Command::SetWindowBase(command) => Ok(self.set_window_base(at.index, command.index)),
             Command::InitProducer(command) => self.init_producer(command),
+            Command::RemoveProducers(command) => Ok(self.remove_producers(command)),
             Command::PutSubscription(command) => self.put_subscription(command, change),
             Command::DeleteSubscription(command) => self.delete_subscription(command, change),
             Command::RememberPositions(command) => {
@@ -234,15 +235,18 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
-        if stream.closed == command.closed {
-            return Ok(ControlOutcome::ClosedSet { revision: stream.revision });
+        let (id, is_change) = (stream.id, stream.closed != command.closed);
+        let revision =
+            stream.revision.checked_add(u32::from(is_change)).ok_or(ControlRefusal::Overflow)?;
+        if command.closed && command.for_good {
+            self.resize(id, |stream| Arc::make_mut(&mut stream.producers).remove_all())?;
         }
-        let revision = stream.revision.checked_add(1).ok_or(ControlRefusal::Overflow)?;
-        let id = stream.id;
-        let stream = self.existing_stream_mut(id)?;
-        stream.closed = command.closed;
-        stream.revision = revision;
-        *change = Some(StateChange::StreamChanged { stream_id: id });
+        if is_change {
+            let stream = self.existing_stream_mut(id)?;
+            stream.closed = command.closed;
+            stream.revision = revision;
+            *change = Some(StateChange::StreamChanged { stream_id: id });
+        }
         Ok(ControlOutcome::ClosedSet { revision })
     }
 
@@ -383,7 +387,8 @@ impl State {
         let request = InitProducerArgs {
             identity: &command.identity,
             name: &command.name,
-            resumes: command.resume_sequence.is_some(),
+            resume_id: command.resume_id,
+            allow_restart: command.allow_restart,
             new_id: command.new_id,
             writer_epoch: self.epoch,
         };

@@ -710,7 +710,11 @@ mod tests {
     fn control() -> Entry {
         Entry::Control {
             stamp: Stamp { number: 4, time_ms: 1_700_000_000_124, running_ms: 3_600_457, ..STAMP },
-            command: Command::SetClosed(stored::SetClosed { stream_id: 5, closed: true }),
+            command: Command::SetClosed(stored::SetClosed {
+                stream_id: 5,
+                closed: true,
+                for_good: false,
+            }),
         }
     }
 
@@ -857,8 +861,8 @@ mod tests {
         later.splice(40..41, [0xfa, 0x01]);
         assert_eq!(Entry::decode(&later.into()), unknown);
         assert_eq!(Entry::decode(&encoded.slice(..40)), unknown);
-        // Add field 3, which SetClosed does not have.
-        assert_eq!(change(&encoded, 44, 0x18), unknown);
+        // Add field 4, which SetClosed does not have.
+        assert_eq!(change(&encoded, 44, 0x20), unknown);
     }
 
     #[test]

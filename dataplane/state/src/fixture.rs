@@ -223,7 +223,7 @@ pub fn delete(stream_id: u64) -> Command {
 }
 
 pub fn set_closed(stream_id: u64, closed: bool) -> Command {
-    Command::SetClosed(stored::SetClosed { stream_id, closed })
+    Command::SetClosed(stored::SetClosed { stream_id, closed, for_good: false })
 }
 
 pub fn trim(stream_id: u64, first_offset: u64) -> Command {
@@ -238,19 +238,15 @@ pub fn key_stored(stream_id: u64, r: u64) -> Command {
     Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, key_generation: 1 })
 }
 
-pub fn init_producer(
-    stream_id: u64,
-    name: &str,
-    new_id: u64,
-    resume_sequence: Option<u64>,
-) -> Command {
+pub fn init_producer(stream_id: u64, name: &str, new_id: u64, resume_id: Option<u64>) -> Command {
     let (identity, name) = ("local".into(), name.into());
     Command::InitProducer(stored::InitProducer {
         stream_id,
         identity,
         name,
-        resume_sequence,
+        resume_id,
         new_id,
+        allow_restart: false,
     })
 }
 

@@ -78,8 +78,9 @@ static INITIAL_STATE: LazyLock<State> = LazyLock::new(|| {
         stream_id: ORDERS,
         identity: "local".into(),
         name: "p".into(),
-        resume_sequence: None,
+        resume_id: None,
         new_id: 5,
+        allow_restart: false,
     };
     command(&mut state, Command::InitProducer(init));
     let stamp = next_stamp(&state, Stamp { time_ms: 1_000, ..Stamp::default() });

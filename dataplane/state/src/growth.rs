@@ -66,10 +66,12 @@ impl State {
     }
 }
 
-/// A stream at its producer limit replaces an idle producer or refuses the command.
+/// A stream at its producer limit replaces an idle producer or refuses the command. Tombstones are
+/// small and limited, and are left out.
 fn adds_producer(stream: &Stream, init: &InitProducer) -> bool {
     let mut producers = stream.producers.iter();
-    init.resume_sequence.is_none()
+    init.resume_id.is_none()
+        && (init.allow_restart || !stream.producers.was_removed(&init.identity, &init.name))
         && stream.producers.len() < PRODUCERS_PER_STREAM_MAX
         && !producers.any(|(_, known)| known.identity == init.identity && known.name == init.name)
 }

@@ -12,7 +12,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use prost::encoding::message;
-use pyramid_protocol::limits::{ID_MAX, PRODUCER_BATCHES_MAX, PRODUCERS_PER_STREAM_MAX};
+use pyramid_protocol::limits::{
+    ID_MAX, PRODUCER_BATCHES_MAX, PRODUCER_TOMBSTONES_MAX, PRODUCERS_PER_STREAM_MAX,
+};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Canary, LogId, Offset, StreamId, StreamName};
 use sha2::{Digest, Sha256};
@@ -349,6 +351,7 @@ impl Stream {
         let after = stored::Stream {
             index_revision: self.index_revision,
             losses: self.losses.clone(),
+            producer_tombstones: self.producers.tombstones.iter().copied().collect(),
             ..Default::default()
         };
         let pages = self.pages.iter().map(|page| message::encoded_len(PAGES_FIELD, page));
@@ -385,6 +388,7 @@ impl Stream {
             pages: Vec::new(),
             index_revision: 0,
             losses: Vec::new(),
+            producer_tombstones: Vec::new(),
             created_epoch: self.created_epoch,
             created_index: self.created_index,
             replaced_key_r: self.replaced_key_r,
@@ -436,7 +440,7 @@ impl Stream {
             index_revision: image.index_revision,
             garbage: image.garbage,
             open_seals: image.open_seals,
-            producers: Arc::new(producers(image.producers)?),
+            producers: Arc::new(producers(image.producers, image.producer_tombstones)?),
             last_digest,
             safe_offsets: image.safe_offsets,
             losses: image.losses,
@@ -471,10 +475,11 @@ fn check_open_seals(stream: &Stream) -> Result<()> {
     })
 }
 
-fn producers(images: Vec<stored::ProducerState>) -> Result<Producers> {
+fn producers(images: Vec<stored::ProducerState>, tombstones: Vec<u64>) -> Result<Producers> {
     check(images.len() <= PRODUCERS_PER_STREAM_MAX, || "too many producers".into())?;
     check(images.is_sorted_by(|a, b| a.id < b.id), || "producers are not sorted".into())?;
-    let mut producers = Producers::default();
+    check(tombstones.len() <= PRODUCER_TOMBSTONES_MAX, || "too many tombstones".into())?;
+    let mut producers = Producers { tombstones: tombstones.into(), ..Producers::default() };
     let mut names = BTreeSet::new();
     for image in images {
         let id = image.id;

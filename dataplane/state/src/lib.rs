@@ -64,7 +64,7 @@ pub use self::outcome::{
     ProducerSession, StateChange, StreamEndUpdate, WrittenBatch,
 };
 use self::producers::DuplicateCheck;
-pub use self::producers::{Producer, Producers, id_in_epoch, is_ended};
+pub use self::producers::{IdleProducers, Producer, Producers, id_in_epoch, is_ended};
 pub use self::size::REFERENCE_BYTES;
 pub use self::skips::check_skips_and_parking;
 pub use self::stream::{

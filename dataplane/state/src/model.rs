@@ -55,6 +55,8 @@ pub(super) struct ModelStream {
     /// The number of producers ever created. It identifies a batch's producer even if ids are
     /// reused.
     pub(super) producers_created: usize,
+    /// The owners of the removed producers that have not started again, oldest first.
+    pub(super) removed: Vec<(String, String)>,
     /// The safe offsets, as (epoch, offset).
     pub(super) safe: Vec<(u32, u64)>,
     pub(super) last_time_ms: u64,
@@ -301,6 +303,13 @@ impl ModelStream {
         self.batches.iter().filter(its).collect()
     }
 
+    fn remove_producer(&mut self, place: usize) {
+        self.removed.push(self.producers.remove(place).owner);
+        if self.removed.len() > 1024 {
+            self.removed.remove(0);
+        }
+    }
+
     pub(super) fn next_sequence(&self, producer: &ModelProducer) -> u64 {
         self.written_by(producer).iter().map(|batch| batch.count).sum()
     }
@@ -382,6 +391,9 @@ impl ModelStream {
 
 const DAY_MS: u64 = 86_400_000;
 
+/// The number of producer ids in each epoch of the Writer.
+const ID_SPAN: u64 = 1 << 41;
+
 type Result = std::result::Result<ControlOutcome, ControlRefusal>;
 
 impl StateModel {
@@ -439,6 +451,12 @@ impl StateModel {
             Command::SetClosed(set) => {
                 let stream = self.existing_stream(set.stream_id)?;
                 stream.close_toggles += u32::from(stream.is_closed() != set.closed);
+                if set.closed && set.for_good {
+                    stream.producers.sort_by_key(|producer| producer.id);
+                    while !stream.producers.is_empty() {
+                        stream.remove_producer(0);
+                    }
+                }
                 Ok(ControlOutcome::ClosedSet { revision: 1 + stream.close_toggles })
             }
             Command::Trim(trim) => {
@@ -530,6 +548,7 @@ impl StateModel {
                 Ok(ControlOutcome::ObjectsDeleted)
             }
             Command::InitProducer(init) => self.init(init),
+            Command::RemoveProducers(remove) => Ok(self.remove_producers(remove)),
             Command::PutSubscription(put) => self.put_subscription(put),
             Command::DeleteSubscription(delete) => self.delete_subscription(&delete.name),
             Command::SetFeatureLevel(set) if set.level < self.level => {
@@ -605,6 +624,7 @@ impl StateModel {
             deleted_keys: 0,
             producers: vec![],
             producers_created: 0,
+            removed: vec![],
             safe: vec![],
             last_time_ms: 0,
             retention: (0, 0),
@@ -681,12 +701,10 @@ impl StateModel {
         for place in 0..stream.producers.len() {
             if stream.producers[place].owner == owner {
                 let old_id = stream.producers[place].id;
-                if writer_epoch > 0 && old_id >> 41 != writer_epoch && old_id != init.new_id {
-                    if stream.producers.iter().any(|producer| producer.id == init.new_id) {
-                        return Err(ControlRefusal::IdUsed);
-                    }
-                    stream.producers[place].id = init.new_id;
+                if init.resume_id.is_some_and(|id| id % ID_SPAN != old_id % ID_SPAN) {
+                    return Err(ControlRefusal::UnknownProducer);
                 }
+                stream.producers[place].id = writer_epoch * ID_SPAN + old_id % ID_SPAN;
                 let producer = &mut stream.producers[place];
                 producer.epoch += 1;
                 producer.used_ms = running_ms;
@@ -706,10 +724,10 @@ impl StateModel {
                 return Ok(ControlOutcome::ProducerReady(ready));
             }
         }
-        if init.resume_sequence.is_some() {
+        if init.resume_id.is_some() || (stream.removed.contains(&owner) && !init.allow_restart) {
             return Err(ControlRefusal::UnknownProducer);
         }
-        if stream.producers.iter().any(|producer| producer.id == init.new_id) {
+        if stream.producers.iter().any(|producer| producer.id % ID_SPAN == init.new_id % ID_SPAN) {
             return Err(ControlRefusal::IdUsed);
         }
         if stream.producers.len() == 1024 {
@@ -717,8 +735,9 @@ impl StateModel {
             if running_ms - stream.producers[0].used_ms < DAY_MS {
                 return Err(ControlRefusal::TooManyProducers);
             }
-            stream.producers.remove(0);
+            stream.remove_producer(0);
         }
+        stream.removed.retain(|removed| *removed != owner);
         let (number, id) = (stream.producers_created, init.new_id);
         stream.producers_created += 1;
         stream.producers.push(ModelProducer { id, number, owner, epoch: 1, used_ms: running_ms });
@@ -730,6 +749,33 @@ impl StateModel {
             written_crc32c: Some(0),
         };
         Ok(ControlOutcome::ProducerReady(ready))
+    }
+
+    fn remove_producers(&mut self, remove: &stored::RemoveProducers) -> ControlOutcome {
+        let (running_ms, mut count) = (self.running_ms(), 0);
+        for wanted in &remove.producers {
+            let Ok(stream) = self.existing_stream(wanted.stream_id) else { continue };
+            let place = stream.producers.iter().position(|producer| {
+                producer.id == wanted.id
+                    && (!remove.only_idle || running_ms - producer.used_ms >= DAY_MS)
+            });
+            if let Some(place) = place {
+                stream.remove_producer(place);
+                count += 1;
+            }
+        }
+        ControlOutcome::ProducersRemoved { count }
+    }
+
+    /// Returns all producers that have been idle for a day, the longest idle first.
+    pub(super) fn idle_producers(&self) -> Vec<stored::ProducerRef> {
+        let (running_ms, mut all) = (self.running_ms(), Vec::new());
+        for stream in self.streams.iter().filter(|stream| stream.is_alive) {
+            all.extend(stream.producers.iter().map(|it| (it.used_ms, stream.id, it.id)));
+        }
+        all.retain(|(used_ms, ..)| running_ms - used_ms >= DAY_MS);
+        all.sort_unstable();
+        all.into_iter().map(|(_, stream_id, id)| stored::ProducerRef { stream_id, id }).collect()
     }
 
     fn set_incarnation(&mut self, set: &stored::SetIncarnation) -> Result {

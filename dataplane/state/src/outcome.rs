@@ -258,6 +258,11 @@ pub enum ControlOutcome {
     SnapshotPublished,
     /// The producer was created or taken over.
     ProducerReady(ProducerSession),
+    /// The producers that matched the command were removed.
+    ProducersRemoved {
+        /// Their number.
+        count: u64,
+    },
     /// The subscription was created or updated.
     SubscriptionPut,
     /// The subscription was deleted.
@@ -374,7 +379,7 @@ pub enum ControlRefusal {
         /// The index of the newest snapshot.
         newest: u64,
     },
-    /// `InitProducer`: the caller wants to resume a name that is unknown or was evicted.
+    /// `InitProducer`: the producer that had this name or id was removed or lost.
     UnknownProducer,
     /// `InitProducer`: the stream is at its producer limit, and none is idle enough to evict.
     TooManyProducers,

@@ -1,18 +1,26 @@
 //! [`Producers`] tracks the idempotent producers of a stream and their recent appends.
 //!
 //! A producer id contains the Writer's epoch. A recovery therefore ends all sessions, including those
-//! that only the lost part of the log knew.
+//! that only the lost part of the log knew. The random bits of the id stay the same for the life of
+//! a producer, so they distinguish it from another one that has had its name.
+//!
+//! A removed producer leaves a tombstone, so that a client that has kept only the name does not
+//! start again at sequence 0 and write everything twice.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
 use pyramid_protocol::checksum;
 use pyramid_protocol::limits::{
-    ID_MAX, PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCERS_PER_STREAM_MAX,
+    ID_MAX, PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCER_TOMBSTONES_MAX,
+    PRODUCERS_PER_STREAM_MAX,
 };
-use pyramid_protocol::pb::stored::v1::ProducerBatch;
+use pyramid_protocol::pb::stored::v1::{ProducerBatch, ProducerRef, RemoveProducers};
+use sha2::{Digest, Sha256};
 
-use super::outcome::{AppendRefusal, ControlRefusal, ProducerSession};
+use super::data::State;
+use super::outcome::{AppendRefusal, ControlOutcome, ControlRefusal, ProducerSession};
+use super::size::{PRODUCER_BYTES, TOMBSTONE_BYTES};
 use crate::entry::{self, Op};
 
 /// The number of random bits in a producer or stream id. The 12 bits above them hold the Writer's epoch.
@@ -30,11 +38,18 @@ pub fn is_ended(id: u64, epoch: u32) -> bool {
     epoch > 0 && id != id_in_epoch(epoch, id)
 }
 
+/// Returns whether two ids differ at most in the Writer's epoch.
+fn is_same_producer(id: u64, other_id: u64) -> bool {
+    id_in_epoch(0, id) == id_in_epoch(0, other_id)
+}
+
 /// The producers of one stream, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Producers {
     /// Each producer is copy-on-write, so an append copies at most one of them.
     pub(super) by_id: BTreeMap<u64, Arc<Producer>>,
+    /// The [`tombstone`] of each recently removed name, oldest first.
+    pub(super) tombstones: VecDeque<u64>,
 }
 
 /// One producer of one stream.
@@ -56,6 +71,13 @@ pub struct Producer {
     /// The last [`PRODUCER_BATCHES_MAX`] batches, oldest first and contiguous up to
     /// `next_sequence`.
     pub batches: VecDeque<ProducerBatch>,
+}
+
+impl Producer {
+    /// Returns the running time from which the producer may be evicted, unless it is used again.
+    fn idle_from_ms(&self) -> u64 {
+        self.last_used_ms.saturating_add(PRODUCER_IDLE_MS)
+    }
 }
 
 /// The result of the duplicate check, which precedes all other checks of an append.
@@ -90,6 +112,16 @@ impl Producers {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
+    }
+
+    /// Returns the estimated memory of the producers and tombstones, in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.by_id.len() * PRODUCER_BYTES + self.tombstones.len() * TOMBSTONE_BYTES
+    }
+
+    /// Returns whether this name is among the recently removed ones.
+    pub(super) fn was_removed(&self, identity: &str, name: &str) -> bool {
+        self.tombstones.contains(&tombstone(identity, name))
     }
 
     /// Checks whether an append is a duplicate.
@@ -173,11 +205,16 @@ impl Producers {
         };
         let found = self.iter().find(|(_, producer)| named(producer));
         let found = found.or_else(|| self.iter().find(|(id, producer)| has_moved(*id, producer)));
+        if let Some(resume_id) = request.resume_id
+            && !found.is_some_and(|(id, _)| is_same_producer(id, resume_id))
+        {
+            return Err(ControlRefusal::UnknownProducer);
+        }
         if let Some((old_id, producer)) = found {
-            let id = if is_ended(old_id, request.writer_epoch) { request.new_id } else { old_id };
-            if id != old_id && self.by_id.contains_key(&id) {
-                return Err(ControlRefusal::IdUsed);
-            }
+            let id = match is_ended(old_id, request.writer_epoch) {
+                true => id_in_epoch(request.writer_epoch, old_id),
+                false => old_id,
+            };
             let epoch = producer.epoch.checked_add(1).ok_or(ControlRefusal::Overflow)?;
             let (identity, last_used_ms) = (request.identity.into(), running_ms);
             let producer = Producer { identity, epoch, last_used_ms, ..producer.clone() };
@@ -186,16 +223,18 @@ impl Producers {
             self.by_id.insert(id, Arc::new(producer));
             return Ok(ProducerSession { id, epoch, next_sequence, known: true, written_crc32c });
         }
-        if request.resumes {
+        if !request.allow_restart && self.was_removed(request.identity, request.name) {
             return Err(ControlRefusal::UnknownProducer);
         }
-        if self.by_id.contains_key(&request.new_id) {
+        if self.by_id.keys().any(|id| is_same_producer(*id, request.new_id)) {
             return Err(ControlRefusal::IdUsed);
         }
         if self.by_id.len() >= PRODUCERS_PER_STREAM_MAX {
             let idlest = self.longest_idle(running_ms).ok_or(ControlRefusal::TooManyProducers)?;
-            self.by_id.remove(&idlest);
+            self.remove(idlest);
         }
+        let restarted = tombstone(request.identity, request.name);
+        self.tombstones.retain(|tombstone| *tombstone != restarted);
         let producer = Producer {
             identity: request.identity.into(),
             name: request.name.into(),
@@ -219,8 +258,86 @@ impl Producers {
     fn longest_idle(&self, running_ms: u64) -> Option<u64> {
         let (id, producer) =
             self.by_id.iter().min_by_key(|(id, producer)| (producer.last_used_ms, **id))?;
-        (running_ms.saturating_sub(producer.last_used_ms) >= PRODUCER_IDLE_MS).then_some(*id)
+        (producer.idle_from_ms() <= running_ms).then_some(*id)
     }
+
+    /// Replaces a producer with a tombstone.
+    fn remove(&mut self, id: u64) {
+        let Some(producer) = self.by_id.remove(&id) else { return };
+        if self.tombstones.len() == PRODUCER_TOMBSTONES_MAX {
+            self.tombstones.pop_front();
+        }
+        self.tombstones.push_back(tombstone(&producer.identity, &producer.name));
+    }
+
+    /// Replaces all producers with tombstones, in id order.
+    pub(super) fn remove_all(&mut self) {
+        while let Some(id) = self.by_id.keys().next().copied() {
+            self.remove(id);
+        }
+    }
+}
+
+/// The result of a search for producers to evict.
+#[derive(Debug, PartialEq, Eq)]
+pub struct IdleProducers {
+    /// The producers that have been idle for a day, the longest idle first.
+    pub producers: Vec<ProducerRef>,
+    /// The running time before which the same search finds no others, including future producers.
+    pub next_idle_ms: u64,
+}
+
+impl State {
+    /// Returns up to `len_max` producers to evict from the streams whose names start with `prefix`.
+    /// This visits all producers of those streams, so call it on a clone of State.
+    #[must_use]
+    pub fn idle_producers(&self, prefix: &str, len_max: usize) -> IdleProducers {
+        let mut next_idle_ms = self.running_ms.saturating_add(PRODUCER_IDLE_MS);
+        // The root is the most recently used one, which is the first to leave a full heap.
+        let mut oldest = BinaryHeap::new();
+        for stream in self.streams_by_name(prefix, None) {
+            for (id, producer) in stream.producers.iter() {
+                oldest.push((producer.idle_from_ms(), stream.id.get(), id));
+                if oldest.len() > len_max
+                    && let Some((idle_from_ms, ..)) = oldest.pop()
+                {
+                    next_idle_ms = next_idle_ms.min(idle_from_ms);
+                }
+            }
+        }
+        let mut producers = Vec::new();
+        for (idle_from_ms, stream_id, id) in oldest.into_sorted_vec() {
+            if idle_from_ms <= self.running_ms {
+                producers.push(ProducerRef { stream_id, id });
+            } else {
+                next_idle_ms = next_idle_ms.min(idle_from_ms);
+            }
+        }
+        IdleProducers { producers, next_idle_ms }
+    }
+
+    /// Idleness is checked again here, because an append may have overtaken the command.
+    pub(super) fn remove_producers(&mut self, command: &RemoveProducers) -> ControlOutcome {
+        let (running_ms, mut count) = (self.running_ms, 0);
+        for &ProducerRef { stream_id, id } in &command.producers {
+            let Ok(stream) = self.existing_stream(stream_id) else { continue };
+            let Some(producer) = stream.producers.by_id(id) else { continue };
+            if !command.only_idle || producer.idle_from_ms() <= running_ms {
+                let stream_id = stream.id;
+                self.streams.resize(stream_id, |it| Arc::make_mut(&mut it.producers).remove(id));
+                count += 1;
+            }
+        }
+        ControlOutcome::ProducersRemoved { count }
+    }
+}
+
+/// Returns the hash that stands for a removed name. Like the name, it survives a move to another
+/// trust domain. A collision would only refuse a new name.
+fn tombstone(identity: &str, name: &str) -> u64 {
+    let hash = Sha256::new().chain_update(spiffe_path(identity)).chain_update([0_u8]);
+    let [a, b, c, d, e, f, g, h, ..]: [u8; 32] = hash.chain_update(name).finalize().into();
+    u64::from_le_bytes([a, b, c, d, e, f, g, h])
 }
 
 /// Returns an identity without its trust domain.
@@ -241,9 +358,11 @@ const FIRST_EPOCH: u32 = 1;
 pub(super) struct InitProducerArgs<'a> {
     pub(super) identity: &'a str,
     pub(super) name: &'a str,
-    /// Whether the caller claims to have used the name before.
-    pub(super) resumes: bool,
-    /// The id to assign if the name is unknown in `writer_epoch`.
+    /// The id that the caller has had for this name.
+    pub(super) resume_id: Option<u64>,
+    /// Whether a name with a tombstone may start again.
+    pub(super) allow_restart: bool,
+    /// The id to assign if the name is unknown.
     pub(super) new_id: u64,
     pub(super) writer_epoch: u32,
 }
@@ -255,9 +374,16 @@ mod tests {
     #[test]
     fn only_a_recovery_lets_a_producer_change_its_trust_domain() {
         let mut producers = Producers::default();
-        let mut init = |identity, writer_epoch, resumes| {
-            let new_id = id_in_epoch(writer_epoch, 7);
-            let request = InitProducerArgs { identity, name: "p", resumes, new_id, writer_epoch };
+        let mut init = |identity, writer_epoch, resumes: bool| {
+            let (new_id, resume_id) = (id_in_epoch(writer_epoch, 7), resumes.then_some(7));
+            let request = InitProducerArgs {
+                identity,
+                name: "p",
+                resume_id,
+                allow_restart: false,
+                new_id,
+                writer_epoch,
+            };
             producers.init(&request, 0).is_ok()
         };
         assert!(init("spiffe://old/ns/shop/sa/app", 0, false));

@@ -13,6 +13,9 @@ pub const REFERENCE_BYTES: usize = 300;
 /// The memory of a producer with a full deduplication history, so that appends never add to it.
 pub(super) const PRODUCER_BYTES: usize = 1_500;
 
+/// The memory of the tombstone of a producer name, with the spare capacity of its list.
+pub(super) const TOMBSTONE_BYTES: usize = 16;
+
 /// The memory of a range of lost offsets, with the spare capacity of its list.
 pub(super) const LOSS_BYTES: usize = 48;
 

@@ -15,7 +15,7 @@ use pyramid_protocol::{Offset, StreamId, StreamName};
 use super::extents::Extents;
 use super::id_ranges::IdRanges;
 use super::producers::Producers;
-use super::size::{LOSS_BYTES, PRODUCER_BYTES, STREAM_BYTES, permissions_bytes};
+use super::size::{LOSS_BYTES, STREAM_BYTES, permissions_bytes};
 
 /// The length in bytes of a 32-byte key after AES-256 key wrap.
 pub const WRAPPED_KEY_LEN: usize = 40;
@@ -96,7 +96,7 @@ impl Stream {
             + self.wrapped_key.wrapped.len().saturating_sub(WRAPPED_KEY_LEN)
             + permissions_bytes(&self.permissions)
             + self.losses.len() * LOSS_BYTES
-            + self.producers.len() * PRODUCER_BYTES;
+            + self.producers.memory_bytes();
         let (chunks, pages) = (self.chunks.len(), self.pages.len());
         StreamsSize { memory_bytes, chunks, pages, open_seals: self.open_seals.len() }
     }

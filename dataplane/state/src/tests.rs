@@ -3,4 +3,5 @@
 mod append;
 mod control;
 mod images;
+mod removal;
 mod shipping;

@@ -1,6 +1,7 @@
 //! [`Member`], a running replica as the services see it.
 
 pub mod attachments;
+pub(crate) mod eviction;
 pub(crate) mod lag;
 mod leadership;
 pub mod leases;
@@ -27,6 +28,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::attachments::Attachments;
+use self::eviction::Eviction;
 use self::refusals::control_refusal;
 use self::stream_ids::StreamIds;
 use crate::log::admission::Admission;
@@ -112,6 +114,8 @@ pub struct Member {
     pub entropy: Arc<dyn Entropy>,
     /// The source of stream ids.
     pub(crate) stream_ids: StreamIds,
+    /// Paces the eviction of idle producers.
+    pub(crate) eviction: Eviction,
     /// The token that is cancelled on shutdown, which closes streaming calls.
     pub shutdown: CancellationToken,
 }
@@ -196,6 +200,10 @@ impl Member {
         if usage.refuses_appends() && EntryClass::of(&command) == EntryClass::AddsData {
             return Err(self.wal_full(usage));
         }
+        self.evict_idle_producers("", |state| {
+            self.memory.shares.needs_eviction(state.memory_bytes(), state.growth_bytes(&command))
+        })
+        .await?;
         // Concurrent commands pass the same check, so they may exceed the limit by their own size.
         self.view.read(|state, _| {
             self.memory.shares.check_command(state.memory_bytes(), state.growth_bytes(&command))

@@ -54,6 +54,10 @@ const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
 /// keeps snapshots well below their limit of 4 GiB.
 const STATE_BYTES_MAX: u64 = 2 << 30;
 
+/// Above this percentage of the share for State, commands evict idle producers. It is below the 80%
+/// of the alert `PyramidStateLarge`, so that old names alone do not keep that alert firing.
+const STATE_EVICTION_PERCENT: u64 = 75;
+
 /// Commands may fill this percentage of the share for State. The rest is left for the references
 /// to chunks and index pages.
 const STATE_COMMANDS_PERCENT: u64 = 90;
@@ -112,6 +116,13 @@ impl MemoryShares {
         }
     }
 
+    /// Returns whether idle producers should be evicted before a command adds `growth_bytes` to a
+    /// State that uses `used_bytes`.
+    pub(crate) fn needs_eviction(&self, used_bytes: usize, growth_bytes: usize) -> bool {
+        let after = used_bytes.saturating_add(growth_bytes) as u64;
+        growth_bytes > 0 && after > self.state * STATE_EVICTION_PERCENT / 100
+    }
+
     /// Checks whether a command may add `growth_bytes` to a State that uses `used_bytes`. A command
     /// that adds nothing always passes, because it may be the one that frees memory.
     pub(crate) fn check_command(
@@ -137,7 +148,7 @@ impl MemoryShares {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the Writer's metadata uses {used_bytes} of {max_bytes} bytes of memory, so new streams, \
-     producers, subscriptions and permissions are refused; delete streams, or raise \
+     producers, subscriptions and permissions are refused; delete streams or producers, or raise \
      --memory-bytes-max (on Kubernetes, the Writer's memory limit)"
 )]
 pub(crate) struct StateFull {

@@ -26,13 +26,13 @@ class Producer:
 
     def __init__(self, writer, stream, name):
         self.writer, self.stream, self.name = writer, stream, name
-        self.written = None
+        self.id, self.written = None, 0
         self.take_over()
 
     def take_over(self):
         """Fetches the number of written records and fences any appends still in flight."""
         request = writer_pb2.InitProducerRequest(
-            stream=self.stream, name=self.name, resume_sequence=self.written
+            stream=self.stream, name=self.name, resume_id=self.id
         )
         while True:
             try:
@@ -40,7 +40,7 @@ class Producer:
                 break
             except grpc.RpcError as error:
                 wait_or_exit(refusal_of(error))
-        if reply.next_sequence < (self.written or 0):
+        if reply.next_sequence < self.written:
             sys.exit("a recovery of the Writer has lost the last lines; rerun this program")
         self.id, self.epoch, self.written = reply.id, reply.epoch, reply.next_sequence
 

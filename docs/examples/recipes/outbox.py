@@ -7,8 +7,8 @@ import time
 import httpx
 import psycopg
 
-TABLE = "CREATE TABLE IF NOT EXISTS outbox (id bigserial PRIMARY KEY, value text NOT NULL, sequence bigint)"
-NUMBER = """UPDATE outbox SET sequence = %s + batch.n - 1
+TABLE = "CREATE TABLE IF NOT EXISTS outbox (id bigserial PRIMARY KEY, value text NOT NULL, sequence bigint, producer text)"
+NUMBER = """UPDATE outbox SET sequence = %s + batch.n - 1, producer = %s
             FROM (SELECT id, row_number() OVER (ORDER BY id) n FROM outbox ORDER BY id LIMIT 100) batch
             WHERE outbox.id = batch.id AND NOT EXISTS (SELECT FROM outbox WHERE sequence IS NOT NULL)"""
 
@@ -17,13 +17,14 @@ db = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
 db.execute("SELECT pg_advisory_lock(7410)")  # Other replicas wait here, instead of fencing this one.
 db.execute(TABLE)
 # If rows may have been sent, the Writer must still know the producer.
-resume = {"resume_sequence": 0} if db.execute("SELECT FROM outbox WHERE sequence IS NOT NULL").rowcount else {}
+sent_by = db.execute("SELECT producer FROM outbox WHERE sequence IS NOT NULL").fetchone()
+resume = {"resume": sent_by[0]} if sent_by else {"allow_restart": "true"}
 producer = pyramid.post("/streams/orders/producers/outbox", params=resume).raise_for_status().json()
 written = producer["next_sequence"]
 db.execute("UPDATE outbox SET sequence = NULL WHERE sequence >= %s", [written])  # These were not written.
 while True:
     db.execute("DELETE FROM outbox WHERE sequence < %s", [written])
-    db.execute(NUMBER, [written])  # The numbers are committed before the rows are sent.
+    db.execute(NUMBER, [written, producer["producer"]])  # The numbers are committed before the rows are sent.
     rows = db.execute("SELECT sequence, value FROM outbox WHERE sequence IS NOT NULL ORDER BY 1").fetchall()
     if not rows:
         time.sleep(0.1)

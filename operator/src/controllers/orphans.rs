@@ -19,6 +19,7 @@ use kube::runtime::reflector::ObjectRef;
 use parking_lot::Mutex;
 use pyramid_crds::stream::WriterRef;
 use pyramid_crds::{Stream, Subscription};
+use pyramid_protocol::pb::RECOVERED_UID;
 use serde_json::Value;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
@@ -240,7 +241,9 @@ async fn clean_up_if_orphaned(
                 return Ok(());
             }
             let id = declared.stream_id;
-            let done = replica.set_closed(writer.cluster_id, &full_name, id, true).await;
+            // After a recovery in a new cluster, the Stream may not have been applied yet.
+            let for_good = declared_by != RECOVERED_UID;
+            let done = replica.set_closed(writer.cluster_id, &full_name, id, true, for_good).await;
             let note = format!(
                 "Closed stream {full_name} because its Stream was deleted; the records are \
                  retained"

@@ -235,7 +235,9 @@ impl<'a> StreamReconciliation<'a> {
         closed: bool,
     ) -> Result<(), AdminError> {
         let name = self.name.to_string();
-        self.cache.leader(writer)?.set_closed(writer.cluster_id, &name, stream_id, closed).await?;
+        // The Stream may still be allowed or approved, and its producers then continue.
+        let replica = self.cache.leader(writer)?;
+        replica.set_closed(writer.cluster_id, &name, stream_id, closed, false).await?;
         self.cache.declarations.set_closed(writer, &self.name, closed);
         Ok(())
     }

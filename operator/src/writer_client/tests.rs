@@ -131,10 +131,18 @@ impl Admin for FakeAdmin {
         &self,
         request: Request<pb::SetClosedRequest>,
     ) -> Result<Response<pb::SetClosedResponse>, Status> {
-        if request.into_inner().closed {
+        if matches!(request.into_inner(), pb::SetClosedRequest { closed: true, for_good: true, .. })
+        {
             return Ok(Response::new(pb::SetClosedResponse {}));
         }
         Err(Refusal::new(Reason::StreamRecreated, "wrong stream id").into())
+    }
+
+    async fn remove_producers(
+        &self,
+        _: Request<pb::AdminRemoveProducersRequest>,
+    ) -> Result<Response<pb::RemoveProducersResponse>, Status> {
+        Err(Status::unimplemented("remove_producers"))
     }
 
     async fn put_subscriptions(
@@ -570,10 +578,10 @@ async fn refusals_map_to_error_variants() {
     assert_eq!(replica.bootstrap([8; 16], false).await, Err(AdminError::OtherCluster { message }));
 
     assert_eq!(replica.delete_stream(CLUSTER_ID, "shop/orders", 9).await, Ok(()));
-    assert_eq!(replica.set_closed(CLUSTER_ID, "shop/orders", 9, true).await, Ok(()));
+    assert_eq!(replica.set_closed(CLUSTER_ID, "shop/orders", 9, true, true).await, Ok(()));
     let message = "wrong stream id".to_owned();
     assert_eq!(
-        replica.set_closed(CLUSTER_ID, "shop/orders", 9, false).await,
+        replica.set_closed(CLUSTER_ID, "shop/orders", 9, false, false).await,
         Err(AdminError::Conflict { message })
     );
 

@@ -264,7 +264,10 @@ async fn append(
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ProducerQuery {
-    resume_sequence: Option<u64>,
+    /// The `producer` of an earlier response.
+    resume: Option<String>,
+    #[serde(default)]
+    allow_restart: bool,
 }
 
 async fn init_producer(
@@ -272,8 +275,12 @@ async fn init_producer(
     path: PathResult<(String, String)>,
     uri: Uri,
 ) -> Result<Json<Value>, Problem> {
-    let ((stream, name), ProducerQuery { resume_sequence }) = (path?.0, parse_query(&uri)?);
-    let request = tonic::Request::new(pb::InitProducerRequest { stream, name, resume_sequence });
+    let ((stream, name), ProducerQuery { resume, allow_restart }) = (path?.0, parse_query(&uri)?);
+    let invalid = |_| Problem::invalid("invalid resume; expected the `producer` of a response");
+    let resume = resume.as_deref().map(ProducerToken::from_str).transpose().map_err(invalid)?;
+    let resume_id = resume.map(|token| token.0.id);
+    let request =
+        tonic::Request::new(pb::InitProducerRequest { stream, name, resume_id, allow_restart });
     let pb::InitProducerResponse { id, epoch, next_sequence, known, .. } =
         api.service.init_producer(request).await?.into_inner();
     let producer = format!("{id}:{epoch}");

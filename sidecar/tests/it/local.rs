@@ -65,7 +65,7 @@ async fn producer_append_survives_a_lost_response() {
     let producer = pb::InitProducerRequest {
         stream: "a".to_owned(),
         name: "p".to_owned(),
-        resume_sequence: None,
+        ..pb::InitProducerRequest::default()
     };
     let pb::InitProducerResponse { id, epoch, next_sequence: 0, .. } =
         local.init_producer(producer).await.unwrap().into_inner()
@@ -80,6 +80,22 @@ async fn producer_append_survives_a_lost_response() {
     assert_eq!(append(&mut local, vec![request]).await, [Ok(40)]);
     assert_eq!(writer.values("a"), expected);
     application.wait_for_values("a", &expected).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn producer_resumes_only_with_its_own_id() {
+    let (_writer, _application, pusher) = start_all().await;
+    let mut local = local_client(&pusher);
+    let init = |resume_id| pb::InitProducerRequest {
+        stream: "a".to_owned(),
+        name: "p".to_owned(),
+        resume_id,
+        allow_restart: false,
+    };
+    let id = local.init_producer(init(None)).await.unwrap().into_inner().id;
+    let refusal = Refusal::from_status(&local.init_producer(init(Some(id + 1))).await.unwrap_err());
+    assert_eq!((refusal.reason(), refusal.retry), (Reason::UnknownProducer, false));
+    assert!(local.init_producer(init(Some(id))).await.unwrap().into_inner().known);
 }
 
 #[tokio::test(start_paused = true)]

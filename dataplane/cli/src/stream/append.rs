@@ -7,14 +7,15 @@ use std::mem;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use prost::{Message, length_delimiter_len};
 use pyramid_client::append::{self, PendingAppend};
+use pyramid_client::connection::Error as ClientError;
 use pyramid_client::producer::ResumeState;
 use pyramid_client::{AppendSession, Client, Producer};
 use pyramid_protocol::limits::RECORD_BYTES_MAX;
-use pyramid_protocol::pb::v1::{self as pb, Effect};
+use pyramid_protocol::pb::v1::{self as pb, Effect, Reason};
 use pyramid_protocol::{Records, StreamName, checksum, records};
 use pyramid_runtime::millis;
 use serde_json::json;
@@ -45,8 +46,8 @@ Examples:
 
 With --producer, each line is written exactly once, even if the command is repeated or the file
 has grown: lines that the producer already wrote are skipped. A last line without a newline is
-left for the next run. Each input needs its own producer name. If a stream has more than 1024
-producers, those that have been idle for a day expire and cannot resume.
+left for the next run. Each input needs its own producer name. The Writer may evict a producer
+that has been idle for a day. A repeated run then fails, and appends nothing.
 
 Input that is not UTF-8 text, and oversized lines, are rejected. Files are validated before
 anything is appended. Standard input is appended up to the first invalid line.
@@ -334,6 +335,14 @@ impl Appender {
         };
         let producer =
             Producer::open(client, name.clone(), producer, ResumeState::New, options).await;
+        if let Err(ClientError::Refused(refusal)) = &producer
+            && refusal.reason() == Reason::UnknownProducer
+        {
+            bail!(
+                "the Writer has removed this producer, and no longer knows which lines it wrote; \
+                 check with `pyramid stream tail`, and append the rest under a new producer name"
+            );
+        }
         let producer = producer.map_err(|error| explain(name, access, error))?;
         let written =
             PriorProgress { records: producer.next_sequence(), crc32c: producer.written_crc32c() };

@@ -309,6 +309,22 @@ fn repeated_append_with_a_producer_is_idempotent() {
 }
 
 #[test]
+fn repeated_append_with_a_removed_producer_fails() {
+    let dev = DevProcess::start().with_orders(&[]);
+    let append = |name| dev.run(["stream", "append", "orders", "tea", "--producer", name]);
+    let remove = |which| dev.run(["stream", "rm-producer", "orders", which, "--yes"]).ok();
+    for name in ["day-1", "day-2", "day-3"] {
+        append(name).ok();
+    }
+    assert_eq!(remove("day-1"), "removed 1 producer from orders\n");
+    assert_eq!(remove("day-1"), "removed 0 producers from orders\n");
+    let error = append("day-1").expect_failure(1);
+    assert!(error.contains("the Writer has removed this producer"), "{error}");
+    assert_eq!(remove("--all"), "removed 2 producers from orders\n");
+    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\ntea\ntea\n");
+}
+
+#[test]
 fn ls_and_info_show_offsets_and_settings() {
     let dev = DevProcess::start().with_orders(&["tea"]);
     let create = ["stream", "create", "clicks", "--chunk-bytes", "65536", "--chunk-age-ms", "9000"];

@@ -187,13 +187,14 @@ impl Writer for FakeWriterService {
         &self,
         request: Request<pb::InitProducerRequest>,
     ) -> Result<Response<pb::InitProducerResponse>, Status> {
-        let pb::InitProducerRequest { stream, name, resume_sequence } = request.into_inner();
+        let pb::InitProducerRequest { stream, name, resume_id, allow_restart: _ } =
+            request.into_inner();
         self.0.change(|state| {
             ensure_leader(state)?;
             let stream = state.streams.get_mut(&stream).ok_or(refusal(Reason::NotFound))?;
             let producer = stream.producers.iter().find(|(_, producer)| producer.name == name);
             let known = producer.map(|(id, _)| *id);
-            if known.is_none() && resume_sequence.is_some() {
+            if resume_id.is_some() && resume_id != known {
                 return Err(refusal(Reason::UnknownProducer).into());
             }
             let id = known.unwrap_or(100 + u64::try_from(stream.producers.len()).unwrap());
@@ -215,6 +216,13 @@ impl Writer for FakeWriterService {
         &self,
         _request: Request<pb::TrimRequest>,
     ) -> Result<Response<pb::TrimResponse>, Status> {
+        Err(refusal(Reason::Unimplemented).into())
+    }
+
+    async fn remove_producers(
+        &self,
+        _request: Request<pb::RemoveProducersRequest>,
+    ) -> Result<Response<pb::RemoveProducersResponse>, Status> {
         Err(refusal(Reason::Unimplemented).into())
     }
 

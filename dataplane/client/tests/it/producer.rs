@@ -43,7 +43,7 @@ async fn producer_that_was_taken_over_is_fenced() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     let mut old = open(&writer, ResumeState::New).await.unwrap();
     old.append(&records(&["1"])).await.await.unwrap();
-    let mut new = open(&writer, ResumeState::From(1)).await.unwrap();
+    let mut new = open(&writer, ResumeState::Id(old.id())).await.unwrap();
     assert_eq!(new.next_sequence(), 1);
     new.append(&records(&["2"])).await.await.unwrap();
     let refused = old.append(&records(&["3", "4"])).await.await.unwrap_err();
@@ -54,7 +54,7 @@ async fn producer_that_was_taken_over_is_fenced() {
 #[tokio::test(start_paused = true)]
 async fn unknown_producer_cannot_be_resumed() {
     let writer = FakeWriter::with_streams(&["a"]).await;
-    let Err(Error::Refused(refusal)) = open(&writer, ResumeState::From(0)).await else {
+    let Err(Error::Refused(refusal)) = open(&writer, ResumeState::Id(7)).await else {
         panic!("an unknown producer was resumed");
     };
     assert_eq!(refusal.reason(), Reason::UnknownProducer);

@@ -13,7 +13,7 @@ use stored::command::Command;
 use super::{EntryResult, ModelStream, StateModel};
 use crate::entry::{Entry, Expectation, Op, Producer, Stamp};
 use crate::live_index::LiveIndex;
-use crate::{ApplyResult, Incarnation, State, id_in_epoch};
+use crate::{ApplyResult, Incarnation, Producers, State, id_in_epoch};
 
 /// The default number of histories. `PYRAMID_HISTORIES` overrides it.
 const HISTORIES: u64 = 200;
@@ -23,7 +23,7 @@ const ENTRIES_PER_CASE: u64 = 60;
 const PRODUCER_LIMIT_PERIOD: u64 = 100;
 
 /// The outcomes that a run must cover.
-const OUTCOME_KINDS: [&str; 66] = [
+const OUTCOME_KINDS: [&str; 67] = [
     "Appended",
     "Duplicate(None",
     "Duplicate(Some",
@@ -55,6 +55,7 @@ const OUTCOME_KINDS: [&str; 66] = [
     "control KeyRotated",
     "control SnapshotPublished",
     "control ProducerReady",
+    "control ProducersRemoved",
     "control SubscriptionPut",
     "control SubscriptionDeleted",
     "control FeatureLevelSet",
@@ -294,6 +295,8 @@ impl TestCase {
         for stream in &model.streams {
             self.compare_stream(stream);
         }
+        let idle: Vec<_> = model.idle_producers().into_iter().take(3).collect();
+        assert_eq!(state.idle_producers("", 3).producers, idle);
         let mut deleting: Vec<_> =
             state.all_deleting().map(|(id, item)| (id.get(), *item)).collect();
         deleting.sort_by_key(|(id, _)| *id);
@@ -357,14 +360,7 @@ impl TestCase {
         let seals =
             stream.open_seals.iter().map(|item| (item.base_offset, item.next_offset, item.intent));
         assert!(seals.eq(open.iter().map(|seal| (seal.base, seal.next, seal.intent))));
-        assert_eq!(stream.producers.len(), model.producers.len());
-        for producer in &model.producers {
-            let held = stream.producers.by_id(producer.id).unwrap();
-            assert_eq!((&held.identity, &held.name), (&producer.owner.0, &producer.owner.1));
-            assert_eq!((held.epoch, held.last_used_ms), (producer.epoch, producer.used_ms));
-            assert_eq!(held.next_sequence, model.next_sequence(producer));
-            assert_eq!(held.batches.len(), model.written_by(producer).len().min(16));
-        }
+        compare_producers(&stream.producers, model);
         self.compare_live(id, model);
     }
 
@@ -393,6 +389,19 @@ impl TestCase {
             assert_eq!(actual.oldest_ms, unsealed[0].time_ms);
         }
     }
+}
+
+fn compare_producers(producers: &Producers, model: &ModelStream) {
+    assert_eq!(producers.len(), model.producers.len());
+    for producer in &model.producers {
+        let held = producers.by_id(producer.id).unwrap();
+        assert_eq!((&held.identity, &held.name), (&producer.owner.0, &producer.owner.1));
+        assert_eq!((held.epoch, held.last_used_ms), (producer.epoch, producer.used_ms));
+        assert_eq!(held.next_sequence, model.next_sequence(producer));
+        assert_eq!(held.batches.len(), model.written_by(producer).len().min(16));
+    }
+    assert_eq!(producers.tombstones.len(), model.removed.len());
+    assert!(model.removed.iter().all(|(identity, name)| producers.was_removed(identity, name)));
 }
 
 /// Returns the variant name of an outcome, including its nested refusal or option.
@@ -430,12 +439,12 @@ impl EntryGenerator {
             r: 1,
             key_generation: 1,
         });
-        [found, create("a", 1, 1), key, init(1, "p0".into(), 1, None)].into_iter()
+        [found, create("a", 1, 1), key, init(1, "p0".into(), 1, None, false)].into_iter()
     }
 
     /// Returns the same commands, plus 1,023 more producers to reach the limit.
     pub(super) fn producer_limit_commands() -> impl Iterator<Item = Command> {
-        Self::start().chain((1000..2023).map(|id| init(1, format!("crowd{id}"), id, None)))
+        Self::start().chain((1000..2023).map(|id| init(1, format!("crowd{id}"), id, None, false)))
     }
 
     /// Returns the commands that follow [`Self::producer_limit_commands`]. Random commands produce their outcomes so
@@ -443,7 +452,7 @@ impl EntryGenerator {
     pub(super) fn rare_commands() -> impl Iterator<Item = Command> {
         [
             // Exceed the producer limit.
-            init(1, "one more".into(), 3000, None),
+            init(1, "one more".into(), 3000, None, false),
             // Publish a snapshot, then an older one.
             snapshot(6, 6, 0),
             snapshot(5, 5, 0),
@@ -626,7 +635,8 @@ impl EntryGenerator {
             }
             26..=33 => {
                 let closed = self.one_in(3) && !self.is_fault_free;
-                Command::SetClosed(stored::SetClosed { stream_id, closed })
+                let for_good = self.one_in(3);
+                Command::SetClosed(stored::SetClosed { stream_id, closed, for_good })
             }
             34..=38 => {
                 let first_offset = self.random_below(stream.next() + 2);
@@ -649,14 +659,30 @@ impl EntryGenerator {
                 let key_generation = self.key_generation(stream);
                 Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, key_generation })
             }
-            _ => {
-                let resume = self.one_in(4).then(|| self.random_below(3));
-                let names = if self.is_fault_free { 1 } else { 4 };
-                let name = format!("p{}", self.random_below(names));
-                let new_id = id_in_epoch(model.epoch, 1 + self.random_below(50));
-                init(stream_id, name, new_id, resume)
-            }
+            87..=89 if !self.is_fault_free => self.remove_producers(model),
+            _ => self.init_producer(model, stream, stream_id),
         }
+    }
+
+    fn init_producer(&self, model: &StateModel, stream: &ModelStream, stream_id: u64) -> Command {
+        // Resume with the id of any producer, as it was in any epoch.
+        let any_id = self.pick(&stream.producers).map_or(1, |producer| producer.id);
+        let epoch = u32::try_from(self.random_below(u64::from(model.epoch) + 1)).unwrap();
+        let resume = self.one_in(4).then(|| id_in_epoch(epoch, any_id));
+        let names = if self.is_fault_free { 1 } else { 4 };
+        let name = format!("p{}", self.random_below(names));
+        let new_id = id_in_epoch(model.epoch, 1 + self.random_below(50));
+        init(stream_id, name, new_id, resume, self.one_in(2))
+    }
+
+    /// Returns a removal of up to one producer of each stream, which may be deleted.
+    fn remove_producers(&self, model: &StateModel) -> Command {
+        let producers = model.streams.iter().filter(|_| !self.one_in(3)).map(|stream| {
+            let id = self.pick(&stream.producers).map_or(1, |producer| producer.id);
+            stored::ProducerRef { stream_id: stream.id, id }
+        });
+        let (producers, only_idle) = (producers.collect(), self.one_in(2));
+        Command::RemoveProducers(stored::RemoveProducers { producers, only_idle })
     }
 
     fn kek(&self) -> String {
@@ -854,13 +880,20 @@ fn incarnation(current: u8, before: Option<u8>, force: bool) -> Command {
     Command::SetIncarnation(stored::SetIncarnation { incarnation, before, force })
 }
 
-fn init(stream_id: u64, name: String, new_id: u64, resume_sequence: Option<u64>) -> Command {
+fn init(
+    stream_id: u64,
+    name: String,
+    new_id: u64,
+    resume_id: Option<u64>,
+    allow_restart: bool,
+) -> Command {
     let identity = "local".into();
     Command::InitProducer(stored::InitProducer {
         stream_id,
         identity,
         name,
-        resume_sequence,
+        resume_id,
         new_id,
+        allow_restart,
     })
 }

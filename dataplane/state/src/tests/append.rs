@@ -488,13 +488,15 @@ fn duplicate_is_detected_within_one_entry() {
 #[test]
 fn resuming_an_unknown_producer_name_is_refused() {
     let mut log = TestLog::with_orders(0);
-    for resume in [0, 5] {
+    for resume in [0, PRODUCER_ID] {
         let refused = log.apply_refused(init_producer(ORDERS, "p", PRODUCER_ID, Some(resume)));
         assert_eq!(refused, ControlRefusal::UnknownProducer);
     }
     log.producer("p", PRODUCER_ID);
-    for (resume, epoch) in [(0, 2), (5, 3)] {
-        let outcome = log.command(init_producer(ORDERS, "p", 71, Some(resume)));
+    let of_another = log.apply_refused(init_producer(ORDERS, "p", 71, Some(PRODUCER_ID + 1)));
+    assert_eq!(of_another, ControlRefusal::UnknownProducer);
+    for epoch in [2, 3] {
+        let outcome = log.command(init_producer(ORDERS, "p", 71, Some(PRODUCER_ID)));
         let known = ProducerSession { known: true, ..producer_session(PRODUCER_ID, epoch, 0) };
         assert_eq!(outcome, ControlOutcome::ProducerReady(known));
     }
@@ -575,6 +577,8 @@ fn producer_limit_evicts_only_after_a_day_idle() {
     assert!(producers.by_id(1).is_some() && producers.by_id(2).is_none());
     let dropped = log.assert_not_written(from_producer(op(ORDERS, 1), 2, 1, 0));
     assert_eq!(dropped, AppendOutcome::Refused(AppendRefusal::UnknownProducer));
+    let by_name = log.apply_refused(init_producer(ORDERS, "p2", 5001, None));
+    assert_eq!(by_name, ControlRefusal::UnknownProducer);
 }
 
 #[test]

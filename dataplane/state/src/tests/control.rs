@@ -247,7 +247,7 @@ fn new_object_reopens_closed_stream() {
         Command::PutStream(stored::PutStream { opens_for_another, ..put })
     };
     let mut log = TestLog::with_orders(1);
-    let close = Command::SetClosed(stored::SetClosed { stream_id: ORDERS, closed: true });
+    let close = set_closed(ORDERS, true);
     let observed = |log: &TestLog| {
         let stream = log.orders();
         (stream.closed, stream.revision)

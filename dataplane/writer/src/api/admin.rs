@@ -26,10 +26,13 @@ use tonic::{Request, Response, Status};
 
 use crate::api::attach;
 use crate::api::limits::until_interrupted;
-use crate::api::streams::{ID_ATTEMPTS_MAX, page_len, stream_info, unexpected_outcome};
+use crate::api::streams::{
+    ID_ATTEMPTS_MAX, page_len, remove_producers, stream_info, unexpected_outcome,
+};
 use crate::log::appender::TransferError;
 use crate::log::handover;
 use crate::member::lag::LagSnapshot;
+use crate::member::permissions::Caller;
 use crate::member::refusals::{bad_request, control_refusal, stream_recreated};
 use crate::member::{Member, MemberPhase, stats};
 use crate::objects::settings::CHUNK_BYTES_MAX;
@@ -262,11 +265,23 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::SetClosedRequest>,
     ) -> Result<Response<pb::SetClosedResponse>, Status> {
-        let pb::SetClosedRequest { cluster_id, name, stream_id, closed } = request.into_inner();
+        let pb::SetClosedRequest { cluster_id, name, stream_id, closed, for_good } =
+            request.into_inner();
         let member = self.leader(&cluster_id).await?;
         check_name_and_id(&member, &name, stream_id)?;
-        member.command(Command::SetClosed(stored::SetClosed { stream_id, closed })).await?;
+        let command = stored::SetClosed { stream_id, closed, for_good };
+        member.command(Command::SetClosed(command)).await?;
         Ok(Response::new(pb::SetClosedResponse {}))
+    }
+
+    async fn remove_producers(
+        &self,
+        request: Request<pb::AdminRemoveProducersRequest>,
+    ) -> Result<Response<pb::RemoveProducersResponse>, Status> {
+        let pb::AdminRemoveProducersRequest { cluster_id, request } = request.into_inner();
+        let (member, request) = (self.leader(&cluster_id).await?, request.unwrap_or_default());
+        // Like a local caller, the operator needs no permission on the stream.
+        Ok(Response::new(remove_producers(&member, &Caller::Local, &request).await?))
     }
 
     async fn put_subscriptions(

@@ -136,6 +136,14 @@ impl Writer for WriterService {
         Ok(Response::new(streams::trim(&member, &caller, request.into_inner()).await?))
     }
 
+    async fn remove_producers(
+        &self,
+        request: Request<pb::RemoveProducersRequest>,
+    ) -> Result<Response<pb::RemoveProducersResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(streams::remove_producers(&member, &caller, request.get_ref()).await?))
+    }
+
     async fn accept_loss(
         &self,
         request: Request<pb::AcceptLossRequest>,

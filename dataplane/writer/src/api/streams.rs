@@ -212,7 +212,8 @@ pub(super) async fn init_producer(
             stream_id: stream.id.get(),
             identity: caller.identity().to_owned(),
             name: request.name.clone(),
-            resume_sequence: request.resume_sequence,
+            resume_id: request.resume_id,
+            allow_restart: request.allow_restart,
             new_id: id_in_epoch(member.view.read(|state, _| state.epoch()), member.entropy.u64()),
         });
         match member.command(command).await {
@@ -232,6 +233,52 @@ pub(super) async fn init_producer(
         }
     }
     Err(Refusal::new(Reason::Unavailable, "the log entry was dropped before it was written; retry"))
+}
+
+/// Removes producers for a manager of the stream.
+pub(super) async fn remove_producers(
+    member: &Member,
+    caller: &Caller,
+    request: &pb::RemoveProducersRequest,
+) -> Result<pb::RemoveProducersResponse, Refusal> {
+    let name = parse_name(&request.stream)?;
+    member.ensure_leader().await?;
+    let stream = resolve(member, caller, Permission::Manage, &name, None)?;
+    let producers = select_producers(&stream, request)?;
+    if producers.is_empty() {
+        return Ok(pb::RemoveProducersResponse { removed: 0 });
+    }
+    let command = stored::RemoveProducers { producers, only_idle: false };
+    let outcome = member.command(Command::RemoveProducers(command)).await?;
+    let ControlOutcome::ProducersRemoved { count } = outcome else {
+        return Err(unexpected_outcome(&outcome));
+    };
+    tracing::info!(stream = %name, count, identity = caller.identity(), "removed producers");
+    Ok(pb::RemoveProducersResponse { removed: count })
+}
+
+/// Returns the producers that a request names. A name must match at most one.
+fn select_producers(
+    stream: &Stream,
+    request: &pb::RemoveProducersRequest,
+) -> Result<Vec<stored::ProducerRef>, Refusal> {
+    let pb::RemoveProducersRequest { name, all, identity, stream: _ } = request;
+    if *all != name.is_empty() {
+        return Err(refusals::bad_request("set either a producer name or `all`"));
+    }
+    let selected = stream.producers.iter().filter(|(_, producer)| {
+        (*all || producer.name == *name) && (identity.is_empty() || producer.identity == *identity)
+    });
+    let selected: Vec<_> = selected.collect();
+    if !*all && let [(_, first), (_, second), ..] = selected.as_slice() {
+        return Err(refusals::bad_request(format!(
+            "several identities have a producer with this name, including {} and {}; name the \
+             identity too",
+            first.identity, second.identity
+        )));
+    }
+    let stream_id = stream.id.get();
+    Ok(selected.into_iter().map(|(id, _)| stored::ProducerRef { stream_id, id }).collect())
 }
 
 pub(super) async fn trim(

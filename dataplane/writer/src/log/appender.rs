@@ -863,6 +863,7 @@ impl EntryClass {
             | Command::ChunksReplaced(_)
             | Command::LossesChecked(_)
             | Command::AcceptLoss(_)
+            | Command::RemoveProducers(_)
             | Command::SweepAdvanced(_) => Self::Trim,
             Command::CreateStream(_)
             | Command::PutStream(_)

@@ -508,7 +508,8 @@ mod tests {
         assert_eq!(access(&authenticated(WEB_IDENTITY), &state, "a"), [AccessDecision::Allowed; 3]);
         let number = state.last_number(1) + 1;
         let stamp = Stamp { term: 1, number, time_ms: 1, running_ms: 1 };
-        let command = Command::SetClosed(stored::SetClosed { stream_id: 1, closed: true });
+        let command =
+            Command::SetClosed(stored::SetClosed { stream_id: 1, closed: true, for_good: false });
         state.apply(LogId { term: 1, index: number }, &Entry::Control { stamp, command });
         assert_eq!(access(&authenticated(WEB_IDENTITY), &state, "a"), [AccessDecision::Hidden; 3]);
         assert_eq!(access(&Caller::Local, &state, "a"), [AccessDecision::Allowed; 3]);

@@ -65,7 +65,8 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
         ),
         AppendRefusal::UnknownProducer => Refusal::new(
             Reason::UnknownProducer,
-            "unknown producer; read the end of the stream, then call InitProducer",
+            "unknown producer; it may have been removed, so read the end of the stream, then call \
+             InitProducer with allow_restart",
         ),
         AppendRefusal::Fenced { epoch } => Refusal::new(
             Reason::Fenced,
@@ -282,8 +283,8 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
         .with_detail(Detail::NextOffset(next.get())),
         ControlRefusal::UnknownProducer => Refusal::new(
             Reason::UnknownProducer,
-            "this producer's state has expired or was lost; read the end of the stream to see \
-             what was written, then call InitProducer without resume_sequence",
+            "this producer was removed or lost; read the end of the stream to see what was \
+             written, then call InitProducer with allow_restart instead of an id to resume",
         ),
         ControlRefusal::TooManyProducers => Refusal::new(
             Reason::TooManyProducers,

@@ -27,6 +27,7 @@ use crate::log::data_dir;
 use crate::log::handover::LeadershipMonitor;
 use crate::log::raft::{self, Consensus, InstallRequest, RaftParts, RaftPort, RaftThread};
 use crate::member::attachments::Attachments;
+use crate::member::eviction::Eviction;
 use crate::member::lag::recorder;
 use crate::member::stream_ids::StreamIds;
 use crate::member::{Member, free_bytes};
@@ -315,6 +316,7 @@ impl RunningMember {
             metrics: Arc::clone(metrics),
             entropy: Arc::clone(entropy),
             stream_ids: StreamIds::new(entropy.u64()),
+            eviction: Eviction::default(),
             shutdown,
         });
         let mut running = Self {

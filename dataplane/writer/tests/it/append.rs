@@ -728,7 +728,7 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(from_producer(&first, 0, &["x", "y"])).await), (0, 2));
     assert_eq!(offsets(session.append(from_producer(&first, 2, &["z"])).await), (2, 3));
-    let second = writer.init_producer("a", "p", Some(3)).await.unwrap();
+    let second = writer.init_producer("a", "p", Some(first.id)).await.unwrap();
     let expected = pb::InitProducerResponse {
         epoch: 2,
         next_sequence: 3,

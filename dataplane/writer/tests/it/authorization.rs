@@ -182,6 +182,7 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
         name: "a".into(),
         stream_id: 1,
         closed: true,
+        for_good: false,
     };
     let subscribe =
         pb::PutSubscriptionsRequest { cluster_id: cluster_id.clone(), subscriptions: vec![] };
@@ -197,6 +198,7 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
         code(admin.put_streams(put).await),
         code(admin.delete_stream(delete).await),
         code(admin.set_closed(close).await),
+        code(admin.remove_producers(pb::AdminRemoveProducersRequest::default()).await),
         code(admin.put_subscriptions(subscribe).await),
         code(admin.get_subscription(pb::GetSubscriptionRequest::default()).await),
         code(admin.list_subscription_stats(pb::ListSubscriptionStatsRequest::default()).await),
@@ -217,7 +219,7 @@ async fn admin_service_is_restricted_to_the_operator() {
     let (_machine, writer, tenants) = start_with_stream_a(&[]).await;
     for stranger in [TENANT_A, TENANT_B, "spiffe://td/ns/a/writer/w", "spiffe://td/ns/a/operator"] {
         let codes = admin_codes(&tenants.tenant(stranger)).await;
-        assert_eq!(codes, [Code::PermissionDenied; 16], "{stranger}");
+        assert_eq!(codes, [Code::PermissionDenied; 17], "{stranger}");
     }
     let mut a = tenants.tenant(TENANT_A);
     let refused = refusal(a.admin.get_info(pb::GetInfoRequest {}).await.unwrap_err());
@@ -237,7 +239,7 @@ async fn init_producer(
     stream: &str,
 ) -> Result<pb::InitProducerResponse, Refusal> {
     let request =
-        pb::InitProducerRequest { stream: stream.into(), name: "p".into(), resume_sequence: None };
+        pb::InitProducerRequest { stream: stream.into(), name: "p".into(), ..Default::default() };
     tenant.calls.init_producer(request).await.map(Response::into_inner).map_err(refusal)
 }
 
@@ -299,6 +301,31 @@ async fn producers_are_scoped_by_identity() {
     assert_eq!(offsets(own), (0, 1), "the producer was not fenced");
     let again = init_producer(&mut a, "a").await.unwrap();
     assert_eq!((again.id, again.known, again.next_sequence), (of_a.id, true, 1));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_manager_removes_producers() {
+    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
+    writer.put_permissions("a", permissions(&[TENANT_A, TENANT_B], &[], &[TENANT_A])).await;
+    let (mut a, mut b) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
+    init_producer(&mut a, "a").await.unwrap();
+    init_producer(&mut b, "a").await.unwrap();
+    let remove = async |tenant: &mut Tenant, name: &str, all: bool, identity: &str| {
+        let (stream, name, identity) = ("a".into(), name.into(), identity.into());
+        let request = pb::RemoveProducersRequest { stream, name, all, identity };
+        let response = tenant.calls.remove_producers(request).await;
+        response.map(|it| it.into_inner().removed).map_err(|status| refusal(status).reason())
+    };
+    assert_eq!(remove(&mut b, "p", false, TENANT_A).await, Err(Reason::Denied));
+    // The request selects two identities, nothing, or both a name and all.
+    for (name, all) in [("p", false), ("", false), ("p", true)] {
+        assert_eq!(remove(&mut a, name, all, "").await, Err(Reason::Invalid), "{name} {all}");
+    }
+    assert_eq!(remove(&mut a, "p", false, TENANT_B).await, Ok(1));
+    assert_eq!(init_producer(&mut b, "a").await.unwrap_err().reason(), Reason::UnknownProducer);
+    assert!(init_producer(&mut a, "a").await.unwrap().known);
+    assert_eq!(remove(&mut a, "", true, "").await, Ok(1));
     writer.stop().await;
 }
 
@@ -471,10 +498,11 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
         let what = format!("ListStreams {after:?} {prefix:?} {limit}");
         all.push((what, unary_bytes(calls.list_streams(list).await)));
     }
-    for (producer, resume_sequence) in [("p", None), ("p", Some(1)), ("", None)] {
+    for (producer, resume_id) in [("p", None), ("p", Some(1)), ("", None)] {
         let name = producer.to_owned();
-        let init = pb::InitProducerRequest { stream: stream(), name, resume_sequence };
-        let what = format!("InitProducer {producer:?} {resume_sequence:?}");
+        let init =
+            pb::InitProducerRequest { stream: stream(), name, resume_id, allow_restart: false };
+        let what = format!("InitProducer {producer:?} {resume_id:?}");
         all.push((what, unary_bytes(calls.init_producer(init).await)));
     }
     for first_offset in [0, 9] {
@@ -485,6 +513,8 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
     all.push(("Seal".into(), unary_bytes(calls.seal(seal).await)));
     let accept = pb::AcceptLossRequest { stream: stream(), stream_id, lost_records: 1 };
     all.push(("AcceptLoss".into(), unary_bytes(calls.accept_loss(accept).await)));
+    let remove = pb::RemoveProducersRequest { stream: stream(), all: true, ..Default::default() };
+    all.push(("RemoveProducers".into(), unary_bytes(calls.remove_producers(remove).await)));
     let plain = pb::AppendRequest { stream_id, ..append(name, &["x"]) };
     let expecting = pb::AppendRequest { expected_next_offset: Some(9), ..plain.clone() };
     let malformed = pb::AppendRequest { records: b"\x01".as_slice().into(), ..plain.clone() };

@@ -217,7 +217,13 @@ impl Writer {
     pub(crate) async fn set_closed(&mut self, name: &str, closed: bool) {
         let stream_id = self.info(name).await.stream_id;
         let cluster_id = CLUSTER.to_vec().into();
-        let request = pb::SetClosedRequest { cluster_id, name: name.into(), stream_id, closed };
+        let request = pb::SetClosedRequest {
+            cluster_id,
+            name: name.into(),
+            stream_id,
+            closed,
+            for_good: false,
+        };
         self.admin.set_closed(request).await.unwrap();
     }
 
@@ -231,11 +237,20 @@ impl Writer {
         &mut self,
         stream: &str,
         name: &str,
-        resume_sequence: Option<u64>,
+        resume_id: Option<u64>,
     ) -> Result<pb::InitProducerResponse, Refusal> {
         let (stream, name) = (stream.into(), name.into());
-        let request = pb::InitProducerRequest { stream, name, resume_sequence };
+        let request = pb::InitProducerRequest { stream, name, resume_id, allow_restart: false };
         self.calls.init_producer(request).await.map(tonic::Response::into_inner).map_err(refusal)
+    }
+
+    /// Removes a producer through the Admin service, and returns the number of removed ones.
+    pub(crate) async fn remove_producer(&mut self, stream: &str, name: &str) -> u64 {
+        let (stream, name) = (stream.into(), name.into());
+        let request = Some(pb::RemoveProducersRequest { stream, name, ..Default::default() });
+        let cluster_id = CLUSTER.to_vec().into();
+        let request = pb::AdminRemoveProducersRequest { cluster_id, request };
+        self.admin.remove_producers(request).await.unwrap().into_inner().removed
     }
 
     pub(crate) async fn put_subscription(

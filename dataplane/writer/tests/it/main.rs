@@ -21,6 +21,7 @@ mod machine;
 mod ops;
 mod ownership;
 mod process;
+mod producers;
 mod read;
 mod recover;
 mod replicas;

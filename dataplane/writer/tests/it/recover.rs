@@ -585,7 +585,7 @@ async fn recovery_ends_producer_sessions_and_keeps_their_progress() {
     send(&mut writer, &first, 0, "0").await.unwrap();
     archived(&writer, &machine.store).await;
     // The archive gets neither these sessions nor their appends.
-    let second = writer.init_producer("a", "p", Some(1)).await.unwrap();
+    let second = writer.init_producer("a", "p", Some(first.id)).await.unwrap();
     send(&mut writer, &second, 1, "lost").await.unwrap();
     let unknown = writer.init_producer("a", "q", None).await.unwrap();
     machine.kill(writer).await;
@@ -596,7 +596,7 @@ async fn recovery_ends_producer_sessions_and_keeps_their_progress() {
     let old = [(first, 1), (second, 1), (second, 2), (unknown, 0)];
     for is_resumed in [false, true] {
         if is_resumed {
-            let new = writer.init_producer("a", "p", Some(2)).await.unwrap();
+            let new = writer.init_producer("a", "p", Some(second.id)).await.unwrap();
             assert_eq!((new.next_sequence, new.known, new.epoch), (1, true, second.epoch));
             send(&mut writer, &new, 1, "1").await.unwrap();
         }
@@ -605,6 +605,34 @@ async fn recovery_ends_producer_sessions_and_keeps_their_progress() {
         }
     }
     assert_eq!(writer.values("a", 0).await, values(&["0", "1"]));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_never_resumes_another_producer_of_a_name() {
+    let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver], &FLAGS).await;
+    let removed = writer.init_producer("a", "removed", None).await.unwrap();
+    let older = writer.init_producer("a", "p", None).await.unwrap();
+    assert_eq!(writer.remove_producer("a", "removed").await, 1);
+    archived(&writer, &machine.store).await;
+    // The archive gets neither this removal nor the restart.
+    assert_eq!(writer.remove_producer("a", "p").await, 1);
+    let (stream, name) = ("a".into(), "p".into());
+    let restart = pb::InitProducerRequest { stream, name, resume_id: None, allow_restart: true };
+    let newer = writer.calls.init_producer(restart).await.unwrap().into_inner();
+    machine.kill(writer).await;
+
+    let machine = replacement_machine(&machine);
+    recover(&machine, DEFAULT).await.unwrap();
+    let mut writer = machine.start(&FLAGS).await;
+    for (name, id) in [("removed", None), ("removed", Some(removed.id)), ("p", Some(newer.id))] {
+        let refusal = writer.init_producer("a", name, id).await.unwrap_err();
+        assert_eq!(refusal.reason(), Reason::UnknownProducer, "{name} {id:?}");
+    }
+    // The response with the new id may be lost, so the old id keeps working.
+    for _ in 0..2 {
+        assert!(writer.init_producer("a", "p", Some(older.id)).await.unwrap().known);
+    }
     writer.stop().await;
 }
 

@@ -44,7 +44,7 @@ type producer struct {
 func (p *producer) takeOver() error {
 	request := &pb.InitProducerRequest{Stream: p.stream, Name: p.name}
 	if p.id != 0 {
-		request.ResumeSequence = &p.written
+		request.ResumeId = &p.id
 	}
 	for {
 		ctx, cancel := context.WithTimeout(context.Background(), timeout)

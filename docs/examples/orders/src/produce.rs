@@ -144,6 +144,8 @@ struct OrderProgress {
     /// The number of the order with producer sequence 0. It is above 0 if the Writer has expired an
     /// earlier incarnation of the producer.
     first: u64,
+    /// The id of the producer, or `None` if it has expired and must start again.
+    id: Option<u64>,
 }
 
 /// An open `Append` call for this producer.
@@ -167,11 +169,9 @@ impl ProducerSession {
         let channel: Channel =
             args.pusher.connect().await.context("connect to the pod's pusher")?;
         let mut local = LocalClient::new(channel);
-        // Send the expected sequence, so that an expired producer does not silently restart at 0.
-        let resume = progress
-            .map(|OrderProgress { acknowledged, first }| acknowledged.saturating_sub(first));
-        let (response, resumed_at) = match init(&mut local, args, resume).await {
-            Ok(response) => (response, resume.unwrap_or_default()),
+        let expected = progress.map_or(0, |it| it.acknowledged.saturating_sub(it.first));
+        let (response, resumed_at) = match init(&mut local, args, *progress).await {
+            Ok(response) => (response, expected),
             Err(status) if is_unknown_producer(&status) => {
                 let next = scan_for_next_number(&mut local, args).await?;
                 let Args { stream, producer, .. } = args;
@@ -182,8 +182,8 @@ impl ProducerSession {
                      with number {next}"
                 ));
                 // Save this first, because the response to the next call may be lost.
-                *progress = Some(OrderProgress { acknowledged: next, first: next });
-                (init(&mut local, args, None).await.map_err(status_error)?, 0)
+                *progress = Some(OrderProgress { acknowledged: next, first: next, id: None });
+                (init(&mut local, args, *progress).await.map_err(status_error)?, 0)
             }
             Err(status) => return Err(status_error(status)),
         };
@@ -191,7 +191,7 @@ impl ProducerSession {
         let lost = resumed_at.saturating_sub(next_sequence);
         ensure!(lost == 0, "the Writer has lost {lost} acknowledged orders");
         let first = progress.map_or(0, |progress| progress.first);
-        let now = OrderProgress { acknowledged: first + next_sequence, first };
+        let now = OrderProgress { acknowledged: first + next_sequence, first, id: Some(id) };
         *progress = Some(now);
         let in_flight_max = in_flight_max.clamp(1, args.in_flight);
         // The channel has a slot for every in-flight order, so sending never blocks.
@@ -267,10 +267,13 @@ impl ProducerSession {
 async fn init(
     local: &mut LocalClient<Channel>,
     args: &Args,
-    resume_sequence: Option<u64>,
+    progress: Option<OrderProgress>,
 ) -> Result<InitProducerResponse, tonic::Status> {
     let (stream, name) = (args.stream.clone(), args.producer.clone());
-    let request = InitProducerRequest { stream, name, resume_sequence };
+    // With the id, an expired producer is refused even if its name is in use again.
+    let resume_id = progress.and_then(|progress| progress.id);
+    let allow_restart = progress.is_some() && resume_id.is_none();
+    let request = InitProducerRequest { stream, name, resume_id, allow_restart };
     Ok(local.init_producer(request).await?.into_inner())
 }
 
@@ -366,7 +369,7 @@ mod tests {
         drop_response_at: Option<u64>,
         /// The number of calls to refuse because the stream does not exist yet.
         not_found_refusals: u32,
-        resume_sequences: Vec<Option<u64>>,
+        resume_ids: Vec<Option<u64>>,
         /// The in-flight limit that the Writer announces.
         in_flight_max: u32,
         /// If set, each response waits for a permit.
@@ -456,9 +459,9 @@ mod tests {
                 state.not_found_refusals -= 1;
                 return Err(Status::not_found("not known yet"));
             }
-            let resume_sequence = request.into_inner().resume_sequence;
-            state.resume_sequences.push(resume_sequence);
-            if state.is_expired && resume_sequence.is_some() {
+            let InitProducerRequest { resume_id, allow_restart, .. } = request.into_inner();
+            state.resume_ids.push(resume_id);
+            if state.is_expired && !allow_restart {
                 return Err(Refusal::new(Reason::UnknownProducer, "expired or lost").into());
             }
             state.is_expired = false;
@@ -577,7 +580,7 @@ mod tests {
         let bodies: Vec<serde_json::Value> =
             state.bodies.iter().map(|body| serde_json::from_str(body).unwrap()).collect();
         assert_eq!(bodies, orders_below(8));
-        assert_eq!(state.resume_sequences, [None, Some(2), None, None]);
+        assert_eq!(state.resume_ids, [None, Some(1), None, None]);
     }
 
     #[tokio::test]
@@ -648,7 +651,8 @@ mod tests {
             FakePusherState { bodies: vec![String::new(); 3], ..FakePusherState::default() };
         let (_pusher, endpoint, _serving) = serve(state).await;
         let args = args(&endpoint, &[]);
-        let progress_at = |acknowledged| Some(OrderProgress { acknowledged, first: 0 });
+        let progress_at =
+            |acknowledged| Some(OrderProgress { acknowledged, first: 0, id: Some(1) });
         for progress in [None, progress_at(2), progress_at(3)] {
             let session = ProducerSession::open(&args, &mut progress.clone()).await.unwrap();
             assert_eq!(
@@ -668,7 +672,7 @@ mod tests {
     /// Appends four orders and expires the producer before the last one is acknowledged. `forget`
     /// determines the stream's contents at that point. Then appends four more.
     ///
-    /// Returns the final contents, the resume sequences that were sent, and the reported count.
+    /// Returns the final contents, the resume ids that were sent, and the reported count.
     async fn run_with_expiry(
         forget: impl Fn(&[String]) -> Vec<String>,
         loses_init: bool,
@@ -701,7 +705,7 @@ mod tests {
         let report = produce(args(&endpoint, &["--rate", "1000"]), enough).await;
         let state = pusher.0.lock().unwrap();
         let bodies = state.bodies.iter().map(|body| serde_json::from_str(body).unwrap()).collect();
-        (bodies, state.resume_sequences.clone(), report["orders"].clone())
+        (bodies, state.resume_ids.clone(), report["orders"].clone())
     }
 
     /// Returns the orders of the producer `orders` with numbers below `end`.
@@ -713,7 +717,7 @@ mod tests {
     async fn numbers_restart_in_a_recreated_stream() {
         let (bodies, resumed, report) = run_with_expiry(|_| Vec::new(), false).await;
         assert_eq!(bodies, orders_below(bodies.len()));
-        assert_eq!((resumed, report), (vec![None, Some(3), None], json!(bodies.len())));
+        assert_eq!((resumed, report), (vec![None, Some(1), None], json!(bodies.len())));
     }
 
     #[tokio::test]
@@ -725,7 +729,7 @@ mod tests {
             let (mut bodies, resumed, report) = run_with_expiry(forget, false).await;
             assert_eq!(bodies.remove(written), order("other", 70));
             assert_eq!(bodies, orders_below(bodies.len()));
-            assert_eq!((resumed, report), (vec![None, Some(3), None], json!(bodies.len())));
+            assert_eq!((resumed, report), (vec![None, Some(1), None], json!(bodies.len())));
         }
     }
 
@@ -733,6 +737,6 @@ mod tests {
     async fn producer_continues_after_a_lost_init_response() {
         let (bodies, resumed, report) = run_with_expiry(<[String]>::to_vec, true).await;
         assert_eq!(bodies, orders_below(bodies.len()));
-        assert_eq!((resumed, report), (vec![None, Some(3), None, Some(0)], json!(bodies.len())));
+        assert_eq!((resumed, report), (vec![None, Some(1), None, None], json!(bodies.len())));
     }
 }

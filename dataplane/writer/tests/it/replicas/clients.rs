@@ -208,7 +208,8 @@ async fn follower_redirects_and_does_not_respond_from_its_state() {
     let follower = &mut cluster[number];
     let (cluster_id, name) = (CLUSTER.to_vec().into(), "unknown".to_owned());
     let config = pb::GetStreamConfigRequest { name: name.clone() };
-    let close = pb::SetClosedRequest { cluster_id, name, stream_id: 1, closed: true };
+    let close =
+        pb::SetClosedRequest { cluster_id, name, stream_id: 1, closed: true, for_good: false };
     let statuses = [
         transferred.unwrap_err(),
         follower.calls.append(tokio_stream::empty()).await.unwrap_err(),
