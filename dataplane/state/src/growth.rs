@@ -14,6 +14,7 @@ use super::size::{
     subscription_bytes,
 };
 use super::stream::Stream;
+use super::tenant::{Ledger, Tenant};
 
 impl State {
     /// Returns the estimated memory of this state in bytes, without the references to chunks and
@@ -22,7 +23,38 @@ impl State {
     pub fn memory_bytes(&self) -> usize {
         self.streams.size().memory_bytes
             + self.streams.deleted().range_count() * ID_RANGE_BYTES
-            + self.subscriptions.memory_bytes()
+            + self.subscriptions.tenants().total()
+    }
+
+    /// Returns the part of [`State::memory_bytes`] that belongs to a tenant.
+    #[must_use]
+    pub fn tenant_bytes(&self, tenant: &Tenant) -> usize {
+        self.streams.tenants().get(tenant) + self.subscriptions.tenants().get(tenant)
+    }
+
+    /// Returns [`State::tenant_bytes`] for all tenants.
+    #[must_use]
+    pub fn tenants(&self) -> Ledger {
+        let mut tenants = self.streams.tenants().clone();
+        self.subscriptions.tenants().iter().for_each(|(tenant, bytes)| tenants.add(tenant, bytes));
+        tenants
+    }
+
+    /// Returns the tenant to which the [`State::growth_bytes`] of a command are charged. Every
+    /// command that adds memory has one.
+    #[must_use]
+    pub fn growth_tenant(&self, command: &Command) -> Option<Tenant> {
+        if let Command::CreateStream(create) = command {
+            Some(Tenant::of_object(&create.name))
+        } else if let Command::PutStream(put) = command {
+            Some(Tenant::of_object(self.existing_stream(put.stream_id).ok()?.name.as_str()))
+        } else if let Command::PutSubscription(put) = command {
+            Some(Tenant::of_object(&put.subscription.as_ref()?.name))
+        } else if let Command::InitProducer(init) = command {
+            Some(Tenant::of_producer(&init.identity))
+        } else {
+            None
+        }
     }
 
     /// Returns the estimated memory of the references to chunks and pages, in bytes.
@@ -151,10 +183,35 @@ mod tests {
             (delete(12), 0),
         ] {
             let (before, predicted) = (log.state.memory_bytes(), log.state.growth_bytes(&command));
+            let tenant = log.state.growth_tenant(&command).unwrap_or(Tenant::named("none"));
+            let owned = log.state.tenant_bytes(&tenant);
             log.command(command.clone());
+            let charged = log.state.tenant_bytes(&tenant).saturating_sub(owned);
+            assert_eq!(charged, expected, "{command:?}");
             let grown = log.state.memory_bytes().saturating_sub(before);
             assert_eq!((predicted, grown), (expected, expected), "{command:?}");
         }
+    }
+
+    #[test]
+    fn producer_is_charged_to_its_creator_and_not_to_the_stream() {
+        let mut log = TestLog::with_orders(0);
+        let before = log.state.tenants();
+        log.command(create("shop/orders", 12));
+        log.command(Command::InitProducer(InitProducer {
+            stream_id: 12,
+            identity: "spiffe://td/ns/guest/sa/app".into(),
+            name: "p".into(),
+            new_id: 70,
+            ..InitProducer::default()
+        }));
+        let restored = State::decode(&log.state.encode()).unwrap();
+        for state in [&log.state, &restored] {
+            let bytes = ["shop", "guest"].map(|name| state.tenant_bytes(&Tenant::named(name)));
+            assert_eq!(bytes, [STREAM_BYTES, PRODUCER_BYTES]);
+        }
+        log.command(delete(12));
+        assert_eq!(log.state.tenants(), before);
     }
 
     #[test]

@@ -38,6 +38,7 @@ mod size;
 mod skips;
 mod stream;
 mod subscriptions;
+mod tenant;
 pub mod view;
 mod window;
 
@@ -71,6 +72,7 @@ pub use self::stream::{
     DIGEST_LEN, DeletingStream, FIRST_DIGEST, FIRST_REVISION, Stream, StreamCursor, WRAPPED_KEY_LEN,
 };
 pub use self::subscriptions::namespace;
+pub use self::tenant::{Ledger, Tenant};
 
 impl State {
     /// Applies the next entry of the log.

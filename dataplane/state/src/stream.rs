@@ -15,7 +15,8 @@ use pyramid_protocol::{Offset, StreamId, StreamName};
 use super::extents::Extents;
 use super::id_ranges::IdRanges;
 use super::producers::Producers;
-use super::size::{LOSS_BYTES, STREAM_BYTES, permissions_bytes};
+use super::size::{LOSS_BYTES, PRODUCER_BYTES, STREAM_BYTES, permissions_bytes};
+use super::tenant::{Ledger, Tenant};
 
 /// The length in bytes of a 32-byte key after AES-256 key wrap.
 pub const WRAPPED_KEY_LEN: usize = 40;
@@ -101,6 +102,22 @@ impl Stream {
         StreamsSize { memory_bytes, chunks, pages, open_seals: self.open_seals.len() }
     }
 
+    /// Divides the memory among its owners. A producer belongs to the tenant that created it, and
+    /// the rest to the stream's namespace.
+    fn tenant_bytes(&self) -> Ledger {
+        let mut identities = Ledger::<&str>::default();
+        for (_, producer) in self.producers.iter() {
+            identities.add(&producer.identity.as_str(), PRODUCER_BYTES);
+        }
+        let mut tenants = Ledger::default();
+        for (identity, bytes) in identities.iter() {
+            tenants.add(&Tenant::of_producer(identity), bytes);
+        }
+        let own_bytes = self.size().memory_bytes - identities.total();
+        tenants.add(&Tenant::of_object(self.name.as_str()), own_bytes);
+        tenants
+    }
+
     /// Returns the offset up to which the stream is sealed. The next seal starts there.
     #[must_use]
     pub fn sealed(&self) -> Offset {
@@ -160,6 +177,8 @@ pub struct DeletingStream {
 pub(super) struct StreamShards {
     shards: Vec<Arc<StreamShard>>,
     size: StreamsSize,
+    /// The owners of `size.memory_bytes`.
+    tenants: Arc<Ledger>,
     deleted: Arc<IdRanges>,
 }
 
@@ -206,6 +225,7 @@ impl StreamShards {
         Self {
             shards: (0..SHARDS).map(|_| Arc::new(StreamShard::default())).collect(),
             size: StreamsSize::default(),
+            tenants: Arc::default(),
             deleted: Arc::new(deleted),
         }
     }
@@ -228,12 +248,26 @@ impl StreamShards {
         change: impl FnOnce(&mut Stream) -> T,
     ) -> Option<T> {
         let stream = self.stream_mut(id)?;
-        let before = stream.size();
+        let (before, tenants_before) = (stream.size(), stream.tenant_bytes());
         let result = change(stream);
         let (after, is_pending) = (stream.size(), !stream.open_seals.is_empty());
+        let tenants_after = stream.tenant_bytes();
         self.size.update(before, after);
+        self.update_tenants(&tenants_before, &tenants_after);
         self.set_pending(id, is_pending);
         Some(result)
+    }
+
+    fn update_tenants(&mut self, before: &Ledger, after: &Ledger) {
+        if before != after {
+            let tenants = Arc::make_mut(&mut self.tenants);
+            before.iter().for_each(|(tenant, bytes)| tenants.remove(tenant, bytes));
+            after.iter().for_each(|(tenant, bytes)| tenants.add(tenant, bytes));
+        }
+    }
+
+    pub(super) fn tenants(&self) -> &Ledger {
+        &self.tenants
     }
 
     fn set_pending(&mut self, id: StreamId, is_pending: bool) {
@@ -261,6 +295,7 @@ impl StreamShards {
     pub(super) fn insert(&mut self, stream: Stream) {
         let (id, name) = (stream.id, stream.name.clone());
         self.size.update(StreamsSize::default(), stream.size());
+        self.update_tenants(&Ledger::default(), &stream.tenant_bytes());
         self.names_mut(&name).insert(name, id);
         self.set_pending(id, !stream.open_seals.is_empty());
         self.shard_mut(id).streams.insert(id, Arc::new(stream));
@@ -277,6 +312,7 @@ impl StreamShards {
         self.stream(id)?;
         let stream = self.shard_mut(id).streams.remove(&id)?;
         self.size.update(stream.size(), StreamsSize::default());
+        self.update_tenants(&stream.tenant_bytes(), &Ledger::default());
         self.names_mut(&stream.name).remove(&stream.name);
         self.set_pending(id, false);
         Arc::make_mut(&mut self.deleted).insert(id);

@@ -8,6 +8,7 @@ use pyramid_protocol::pb::stored::v1::Subscription;
 use pyramid_protocol::{Grantee, SpiffeId, StreamName};
 
 use super::size::subscription_bytes;
+use super::tenant::{Ledger, Tenant};
 
 /// All subscriptions. The lists in each one are sorted, which allows binary search.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -16,13 +17,13 @@ pub(super) struct Subscriptions {
     /// An index over `by_name`, keyed by grantee and then by name. It lets a permission check skip
     /// the subscriptions of other identities.
     by_identity: BTreeMap<String, BTreeMap<String, Arc<Subscription>>>,
-    /// The estimated memory of both maps.
-    memory_bytes: usize,
+    /// The estimated memory of both maps, by owner.
+    tenants: Ledger,
 }
 
 impl Subscriptions {
-    pub(super) fn memory_bytes(&self) -> usize {
-        self.memory_bytes
+    pub(super) fn tenants(&self) -> &Ledger {
+        &self.tenants
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&Arc<Subscription>> {
@@ -48,7 +49,7 @@ impl Subscriptions {
     /// Adds a subscription, or replaces the one with the same name.
     pub(super) fn insert(&mut self, subscription: Subscription) {
         self.remove(&subscription.name);
-        self.memory_bytes += subscription_bytes(&subscription);
+        self.tenants.add(&Tenant::of_object(&subscription.name), subscription_bytes(&subscription));
         let subscription = Arc::new(subscription);
         for identity in &subscription.service_accounts {
             let granted = self.by_identity.entry(identity.clone()).or_default();
@@ -59,7 +60,7 @@ impl Subscriptions {
 
     pub(super) fn remove(&mut self, name: &str) {
         let Some(subscription) = self.by_name.remove(name) else { return };
-        self.memory_bytes -= subscription_bytes(&subscription);
+        self.tenants.remove(&Tenant::of_object(name), subscription_bytes(&subscription));
         for identity in &subscription.service_accounts {
             let Some(granted) = self.by_identity.get_mut(identity) else { continue };
             granted.remove(name);
