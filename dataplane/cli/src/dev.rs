@@ -842,6 +842,7 @@ mod tests {
                 wal_bytes_max,
                 segment_bytes: 1,
                 memory_bytes_max: Some(memory_mib << 20),
+                quota: Vec::new(),
                 other_memory_bytes: 0,
             };
             let volume = Volume { total_bytes: 30_000, free_bytes: 0 };

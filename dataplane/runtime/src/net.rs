@@ -384,7 +384,7 @@ impl TcpAccept {
         Ok(Self { listener: bound?, clients: ClientKind::Any, has_small_buffers: false })
     }
 
-    /// Reserves extra capacity for this listener, so probes still work when clients are refused.
+    /// Reserves extra capacity for this listener, so that it works when clients are refused.
     #[must_use]
     pub fn for_probes(self) -> Self {
         Self { clients: ClientKind::Probes, ..self }
@@ -598,6 +598,12 @@ pub async fn serve_connections<C, F: Future<Output = ()> + Send + 'static>(
     if timeout(drain_timeout, drained).await.is_err() {
         connections.shutdown().await;
     }
+}
+
+/// Returns how many connections a port of [`incoming`] can have, given the open file limit.
+#[must_use]
+pub fn connections_max() -> usize {
+    CONNECTIONS_MAX.min(open_files::client_descriptors())
 }
 
 /// Returns an endless stream of connections for `serve_with_incoming`. An error affects only one

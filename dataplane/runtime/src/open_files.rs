@@ -30,7 +30,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) enum ClientKind {
     /// Ordinary clients, which may not use the reserve.
     Any,
-    /// Probes and Prometheus, which may use half of the reserve.
+    /// Probes, Prometheus, administrators and other replicas, which may use half of the reserve.
     Probes,
 }
 
@@ -54,6 +54,12 @@ pub(crate) fn check(connection: RawFd, clients: ClientKind) -> io::Result<()> {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let open = u64::try_from(connection).unwrap_or_default();
     if open < usable_descriptors(limit, clients) { Ok(()) } else { Err(Errno::EMFILE.into()) }
+}
+
+/// Returns how many descriptors the connections of ordinary clients can use at most.
+pub(crate) fn client_descriptors() -> usize {
+    let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
+    usize::try_from(usable_descriptors(limit, ClientKind::Any)).unwrap_or(usize::MAX)
 }
 
 /// Logs an accept error if it was caused by the open file limit. The message is rate-limited.

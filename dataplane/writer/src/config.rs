@@ -1,5 +1,6 @@
 //! Parses flags and environment variables into a validated [`Config`].
 
+pub mod quota;
 pub mod size;
 
 use std::net::SocketAddr;
@@ -7,11 +8,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args as ClapArgs, Parser};
+use pyramid_protocol::checksum::crc32c;
 use pyramid_state::entry;
 use pyramid_storage::object_store::{SettingsError, StoreOptions, StoreSettings};
 use pyramid_storage::{ClusterId, ObjectNames};
 use pyramid_telemetry::logs;
 
+use self::quota::QuotaArg;
 use crate::log::raft::RaftTiming;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
 use crate::objects::archive;
@@ -19,6 +22,7 @@ use crate::objects::checkpointer::CHECKPOINT_BYTES;
 use crate::objects::settings::{
     CHUNK_BYTES_MAX, CHUNK_MEMORY_FACTOR, IndexLimits, ShipperSettings,
 };
+use crate::pool::Quotas;
 
 /// The minimum WAL budget. A smaller log would be full before the first stream is created.
 const WAL_BYTES_MIN: u64 = 1 << 20;
@@ -267,6 +271,14 @@ pub struct LimitArgs {
         value_parser = size::within(0..=u64::MAX))]
     pub memory_bytes_max: Option<u64>,
 
+    /// Limits of each tenant, such as `rate=10MiB,share=25`: the appended bytes per second, and the
+    /// percentage of each shared pool (1 to 90). Add `tenant=NAME` for an exception for one namespace
+    /// or identity. Can be repeated, or separated by semicolons. Default: no rate, and 75% of what
+    /// the other tenants leave.
+    #[arg(long, env = "PYRAMID_QUOTA", value_name = "LIMITS", value_delimiter = ';',
+        value_parser = quota::parse)]
+    pub quota: Vec<QuotaArg>,
+
     /// The part of the memory limit that other components in the same process use.
     #[arg(skip)]
     pub other_memory_bytes: u64,
@@ -353,6 +365,8 @@ pub struct Config {
     pub cache_bytes_max: u64,
     /// The division of the memory limit.
     pub memory: MemoryShares,
+    /// The limits of the tenants.
+    pub quotas: Quotas,
     /// The Raft heartbeat interval and election timeouts.
     pub timing: RaftTiming,
     /// The listen address for the other replicas.
@@ -431,6 +445,7 @@ impl ReplicaArgs {
             checkpoint_bytes: CHECKPOINT_BYTES,
             cache_bytes_max: memory.cache,
             memory,
+            quotas: limits.quota.into_iter().collect(),
             timing: RaftTiming::new(Duration::from_millis(raft.election_timeout_ms)),
             raft_listen: raft.raft_listen,
         })
@@ -451,6 +466,8 @@ impl Config {
             format!("--recovery-window-seconds={}", recovery_window.as_secs()),
             format!("--orphan-age-seconds={}", orphan_age.as_secs()),
             format!("--election-timeout-ms={}", self.timing.election_min.as_millis()),
+            // The list can be long, and replicas exchange their settings often.
+            format!("--quota (checksum {:08x})", crc32c(format!("{:?}", self.quotas).as_bytes())),
         ]
     }
 }
@@ -531,6 +548,16 @@ mod tests {
         assert_eq!((wal_bytes_max, memory_bytes_max), (Some(1 << 30), Some(512 << 20)));
         let error = parse(&["--segment-bytes=20MB"]).unwrap_err();
         assert!(error.contains("must be a multiple of 4096"), "{error}");
+    }
+
+    #[test]
+    fn quotas_are_repeated_or_separated_by_semicolons() {
+        let repeated = config(&["--quota=share=10", "--quota=tenant=a,share=20"]).unwrap();
+        let separated = config(&["--quota=share=10;tenant=a,share=20"]).unwrap();
+        assert_eq!(repeated.quotas, separated.quotas);
+        let share = |name| repeated.quotas.of(&pyramid_state::Tenant::named(name)).share_percent;
+        assert_eq!(["a", "b"].map(share), [Some(20), Some(10)]);
+        assert_ne!(repeated.shared_settings(), config(&[]).unwrap().shared_settings());
     }
 
     #[test]

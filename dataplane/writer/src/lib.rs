@@ -9,6 +9,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | [`task`] | the names of the background tasks |
+//! | [`pool`] | the rule by which tenants share every resource, and their quotas |
 //! | [`log`] | admission, the appender, Raft and the data directory |
 //! | [`metrics`], [`memory`] | counters and histograms; the division of the memory limit |
 //! | [`objects`] | chunks, checkpoints, snapshots, the archive and deletion |
@@ -47,6 +48,7 @@ pub mod memory;
 pub mod metrics;
 pub mod objects;
 mod ops;
+pub mod pool;
 pub mod recover;
 pub mod replica;
 pub mod task;

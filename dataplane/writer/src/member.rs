@@ -12,6 +12,7 @@ pub(crate) mod refusals;
 pub(crate) mod stats;
 pub(crate) mod stream_ids;
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,8 +21,8 @@ use std::time::Duration;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_runtime::{Entropy, Threads};
-use pyramid_state::ControlOutcome;
 use pyramid_state::view::View;
+use pyramid_state::{ControlOutcome, State, Tenant};
 use pyramid_wal::disk::Disk;
 use pyramid_wal::{Wal, WalIdentity, WalUsage};
 use tokio::time::timeout;
@@ -38,6 +39,10 @@ use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::handle::ShipperHandle;
+use crate::pool::{Pool, Share, ShareExhausted};
+
+/// The number of tenants per pool that are reported.
+const REPORTED_TENANTS_MAX: usize = 10;
 
 /// How often the free space of the volume is sampled.
 const FREE_DISK_INTERVAL: Duration = Duration::from_secs(10);
@@ -205,12 +210,43 @@ impl Member {
         })
         .await?;
         // Concurrent commands pass the same check, so they may exceed the limit by their own size.
-        self.view.read(|state, _| {
-            self.memory.shares.check_command(state.memory_bytes(), state.growth_bytes(&command))
-        })?;
+        self.view.read(|state, _| self.check_metadata(state, &command))?;
         let result = self.appender.command(command).await;
         let (_, applied) = result.map_err(|failure| self.refusal(failure))?;
         Ok(applied.control.clone().expect("a CONTROL entry always has an outcome"))
+    }
+
+    /// Checks that what a command adds to State fits in the share of its tenant. A command that adds
+    /// nothing always passes, because it may be the one that frees memory.
+    fn check_metadata(&self, state: &State, command: &Command) -> Result<(), ShareExhausted> {
+        let growth_bytes = state.growth_bytes(command);
+        let Some(tenant) = state.growth_tenant(command).filter(|_| growth_bytes > 0) else {
+            return Ok(());
+        };
+        self.memory.metadata_share(state, &tenant).check(Pool::Metadata, &tenant, growth_bytes)
+    }
+
+    /// Returns whether the WAL refuses the appends of all tenants that send any.
+    pub(crate) fn is_wal_full(&self) -> bool {
+        let usage = self.usage();
+        usage.refuses_appends() || self.admission.refuses_all_writers(usage)
+    }
+
+    /// Returns for each pool the [`REPORTED_TENANTS_MAX`] tenants that are closest to their limits.
+    pub(crate) fn fullest_shares(&self) -> Vec<(Pool, Tenant, Share)> {
+        let mut shares = self.memory.clients.shares();
+        shares.extend(self.admission.shares(self.usage()));
+        let state = self.view.read(|state, _| state.clone());
+        for (tenant, _) in state.tenants().iter() {
+            shares.push((
+                Pool::Metadata,
+                tenant.clone(),
+                self.memory.metadata_share(&state, tenant),
+            ));
+        }
+        shares.sort_by_key(|(pool, _, share)| (*pool, Reverse((share.used_percent(), share.used))));
+        let pools = shares.chunk_by(|one, other| one.0 == other.0);
+        pools.flat_map(|pool| pool.iter().take(REPORTED_TENANTS_MAX)).cloned().collect()
     }
 }
 

@@ -142,7 +142,7 @@ async fn serve(
     let phases = phase.subscribe();
     let ops = Ops::start(phases.clone(), ops, tls.clone(), &shutdown);
     let parts = MemberParts {
-        memory: Memory::new(config.memory),
+        memory: Memory::new(config.memory, config.quotas.clone()),
         wal: wal_config(&config, &*disk),
         lock_location: lock_location(&directory, &*entropy),
         config,
@@ -349,8 +349,8 @@ impl Environment {
             ),
             None => None,
         };
-        let writer = bind("--listen", writer, tls.as_ref()).await?;
-        let admin = bind("--admin-listen", admin, tls.as_ref()).await?;
+        let writer = bind("--listen", writer, tls.as_ref(), |accept| accept).await?;
+        let admin = bind("--admin-listen", admin, tls.as_ref(), TcpAccept::for_probes).await?;
         let ops = match ops {
             Some(address) => Some(listen("--ops-listen", address).await?),
             None => None,
@@ -386,7 +386,7 @@ async fn raft_port(
     address: SocketAddr,
     tls: Option<&Tls>,
 ) -> Result<(RaftPort, SocketAddr), Error> {
-    let (accept, address) = bind("--raft-listen", address, tls).await?;
+    let (accept, address) = bind("--raft-listen", address, tls, TcpAccept::for_probes).await?;
     let connect: Arc<dyn Connect> = match tls {
         Some(tls) => Arc::new(tls.connect(Arc::new(TcpConnect)).expecting(tls.identity().clone())),
         None => Arc::new(TcpConnect),
@@ -399,6 +399,7 @@ async fn bind(
     flag: &str,
     address: SocketAddr,
     tls: Option<&Tls>,
+    configure: fn(TcpAccept) -> TcpAccept,
 ) -> Result<(Box<dyn Accept>, SocketAddr), Error> {
     if tls.is_none() && !address.ip().is_loopback() {
         return Err(settings(format!("{flag} {address}"))(
@@ -407,6 +408,7 @@ async fn bind(
         ));
     }
     let (accept, address) = listen(flag, address).await?;
+    let accept = configure(accept);
     let accept: Box<dyn Accept> = match tls {
         Some(tls) => Box::new(tls.accept(accept)),
         None => Box::new(accept),

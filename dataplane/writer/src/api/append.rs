@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -12,24 +13,25 @@ use pyramid_protocol::limits::APPEND_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, Records, StreamId};
 use pyramid_state::entry::{Append, Expectation, Producer};
-use pyramid_state::{AppendOutcome, AppendRefusal, Stream as StoredStream, is_ended};
+use pyramid_state::{AppendOutcome, AppendRefusal, Stream as StoredStream, Tenant, is_ended};
 use tokio::sync::{oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::api::limits::{MessageStream, RawRequest};
 use crate::api::streams::{deleted_refusal, existing_stream, parse_name};
-use crate::log::admission::{APPEND_OVERHEAD_BYTES, Permit, Tenant};
+use crate::log::admission::{APPEND_OVERHEAD_BYTES, Permit};
 use crate::log::appender::{AppendReply, AppendResult, AppenderFailure, Leadership, SessionStream};
-use crate::member::permissions::{Caller, Permission};
+use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::member::{Member, refusals};
-use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
+use crate::memory::{MemoryAccount, MemoryReservation};
 use crate::metrics::Call;
+use crate::pool::Pool;
 
 /// The maximum bytes in flight per session. A single larger append is accepted on its own.
 const SESSION_BYTES_MAX: usize = 16 << 20;
 
-/// The same limit while the Writer is congested. The rest waits in the producers, so that the budget
+/// The same limit while the tenant is congested. The rest waits in the producers, so that its share
 /// suffices for many sessions.
 const CONGESTED_SESSION_BYTES_MAX: usize = 128 << 10;
 
@@ -46,9 +48,14 @@ const SESSION_STREAMS_MAX: usize = 10_000;
 /// and an unauthorized client could invent any number of names.
 const SESSION_REFUSED_STREAMS_MAX: usize = 256;
 
+/// A session that may append to none of its streams is closed this long after a refusal or a change
+/// of permissions. Until then, its appends learn the reason.
+const UNAUTHORIZED_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// One `Append` call. It reads requests and yields responses in request order, without a task of
 /// its own. It stops reading at [`SESSION_BYTES_MAX`] or [`SESSION_APPENDS_MAX`] in flight, or at
-/// [`CONGESTED_SESSION_BYTES_MAX`], and HTTP/2 flow control then blocks the producer.
+/// [`CONGESTED_SESSION_BYTES_MAX`], and HTTP/2 flow control then blocks the producer. While the tenant
+/// exceeds its rate, it takes one append at a time.
 ///
 /// After a refusal, no later append of the session is written to the same stream. Appends are only
 /// pipelined if the refusal of one implies the refusal of its successors. Otherwise (see
@@ -69,6 +76,7 @@ pub(super) struct Session {
     configuration: watch::Receiver<u64>,
     /// The last value seen in `configuration`.
     config_version: u64,
+    permission_check: PermissionCheck,
     requests: MessageStream<RawRequest>,
     /// Whether the session has stopped reading requests.
     is_closing: bool,
@@ -88,6 +96,27 @@ pub(super) struct Session {
     /// appender.
     broken_streams: HashSet<u64>,
     hasher: RandomState,
+}
+
+/// Decides when to check whether a session still has any permission, even if it sends nothing.
+struct PermissionCheck {
+    configuration: watch::Receiver<u64>,
+    due_at: Option<Instant>,
+}
+
+impl PermissionCheck {
+    fn schedule(&mut self) -> Instant {
+        *self.due_at.get_or_insert_with(|| Instant::now() + UNAUTHORIZED_TIMEOUT)
+    }
+
+    /// Waits until a check is due. This method is cancel safe.
+    async fn due(&mut self) {
+        if self.due_at.is_none() && self.configuration.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+        sleep_until(self.schedule()).await;
+        self.due_at = None;
+    }
 }
 
 /// The state that a session keeps for each stream that it has appended to.
@@ -129,6 +158,8 @@ struct QueuedAppend {
     has_producer: bool,
     bytes: usize,
     result: oneshot::Receiver<AppendResult>,
+    /// The reservation of the request, if the tenant's share of the bytes in flight does not cover it.
+    _memory: Option<MemoryReservation>,
 }
 
 impl Session {
@@ -148,6 +179,10 @@ impl Session {
             tenant: caller.tenant(),
             caller,
             account,
+            permission_check: PermissionCheck {
+                configuration: configuration.clone(),
+                due_at: None,
+            },
             configuration,
             config_version,
             requests,
@@ -178,21 +213,17 @@ impl Session {
                 }
                 return Some(Ok(result));
             }
-            let charged_bytes = self.in_flight_bytes + self.queued.len() * APPEND_OVERHEAD_BYTES;
-            let can_read = !self.is_closing
-                && self.responses.len() < SESSION_APPENDS_MAX
-                && self.in_flight_bytes < SESSION_BYTES_MAX
-                && (charged_bytes < CONGESTED_SESSION_BYTES_MAX
-                    || !self.member.admission.is_congested())
-                && self.held_bytes < SESSION_HELD_BYTES_MAX;
+            let can_read = self.can_read();
             if self.responses.is_empty() && !can_read {
                 return self.final_status.take().map(Err);
             }
+            let may_be_revoked = can_read && self.queued.is_empty() && !self.tenant.is_local();
             tokio::select! {
                 biased;
                 result = oldest_result(&mut self.queued) => self.complete(result),
                 // The appender completes in-flight appends and refuses the rest.
                 refusal = &mut self.interrupted, if can_read => self.close(refusal),
+                () = self.permission_check.due(), if may_be_revoked => self.close_if_unauthorized(),
                 read = self.requests.message::<pb::AppendRequest>(), if can_read => match read {
                     Ok(Some((request, memory))) => {
                         let number = self.returned_count + self.responses.len();
@@ -206,6 +237,34 @@ impl Session {
                     Err(status) => self.close_on_read_error(status),
                 }
             }
+        }
+    }
+
+    /// Returns whether the session may take another request.
+    fn can_read(&self) -> bool {
+        let (admission, tenant) = (&self.member.admission, &self.tenant);
+        let charged_bytes = self.in_flight_bytes + self.queued.len() * APPEND_OVERHEAD_BYTES;
+        !self.is_closing
+            && self.responses.len() < SESSION_APPENDS_MAX
+            && self.in_flight_bytes < SESSION_BYTES_MAX
+            && self.held_bytes < SESSION_HELD_BYTES_MAX
+            && (charged_bytes < CONGESTED_SESSION_BYTES_MAX || !admission.is_congested(tenant))
+            && (self.queued.is_empty() || !admission.is_rate_limited(tenant))
+    }
+
+    /// Frees the memory of a session that has named streams, and may append to none of them.
+    fn close_if_unauthorized(&mut self) {
+        let is_unused = self.streams.is_empty() && self.broken_streams.is_empty();
+        let is_authorized = self.member.view.read(|state, _| {
+            let mut streams = self.streams.values().filter_map(|it| state.stream(it.stream_id));
+            streams.any(|stream| {
+                self.caller.access(Permission::Append, stream, state) == AccessDecision::Allowed
+            })
+        });
+        if !is_unused && !is_authorized {
+            let text = "the session was closed because it may append to none of its streams; send \
+                        later appends in a new session";
+            self.close(Refusal::new(Reason::SessionBroken, text));
         }
     }
 
@@ -241,7 +300,7 @@ impl Session {
     /// Completes the oldest queued append, and submits the appends that were waiting for it.
     fn complete(&mut self, result: AppendResult) {
         let Some(queued) = self.queued.pop_front() else { return };
-        let QueuedAppend { number, arrived_at, stream, stream_id, has_producer, bytes, result: _ } =
+        let QueuedAppend { number, arrived_at, stream, stream_id, has_producer, bytes, .. } =
             queued;
         if let Some(state) = self.streams.get_mut(&stream) {
             state.complete(&result);
@@ -252,7 +311,7 @@ impl Session {
                 Err(self.member.view.read(|state, _| deleted_refusal(state, &self.caller, &stream)))
             }
             Ok(outcome) => refusals::append_result(outcome, stream_id, epoch),
-            Err(failure) => Err(self.member.refusal(failure).for_append(has_producer)),
+            Err(failure) => Err(self.failure_refusal(failure).for_append(has_producer)),
         };
         self.member.metrics.record_append(&result, bytes, arrived_at.elapsed());
         self.set_response(number, bytes, result);
@@ -260,6 +319,17 @@ impl Session {
             self.held_bytes -= held.request.records.len();
             self.submit(&mut held).unwrap_or_else(|refusal| self.refuse(&held, refusal));
         }
+    }
+
+    /// Returns the refusal for a failure. The log may have been full only for this tenant.
+    fn failure_refusal(&self, failure: AppenderFailure) -> Refusal {
+        let Self { member, tenant, .. } = self;
+        if failure == AppenderFailure::LogFull
+            && let Err(exhausted) = member.admission.charge_wal(tenant, 0, member.usage())
+        {
+            return exhausted.into();
+        }
+        member.refusal(failure)
     }
 
     fn set_response(&mut self, number: usize, bytes: usize, result: Result<pb::Appended, Refusal>) {
@@ -281,7 +351,7 @@ impl Session {
         let is_full = self.streams.len() >= SESSION_STREAMS_MAX;
         let state = match self.streams.get_mut(stream) {
             Some(state) if state.must_wait(number, request) => {
-                memory.get_or_insert_with(|| self.account.track(MemoryShare::Calls, bytes));
+                memory.get_or_insert_with(|| self.account.track(Pool::Calls, bytes));
                 let (request, memory) = (mem::take(request), memory.take());
                 state.held.push_back(IncomingAppend { number, arrived_at, request, memory });
                 self.held_bytes += bytes;
@@ -315,23 +385,31 @@ impl Session {
             }
             check_open(stored, caller, producer_id)
         })?;
-        let (permit, record_count) =
-            (reserve(member, &self.tenant, stream_id, bytes)?, records.count());
+        let (permit, record_count) = (reserve(member, &self.tenant, bytes)?, records.count());
+        let memory = memory.take().filter(|_| permit.exceeds_share);
 
         let (reply, result) = AppendReply::new(state.shared.clone(), permit);
         let append = Append { stream_id, stream_revision, expectation, producer, records };
         member.appender.append(append, reply);
         state.record_queued(expectation.is_some(), request.producer, record_count);
         let (stream, has_producer) = (mem::take(&mut request.stream), producer.is_some());
-        let queued =
-            QueuedAppend { number, arrived_at, stream, stream_id, has_producer, bytes, result };
-        self.queued.push_back(queued);
+        self.queued.push_back(QueuedAppend {
+            number,
+            arrived_at,
+            stream,
+            stream_id,
+            has_producer,
+            bytes,
+            result,
+            _memory: memory,
+        });
         Ok(())
     }
 
     /// Refuses an append that has not reached the appender, and all later ones to its stream.
     fn refuse(&mut self, incoming: &IncomingAppend, refusal: Refusal) {
         self.member.metrics.refused(Call::Append, &refusal);
+        self.permission_check.schedule();
         self.broken_streams.insert(self.hasher.hash_one(incoming.request.stream.as_str()));
         self.set_response(incoming.number, incoming.request.records.len(), Err(refusal));
         if self.broken_streams.len() == SESSION_REFUSED_STREAMS_MAX && !self.is_closing {
@@ -459,18 +537,13 @@ fn too_many_streams() -> Refusal {
     ))
 }
 
-/// Reserves the bytes of an append, unless the log is full or too many bytes are in flight.
-fn reserve(
-    member: &Member,
-    tenant: &Tenant,
-    stream_id: StreamId,
-    bytes: usize,
-) -> Result<Permit, Refusal> {
+/// Reserves the bytes of an append, unless the log is full or the tenant has used up a share.
+fn reserve(member: &Member, tenant: &Tenant, bytes: usize) -> Result<Permit, Refusal> {
     let usage = member.usage();
     if usage.refuses_appends() {
         return Err(member.wal_full(usage));
     }
-    member.admission.admit(tenant, stream_id, bytes).map_err(refusals::resource_exhausted)
+    Ok(member.admission.admit(tenant, bytes, usage)?)
 }
 
 /// Validates the encoded records. This is the only place on the append path that parses them.

@@ -22,8 +22,9 @@ use crate::log::appender::Leadership;
 use crate::member::attachments::{AttachGuard, FinalReports, LeaseStatus};
 use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::member::{Member, lag, parking, refusals};
-use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
+use crate::memory::{MemoryAccount, MemoryReservation};
 use crate::metrics::Call;
+use crate::pool::Pool;
 
 /// The call is closed if the pusher sends nothing for this long. A pusher reports every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
@@ -35,12 +36,15 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a pusher should wait before it retries an unknown subscription.
 const UNKNOWN_RETRY_AFTER_MS: u32 = 1_000;
 
+/// The memory of a stream in the lease table and in the final reports of a subscription.
+const LEASE_BYTES: usize = 256;
+
 struct AttachCall {
     member: Arc<Member>,
     caller: Caller,
     account: MemoryAccount,
-    /// Accounts for the last assignment and for the pusher's reports.
-    memory: Option<MemoryReservation>,
+    /// Accounts for the pusher's claims, assignment, leases and reports, at their largest so far.
+    memory: MemoryReservation,
     requests: MessageStream<RawRequest>,
     configuration: watch::Receiver<u64>,
     /// The value of `configuration` for which the last assignment was computed.
@@ -72,8 +76,8 @@ pub(super) fn responses(
     let call = AttachCall {
         member,
         caller,
+        memory: account.track(Pool::Calls, 0),
         account,
-        memory: None,
         requests,
         configuration,
         config_version: 0,
@@ -130,7 +134,7 @@ impl AttachCall {
                     registration.attached.retain_reports(|stream| has_stream(&assignment, stream));
                     self.resend_at = is_exclusive.then(|| Instant::now() + RESEND_INTERVAL);
                     self.last_sent = Some(assignment.clone());
-                    self.update_memory();
+                    self.update_memory()?;
                     return Ok(Some(assignment));
                 }
                 wake_at = [recheck_at, self.resend_at].into_iter().flatten().min();
@@ -174,11 +178,13 @@ impl AttachCall {
     }
 
     /// Updates the memory that is charged for this pusher.
-    fn update_memory(&mut self) {
-        let assignment = self.last_sent.as_ref().map_or(0, pb::Assignment::encoded_len);
+    fn update_memory(&mut self) -> Result<(), Refusal> {
+        let last_sent = self.last_sent.as_ref();
+        let assignment =
+            last_sent.map_or(0, |it| it.encoded_len() + it.streams.len() * LEASE_BYTES);
         let reports =
             self.attached.as_ref().map_or(0, |registration| registration.attached.reports_bytes());
-        self.memory = Some(self.account.track(MemoryShare::Calls, assignment + reports));
+        Ok(self.memory.grow(assignment + reports)?)
     }
 
     fn handle(&mut self, request: pb::AttachRequest) -> Result<(), Refusal> {
@@ -194,10 +200,11 @@ impl AttachCall {
                 self.member.view.read(|state, _| {
                     find_subscription(state, &self.caller, &hello.subscription).map(drop)
                 })?;
+                self.account.mark_authorized();
+                self.memory.grow(hello.encoded_len())?;
                 let subscription = hello.subscription.clone();
                 let attached = self.member.attachments.attach(hello, self.caller.clone());
                 let attached = attached.map_err(refusals::attachments_full)?;
-                self.account.mark_authorized();
                 let leases = attached.changes();
                 self.attached = Some(PusherRegistration { subscription, attached, leases });
                 Ok(())
@@ -209,8 +216,7 @@ impl AttachCall {
                     last_sent.is_some_and(|last_sent| has_stream(last_sent, &one.stream))
                 });
                 registration.attached.report(report);
-                self.update_memory();
-                Ok(())
+                self.update_memory()
             }
             (Some(attach_request::Message::Hello(_)), Some(_)) => {
                 Err(refusals::bad_request("the hello message may be sent only once"))

@@ -34,7 +34,8 @@ use tonic::server::NamedService;
 use tonic::{Code, Status};
 
 use crate::api::stalls::SessionBody;
-use crate::memory::{ClientMemory, MemoryAccount, MemoryExhausted, MemoryReservation, MemoryShare};
+use crate::memory::{ClientMemory, MemoryAccount, MemoryReservation};
+use crate::pool::{Pool, ShareExhausted};
 
 /// The memory of an open call: its HTTP/2 state, its service state and its tasks.
 const CALL_BYTES: usize = 8 << 10;
@@ -90,15 +91,11 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (mut parts, body) = request.into_parts();
         let is_session = SESSION_METHODS.contains(&parts.uri.path());
-        let share = if READ_METHODS.contains(&parts.uri.path()) {
-            MemoryShare::Reads
-        } else {
-            MemoryShare::Calls
-        };
+        let pool = if READ_METHODS.contains(&parts.uri.path()) { Pool::Reads } else { Pool::Calls };
         // The service refuses calls without a peer.
         let peer = parts.extensions.get::<Peer>().cloned().unwrap_or_default();
         let account = self.memory.account(&peer);
-        let open = match account.reserve(share, CALL_BYTES) {
+        let open = match account.reserve(pool, CALL_BYTES) {
             Ok(reservation) => reservation,
             Err(exhausted) => {
                 let status = Refusal::from(exhausted).into_status();
@@ -322,8 +319,7 @@ impl RequestReader {
     fn assemble(&mut self) -> Result<Option<RawRequest>, Refusal> {
         if self.memory.is_none() && !self.data.is_empty() {
             let unread = if self.is_session { RECEIVE_WINDOW_BYTES } else { 0 };
-            self.memory =
-                Some(self.account.reserve(MemoryShare::Calls, SMALL_REQUEST_BYTES + unread)?);
+            self.memory = Some(self.account.reserve(Pool::Calls, SMALL_REQUEST_BYTES + unread)?);
         }
         while !self.data.is_empty() {
             let missing = self.message_len - self.message.len();
@@ -363,7 +359,7 @@ impl RequestReader {
 
     /// Grows the message buffer by doubling, and to its full length once that is at most
     /// [`PARTIAL_REQUEST_FACTOR`] times the bytes received. Each step copies the message so far.
-    fn grow_buffer(&mut self, part_len: usize, missing: usize) -> Result<(), MemoryExhausted> {
+    fn grow_buffer(&mut self, part_len: usize, missing: usize) -> Result<(), ShareExhausted> {
         let len = self.message.len();
         if len + part_len <= self.message.capacity() {
             return Ok(());
@@ -374,7 +370,7 @@ impl RequestReader {
         if let Some(memory) = &mut self.message_memory {
             memory.grow(counted)?;
         } else if counted > 0 {
-            self.message_memory = Some(self.account.reserve(MemoryShare::Calls, counted)?);
+            self.message_memory = Some(self.account.reserve(Pool::Calls, counted)?);
         }
         self.message.reserve_exact(more);
         Ok(())
@@ -519,11 +515,11 @@ mod tests {
     /// Returns a client memory with 1 MiB each for calls and responses.
     fn memory() -> Arc<ClientMemory> {
         let shares = MemoryShares { calls: 1 << 20, responses: 1 << 20, ..MemoryShares::of(0) };
-        ClientMemory::new(&shares)
+        ClientMemory::new(&shares, 1, Arc::default())
     }
 
     fn used_bytes(memory: &ClientMemory) -> [usize; 2] {
-        [MemoryShare::Calls, MemoryShare::Responses].map(|share| memory.used_bytes(share).0)
+        [Pool::Calls, Pool::Responses].map(|pool| memory.used(pool).0)
     }
 
     /// Returns a reader that receives `bytes` in frames of at most `len` bytes and then stalls.
@@ -611,7 +607,7 @@ mod tests {
         let account = memory.account(&Peer::default());
         let responses = stream::iter([vec![7; 10], vec![7; 99_990], vec![7; 5]].map(Ok));
         let body = Body::new(StreamBody::new(frames(EncodedResponses::new(responses), PART_BYTES)));
-        let open = account.reserve(MemoryShare::Calls, CALL_BYTES).unwrap();
+        let open = account.reserve(Pool::Calls, CALL_BYTES).unwrap();
         let responses = ResponseBody { body, remainder: Bytes::new(), account, _open: open };
         let mut parts = BodyStream::new(responses);
         let mut sent = Vec::new();

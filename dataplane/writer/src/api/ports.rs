@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::{Stream, StreamExt as _};
+use pyramid_protocol::SpiffeId;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::Refusal;
 use pyramid_protocol::pb::v1::admin_server::AdminServer;
 use pyramid_protocol::pb::v1::writer_server::WriterServer;
-use pyramid_runtime::net::{self, Accept};
+use pyramid_runtime::net::{self, Accept, AcceptedConnection};
 use pyramid_tls::Tls;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -31,7 +32,7 @@ use crate::api::limits::LimitedService;
 use crate::api::service::WriterService;
 use crate::log::raft::health_service_name;
 use crate::member::{MemberPhase, permissions};
-use crate::memory::Memory;
+use crate::memory::{ClientMemory, Memory};
 use crate::metrics::{Call, Metrics, Port};
 use crate::ops::Ops;
 
@@ -83,13 +84,8 @@ pub(crate) fn serve(
         (ops.count_connections(Port::Writer, writer), ops.count_connections(Port::Admin, admin));
     let writer_service = CountRefusals { service: writer_service, metrics: Arc::clone(&metrics) };
     let admin_service = CountRefusals { service: admin_service, metrics };
-    let incoming = |accept: Box<dyn Accept>| {
-        let clients = Arc::clone(clients);
-        net::incoming(accept).map(move |accepted| {
-            accepted.and_then(|accepted| clients.accept(accepted).map_err(io::Error::other))
-        })
-    };
-    let (writer, admin) = (incoming(writer), incoming(admin));
+    let writer = incoming(Port::Writer, writer, Arc::clone(clients));
+    let admin = incoming(Port::Admin, admin, Arc::clone(clients));
     let mut servers = JoinSet::new();
     servers.spawn(async move {
         reporting.await;
@@ -108,6 +104,23 @@ pub(crate) fn serve(
         served.map_err(|source| Error { port: "the Admin service", source })
     });
     servers
+}
+
+/// Returns the connections of a port, each charged to its tenant. Administrators on the Admin port use
+/// no pool, so that no tenant can keep them out.
+fn incoming(
+    port: Port,
+    accept: Box<dyn Accept>,
+    clients: Arc<ClientMemory>,
+) -> impl Stream<Item = io::Result<AcceptedConnection>> {
+    net::incoming(accept).map(move |accepted| {
+        let accepted = accepted?;
+        let is_administrator = accepted.peer().identity.as_ref().is_none_or(SpiffeId::is_operator);
+        if port == Port::Admin && is_administrator {
+            return Ok(accepted);
+        }
+        clients.accept(accepted).map_err(io::Error::other)
+    })
 }
 
 /// A layer that counts the calls that are refused with a status. Refusals within a streaming call

@@ -38,10 +38,11 @@ use crate::log::appender::Leadership;
 use crate::log::live;
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
-use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
+use crate::memory::{MemoryAccount, MemoryReservation};
 use crate::metrics::{Call, ReadSource};
 use crate::objects::page_cache::CachedPage;
 use crate::objects::{chunks, index};
+use crate::pool::Pool;
 
 /// The maximum size of the batches in one item; a larger batch is sent alone. A stalled reader
 /// holds one or two items in memory, in buffers of up to twice their size.
@@ -359,7 +360,7 @@ fn open(
     chunk: ChunkRef,
     start: ChunkStart,
 ) -> Result<OpenChunk, Refusal> {
-    let reservation = account.reserve(MemoryShare::Reads, open_bytes(&chunk))?;
+    let reservation = account.reserve(Pool::Reads, open_bytes(&chunk))?;
     let reader = member.chunks.read(stream, chunk.clone(), start).map_err(|error| {
         tracing::error!(
             stream = %stream.id,

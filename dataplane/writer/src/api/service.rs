@@ -17,8 +17,9 @@ use crate::api::limits::{MessageStream, respond, until_interrupted};
 use crate::api::{attach, read, streams};
 use crate::member::permissions::Caller;
 use crate::member::{Member, MemberPhase};
-use crate::memory::{MemoryAccount, MemoryShare};
+use crate::memory::MemoryAccount;
 use crate::metrics::Call;
+use crate::pool::Pool;
 
 /// The memory that a `Watch` call needs per stream: several copies of the name and the last
 /// position sent.
@@ -86,7 +87,7 @@ impl Writer for WriterService {
         // Requests with more streams are refused by `responses`.
         let streams = request.get_ref().streams.len().min(WATCH_STREAMS_MAX);
         let account = MemoryAccount::of(&request)?;
-        let held = account.reserve(MemoryShare::Reads, streams * WATCHED_STREAM_BYTES);
+        let held = account.reserve(Pool::Reads, streams * WATCHED_STREAM_BYTES);
         let held = held.map_err(Refusal::from)?;
         let open = member.metrics.open_calls.hold(Call::Watch);
         let responses = super::watch::responses(member, caller, account, request.get_ref())?;

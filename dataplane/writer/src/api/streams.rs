@@ -25,6 +25,9 @@ const SCAN_LEN_MAX: usize = 1_000;
 /// How long a call waits for the replica to catch up with an offset that the caller has seen.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The WAL space that a tenant is charged for a command, which may get a block to itself.
+const COMMAND_WAL_BYTES: usize = 4096;
+
 /// The number of random ids to try before giving up on the generator.
 pub(super) const ID_ATTEMPTS_MAX: usize = 8;
 
@@ -207,6 +210,7 @@ pub(super) async fn init_producer(
             "a producer name must be 1 to {NAME_BYTES_MAX} bytes long"
         )));
     }
+    member.admission.charge_wal(&caller.tenant(), COMMAND_WAL_BYTES, member.usage())?;
     for _ in 0..ID_ATTEMPTS_MAX {
         let command = Command::InitProducer(stored::InitProducer {
             stream_id: stream.id.get(),

@@ -1,65 +1,60 @@
-//! Admission control by bytes in flight.
+//! Decides whether an append may enter the log, by its tenant's [share](crate::pool) of the bytes in
+//! flight and of a filling WAL, and when, by its tenant's rate.
 //!
-//! An append reserves its bytes from the Writer's budget until it completes. Long before the budget
-//! is exhausted, sessions stop reading, so that their producers wait instead of failing. Only if
-//! there are too many sessions even for that, appends are refused with a retryable error.
-//!
-//! No tenant or stream can take the whole budget. Each may hold only a multiple of what is still
-//! free, which is the dynamic threshold of Choudhury and Hahne (IEEE/ACM Transactions on
-//! Networking 6(2), 1998).
+//! An append reserves its bytes until it completes. Long before a tenant has used up its share, its
+//! sessions stop reading, so that its producers wait instead of failing. Only if it has too many
+//! sessions even for that, its appends are refused with a retryable error.
 
-use std::collections::HashMap;
-use std::hash::Hash;
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use pyramid_protocol::StreamId;
+use pyramid_state::{Ledger, Tenant};
+use pyramid_wal::WalUsage;
+use tokio::time::Instant;
 
-/// How long a refused producer should wait before it retries.
-pub const RETRY_AFTER_MS: u32 = 50;
+use crate::pool::{Pool, Quota, Quotas, Share, ShareExhausted, amount};
 
 /// The memory that an append needs in addition to its records.
 pub(crate) const APPEND_OVERHEAD_BYTES: usize = 512;
 
-/// The Writer is congested while more than this fraction of the budget is in flight.
-const CONGESTED_DIVISOR: usize = 4;
+/// A tenant with a rate may save up this much of it, and then send it at once.
+const RATE_BURST: Duration = Duration::from_secs(1);
 
-/// The multiple of the free bytes that a tenant may hold. Alone, it gets 3/4 of the budget.
-const TENANT_FACTOR: usize = 3;
+/// The longest time that an append waits for its tenant's rate. Clients time out after 30 s, and
+/// would then not know whether it was written.
+const RATE_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// The multiple of the free bytes that a stream may hold. Alone, it gets 2/3 of the budget.
-const STREAM_FACTOR: usize = 2;
-
-/// The clients that share the Writer as one party: the service accounts of a namespace, or one
-/// identity of another kind.
-pub type Tenant = Arc<str>;
-
-/// Tracks the bytes in flight.
+/// Tracks the appends of all tenants.
 #[derive(Debug)]
 pub struct Admission {
     bytes_max: usize,
-    used: Mutex<InFlight>,
+    quotas: Arc<Quotas>,
+    state: Mutex<AdmissionState>,
 }
 
 #[derive(Debug, Default)]
-struct InFlight {
-    bytes: usize,
-    tenants: HashMap<Tenant, usize>,
-    streams: HashMap<StreamId, usize>,
+struct AdmissionState {
+    in_flight: Ledger,
+    /// When each tenant with a rate may send its next append.
+    rate_clocks: BTreeMap<Tenant, Instant>,
+    /// This is `None` while the WAL is not under pressure.
+    wal: Option<WalGrowth>,
 }
 
-/// The limit that an append would exceed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AdmissionError {
-    /// The budget is exhausted. All producers should slow down.
-    #[error("the Writer is at its limit with {used_bytes} bytes of appends in flight; retry")]
-    Process { used_bytes: usize },
-    /// The tenant has its share. Its producers should slow down.
-    #[error("this namespace is at its limit with {used_bytes} bytes of appends in flight; retry")]
-    Tenant { used_bytes: usize },
-    /// The stream has its share. Its producers should slow down.
-    #[error("the stream is at its limit with {used_bytes} bytes of appends in flight; retry")]
-    Stream { used_bytes: usize },
+/// The growth of the WAL since it came under pressure, and the tenants that caused it.
+///
+/// The growth is divided in proportion to the bytes that the tenants wrote, because padding and the
+/// live index make the true cost of an append unknown.
+#[derive(Debug)]
+struct WalGrowth {
+    /// The lowest usage under pressure. What is below it has no owner.
+    base_bytes: usize,
+    grown_bytes: usize,
+    free_bytes: usize,
+    written: Ledger,
 }
 
 /// A reservation of bytes in flight, which is released on drop.
@@ -67,141 +62,288 @@ pub enum AdmissionError {
 pub struct Permit {
     admission: Arc<Admission>,
     pub(super) tenant: Tenant,
-    stream: StreamId,
     /// The bytes of the records, plus a fixed overhead.
     pub(super) bytes: usize,
+    /// When the tenant's rate lets the append enter the log. It never falls for a tenant.
+    pub(super) not_before: Option<Instant>,
+    /// Whether the append exceeds the share, and was admitted because it is the tenant's only one.
+    pub(crate) exceeds_share: bool,
 }
 
 impl Admission {
     /// Creates an admission controller with a budget of `bytes_max`, and no bytes in flight.
     #[must_use]
-    pub fn new(bytes_max: u64) -> Arc<Self> {
-        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-        Arc::new(Self { bytes_max, used: Mutex::default() })
+    pub fn new(bytes_max: u64, quotas: Arc<Quotas>) -> Arc<Self> {
+        Arc::new(Self { bytes_max: amount(bytes_max), quotas, state: Mutex::default() })
     }
 
     /// Returns the bytes in flight and their limit.
     #[must_use]
     pub fn in_flight_bytes(&self) -> (usize, usize) {
-        (self.used.lock().bytes, self.bytes_max)
+        (self.state.lock().in_flight.total(), self.bytes_max)
     }
 
-    /// Returns whether so many appends wait that sessions should not add more than they must.
+    /// Returns whether so many of a tenant's appends wait that its sessions should not add more than
+    /// they must.
     #[must_use]
-    pub fn is_congested(&self) -> bool {
-        self.used.lock().bytes > self.bytes_max / CONGESTED_DIVISOR
+    pub fn is_congested(&self, tenant: &Tenant) -> bool {
+        self.in_flight_share(&self.state.lock(), tenant).is_congested()
     }
 
-    /// Reserves the bytes of one append. It is always admitted if nothing else is in flight, even if
-    /// it exceeds the budget.
+    /// Returns whether a tenant's next append would wait for its rate.
+    #[must_use]
+    pub fn is_rate_limited(&self, tenant: &Tenant) -> bool {
+        self.state.lock().rate_clocks.get(tenant).is_some_and(|ready| *ready > Instant::now())
+    }
+
+    /// Reserves the bytes of one append. A tenant that has nothing in flight always has room for it.
     ///
     /// # Errors
     ///
-    /// Returns the exceeded limit. Nothing is reserved in that case.
+    /// Returns the share that is used up. Nothing is reserved in that case.
     pub fn admit(
         self: &Arc<Self>,
         tenant: &Tenant,
-        stream: StreamId,
         records_bytes: usize,
-    ) -> Result<Permit, AdmissionError> {
-        let bytes = records_bytes + APPEND_OVERHEAD_BYTES;
-        let mut used = self.used.lock();
-        if used.bytes > 0 && used.bytes + bytes > self.bytes_max {
-            return Err(AdmissionError::Process { used_bytes: used.bytes });
+        usage: WalUsage,
+    ) -> Result<Permit, ShareExhausted> {
+        let (bytes, quota) = (records_bytes + APPEND_OVERHEAD_BYTES, self.quotas.of(tenant));
+        let mut state = self.state.lock();
+        state.check_wal(tenant, quota, usage)?;
+        let share = self.in_flight_share(&state, tenant);
+        if share.used > 0 {
+            share.check(Pool::InFlight, tenant, bytes)?;
         }
-        let free_bytes = self.bytes_max.saturating_sub(used.bytes + bytes);
-        let stream_bytes = used.streams.get(&stream).copied().unwrap_or(0);
-        if stream_bytes > free_bytes.saturating_mul(STREAM_FACTOR) {
-            return Err(AdmissionError::Stream { used_bytes: stream_bytes });
+        let not_before = quota.rate.map(|rate| state.schedule(tenant, rate, records_bytes));
+        let not_before = not_before.transpose()?;
+        state.in_flight.add(tenant, bytes);
+        let (admission, exceeds_share) = (Arc::clone(self), !share.fits(bytes));
+        Ok(Permit { admission, tenant: tenant.clone(), bytes, not_before, exceeds_share })
+    }
+
+    /// Charges a tenant for `bytes` that enter the WAL now, and returns how many more it may add
+    /// before it is refused.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the tenant has used up its share of a filling WAL.
+    pub(crate) fn charge_wal(
+        &self,
+        tenant: &Tenant,
+        bytes: usize,
+        usage: WalUsage,
+    ) -> Result<u64, ShareExhausted> {
+        let mut state = self.state.lock();
+        let share = state.check_wal(tenant, self.quotas.of(tenant), usage)?;
+        if let Some(wal) = &mut state.wal {
+            wal.written.add(tenant, bytes);
         }
-        let tenant_bytes = used.tenants.get(tenant).copied().unwrap_or(0);
-        if tenant_bytes > free_bytes.saturating_mul(TENANT_FACTOR) {
-            return Err(AdmissionError::Tenant { used_bytes: tenant_bytes });
+        Ok(share.map_or(usage.free_bytes(), |share| (share.limit - share.used) as u64))
+    }
+
+    /// Returns whether all tenants that write to a filling WAL have used up their shares of it.
+    pub(crate) fn refuses_all_writers(&self, usage: WalUsage) -> bool {
+        let shares = self.shares(usage);
+        let mut of_wal = shares.iter().filter(|(pool, ..)| *pool == Pool::Wal).peekable();
+        of_wal.peek().is_some() && of_wal.all(|(.., share)| !share.fits(0))
+    }
+
+    /// Returns the shares of all tenants that use one of these pools.
+    pub(crate) fn shares(&self, usage: WalUsage) -> Vec<(Pool, Tenant, Share)> {
+        let mut state = self.state.lock();
+        state.observe_wal(usage);
+        let (mut shares, now) = (Vec::new(), Instant::now());
+        for (tenant, _) in state.in_flight.iter() {
+            shares.push((Pool::InFlight, tenant.clone(), self.in_flight_share(&state, tenant)));
         }
-        used.bytes += bytes;
-        used.streams.insert(stream, stream_bytes + bytes);
-        used.tenants.insert(Arc::clone(tenant), tenant_bytes + bytes);
-        Ok(Permit { admission: Arc::clone(self), tenant: Arc::clone(tenant), stream, bytes })
+        if let Some(wal) = &state.wal {
+            for (tenant, _) in wal.written.iter() {
+                shares.push((Pool::Wal, tenant.clone(), wal.share(tenant, self.quotas.of(tenant))));
+            }
+        }
+        for (tenant, ready) in state.rate_clocks.iter().filter(|(_, ready)| **ready > now) {
+            if let Some(rate) = self.quotas.of(tenant).rate {
+                shares.push((Pool::Rate, tenant.clone(), rate_share(rate, *ready - now)));
+            }
+        }
+        shares
+    }
+
+    fn in_flight_share(&self, state: &AdmissionState, tenant: &Tenant) -> Share {
+        let in_flight = &state.in_flight;
+        self.quotas.of(tenant).share(self.bytes_max, in_flight.get(tenant), in_flight.total())
+    }
+}
+
+impl AdmissionState {
+    /// Returns when the tenant's rate allows its next append, and charges it for that append.
+    fn schedule(
+        &mut self,
+        tenant: &Tenant,
+        rate: NonZeroU64,
+        bytes: usize,
+    ) -> Result<Instant, ShareExhausted> {
+        let now = Instant::now();
+        let earliest = now.checked_sub(RATE_BURST).unwrap_or(now);
+        if !self.rate_clocks.contains_key(tenant) {
+            self.rate_clocks.retain(|_, ready| *ready > earliest);
+        }
+        let ready = self.rate_clocks.entry(tenant.clone()).or_insert(earliest);
+        let start = earliest.max(*ready);
+        rate_share(rate, start.saturating_duration_since(now)).check(Pool::Rate, tenant, 0)?;
+        *ready = start + duration_at(rate.get(), bytes);
+        Ok(start)
+    }
+
+    /// Returns the tenant's share of the WAL, or `None` while the WAL is not under pressure.
+    fn check_wal(
+        &mut self,
+        tenant: &Tenant,
+        quota: Quota,
+        usage: WalUsage,
+    ) -> Result<Option<Share>, ShareExhausted> {
+        self.observe_wal(usage);
+        let Some(wal) = &self.wal else { return Ok(None) };
+        let share = wal.share(tenant, quota);
+        share.check(Pool::Wal, tenant, 0).map(|()| Some(share))
+    }
+
+    fn observe_wal(&mut self, usage: WalUsage) {
+        // A lowered budget refuses nothing, and a full disk everything.
+        if !usage.is_under_pressure() || usage.is_lowered || usage.is_disk_full {
+            self.wal = None;
+            return;
+        }
+        let used_bytes = amount(usage.used_bytes);
+        let wal = self.wal.get_or_insert_with(|| WalGrowth {
+            base_bytes: used_bytes,
+            grown_bytes: 0,
+            free_bytes: 0,
+            written: Ledger::default(),
+        });
+        wal.base_bytes = wal.base_bytes.min(used_bytes);
+        let grown_bytes = used_bytes - wal.base_bytes;
+        if grown_bytes < wal.grown_bytes {
+            // What was freed must not count against its tenant forever.
+            let mut written = Ledger::default();
+            for (tenant, bytes) in wal.written.iter() {
+                written.add(tenant, scale(bytes, grown_bytes, wal.grown_bytes));
+            }
+            wal.written = written;
+        }
+        (wal.grown_bytes, wal.free_bytes) = (grown_bytes, amount(usage.free_bytes()));
+    }
+}
+
+impl WalGrowth {
+    fn share(&self, tenant: &Tenant, quota: Quota) -> Share {
+        let used = scale(self.grown_bytes, self.written.get(tenant), self.written.total());
+        quota.share(self.grown_bytes + self.free_bytes, used, self.grown_bytes)
+    }
+}
+
+/// Returns the share of a tenant whose next append would have to wait for `wait`.
+fn rate_share(rate: NonZeroU64, wait: Duration) -> Share {
+    let bytes = |time: Duration| {
+        let bytes = time.as_millis().saturating_mul(rate.get().into()) / 1_000;
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    };
+    Share { used: bytes(wait), limit: bytes(RATE_WAIT_MAX) }
+}
+
+/// Returns how long `bytes` take at a positive rate in bytes per second.
+pub(super) fn duration_at(rate: u64, bytes: usize) -> Duration {
+    Duration::from_nanos(bytes as u64 * 1_000_000_000 / rate)
+}
+
+/// Returns the fraction `part / whole` of `value`.
+fn scale(value: usize, part: usize, whole: usize) -> usize {
+    let scaled = value as u128 * part as u128 / whole.max(1) as u128;
+    usize::try_from(scaled).unwrap_or(usize::MAX)
+}
+
+impl Permit {
+    /// Calls [`Admission::charge_wal`] for this append.
+    pub(super) fn charge_wal(&self, usage: WalUsage) -> Result<u64, ShareExhausted> {
+        self.admission.charge_wal(&self.tenant, self.bytes, usage)
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut used = self.admission.used.lock();
-        used.bytes -= self.bytes;
-        release(&mut used.tenants, &self.tenant, self.bytes);
-        release(&mut used.streams, &self.stream, self.bytes);
-    }
-}
-
-fn release<K: Eq + Hash>(holders: &mut HashMap<K, usize>, holder: &K, bytes: usize) {
-    if let Some(held) = holders.get_mut(holder) {
-        *held -= bytes;
-        if *held == 0 {
-            holders.remove(holder);
-        }
+        self.admission.state.lock().in_flight.remove(&self.tenant, self.bytes);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::iter;
+
     use super::*;
 
     const ONE: usize = 1_000 + APPEND_OVERHEAD_BYTES;
 
-    fn admit(admission: &Arc<Admission>, tenant: u64, id: u64) -> Result<Permit, AdmissionError> {
-        admission.admit(&tenant.to_string().into(), StreamId::new(id).unwrap(), 1_000)
+    /// Returns the usage of a WAL of 1,000 bytes.
+    fn usage(used_bytes: u64) -> WalUsage {
+        WalUsage { used_bytes, max_bytes: 1_000, is_disk_full: false, is_lowered: false }
     }
 
-    /// Admits appends for the tenants and streams that `party` names, until one is refused.
-    fn fill(
-        admission: &Arc<Admission>,
-        party: impl Fn(u64) -> (u64, u64),
-    ) -> (Vec<Permit>, AdmissionError) {
-        let mut permits = Vec::new();
-        loop {
-            let (tenant, stream) = party(permits.len() as u64 + 1);
-            match admit(admission, tenant, stream) {
-                Ok(permit) => permits.push(permit),
-                Err(error) => return (permits, error),
-            }
-        }
+    fn admit(admission: &Arc<Admission>, tenant: &str) -> Result<Permit, Pool> {
+        admission.admit(&Tenant::named(tenant), 1_000, usage(0)).map_err(|error| error.pool)
+    }
+
+    fn fill(admission: &Arc<Admission>, tenant: &str) -> Vec<Permit> {
+        iter::from_fn(|| admit(admission, tenant).ok()).collect()
     }
 
     #[test]
-    fn stream_leaves_room_for_other_streams_of_its_tenant() {
-        let admission = Admission::new(60 * ONE as u64);
-        let (_permits, error) = fill(&admission, |_| (1, 1));
-        assert_eq!(error, AdmissionError::Stream { used_bytes: 40 * ONE });
-        assert!(admit(&admission, 1, 2).is_ok());
+    fn tenant_leaves_room_and_is_congested_alone() {
+        let admission = Admission::new(64 * ONE as u64, Arc::default());
+        let (loud, _quiet) = (fill(&admission, "loud"), admit(&admission, "quiet").unwrap());
+        assert_eq!(loud.len(), 48);
+        assert_eq!(admit(&admission, "loud").unwrap_err(), Pool::InFlight);
+        let congested = ["loud", "quiet"].map(|name| admission.is_congested(&Tenant::named(name)));
+        assert_eq!(congested, [true, false]);
+        assert_eq!(fill(&admission, "quiet").len(), 11);
     }
 
     #[test]
-    fn tenant_leaves_room_for_other_tenants() {
-        let admission = Admission::new(60 * ONE as u64);
-        let (_permits, error) = fill(&admission, |number| (1, number));
-        assert_eq!(error, AdmissionError::Tenant { used_bytes: 45 * ONE });
-        assert!(admit(&admission, 2, 100).is_ok());
-    }
-
-    #[test]
-    fn budget_is_enforced_and_congestion_starts_at_a_quarter() {
-        let admission = Admission::new(60 * ONE as u64);
-        let (mut permits, error) = fill(&admission, |number| (number, number));
-        assert_eq!(error, AdmissionError::Process { used_bytes: 60 * ONE });
-        permits.truncate(16);
-        assert!(admission.is_congested());
-        permits.pop();
-        assert!(!admission.is_congested());
-    }
-
-    #[test]
-    fn lone_append_is_always_admitted() {
-        let admission = Admission::new(1);
-        let (permits, _) = fill(&admission, |number| (number, number));
-        assert_eq!(permits.len(), 1);
+    fn only_append_of_a_tenant_is_always_admitted() {
+        let admission = Admission::new(1, Arc::default());
+        let permits = ["a", "b"].map(|tenant| fill(&admission, tenant));
+        assert!(permits.iter().all(|own| own.len() == 1 && own[0].exceeds_share));
         drop(permits);
-        let used = admission.used.lock();
-        assert!(used.bytes == 0 && used.streams.is_empty() && used.tenants.is_empty());
+        assert_eq!(admission.state.lock().in_flight, Ledger::default());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_delays_appends_and_refuses_those_that_would_time_out() {
+        let quota = Quota { rate: NonZeroU64::new(1_000), share_percent: None };
+        let quotas = Quotas::from_iter([(Some(Tenant::named("slow")), quota)]);
+        let (admission, now) = (Admission::new(1 << 20, Arc::new(quotas)), Instant::now());
+        let permits = fill(&admission, "slow");
+        let wait = |it: &Permit| it.not_before.unwrap().saturating_duration_since(now).as_secs();
+        let expected: Vec<u64> = iter::once(0).chain(0..=RATE_WAIT_MAX.as_secs()).collect();
+        assert_eq!(permits.iter().map(wait).collect::<Vec<_>>(), expected);
+        assert_eq!(admit(&admission, "slow").unwrap_err(), Pool::Rate);
+        assert_eq!(admit(&admission, "other").unwrap().not_before, None);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(fill(&admission, "slow").len(), 1, "a refused append must cost nothing");
+    }
+
+    #[test]
+    fn filling_wal_refuses_the_tenant_that_filled_it() {
+        let admission = Admission::new(0, Arc::default());
+        let charge = |tenant: &str, bytes, used| {
+            admission.charge_wal(&Tenant::named(tenant), bytes, usage(used)).ok()
+        };
+        assert_eq!(charge("loud", 1_000, 740), Some(120));
+        assert_eq!([860, 861].map(|used| charge("loud", 1_000, used)), [Some(0), None]);
+        assert!(admission.refuses_all_writers(usage(861)));
+        assert_eq!(charge("quiet", 1, 861), Some(29));
+        assert!(!admission.refuses_all_writers(usage(861)));
+        assert!(charge("loud", 0, 800).is_some(), "a purge must free the share");
+        assert_eq!(charge("loud", 0, 700), Some(200));
+        assert_eq!(admission.shares(usage(700)), []);
     }
 }

@@ -6,6 +6,9 @@
 //! This is the group commit; it uses no timer. Each command has an entry of its own, so many of those
 //! may be unflushed and share a sync. The [`Backlog`] decides the order of the work that waits.
 //!
+//! While several tenants append, only one such entry is unflushed, and small appends get small entries
+//! beside it. They thus wait for at most one large block of other tenants.
+//!
 //! Entries are numbered within a term, and the state machine accepts only the next number. An entry
 //! that Raft dropped therefore cannot be overtaken by its successor. In that case the appender
 //! drains all in-flight entries and continues from the applied state.
@@ -20,7 +23,7 @@
 mod backlog;
 mod fair_queue;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,13 +34,13 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{Bootstrap, SetTime};
 use pyramid_state::entry::{self, Append, Entry, Stamp};
 use pyramid_state::view::View;
-use pyramid_state::{AppendOutcome, ApplyResult};
+use pyramid_state::{AppendOutcome, ApplyResult, Ledger, Tenant};
 use pyramid_wal::{self as wal, WalUsage};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::backlog::{Backlog, Capacity};
+use self::backlog::{Backlog, Capacity, SmallAppends};
 use crate::log::admission::Permit;
 use crate::log::log_time::LogTime;
 use crate::log::raft::{Consensus, Proposal, ProposeError, RaftStatus};
@@ -466,7 +469,7 @@ impl Appender {
                     reply.send(result).ok();
                 }
                 Some(work) = self.commands.recv(), if needs_command => self.backlog.push(work),
-                work = self.appends.recv(), if capacity.appends => match work {
+                work = self.appends.recv(), if capacity.takes_appends() => match work {
                     Some(work) => self.backlog.push(work),
                     None => break,
                 },
@@ -520,7 +523,7 @@ impl Appender {
         if self.carried_over.is_some() || self.term.is_some_and(|term| term.draining) {
             return Capacity::NONE;
         }
-        self.term.map_or(Capacity::ALL, |_| self.gate.capacity())
+        self.term.map_or(Capacity::ALL, |_| self.gate.capacity(self.backlog.is_shared()))
     }
 
     /// Starts serving a term once one of its entries is applied locally, and stops while the lease
@@ -607,8 +610,10 @@ impl Appender {
             }
             let usage = usage();
             let (mut appends, mut replies, mut data_len) = (Vec::new(), Vec::new(), 0);
+            self.receive_work();
+            let capacity = self.gate.capacity(self.backlog.is_shared());
             while command.is_none()
-                && let Some(work) = self.next_work(appends.is_empty(), usage)
+                && let Some(work) = self.next_work(capacity, appends.len(), data_len, usage)
             {
                 match (self.fits(&work, appends.len(), data_len), work) {
                     (_, AppenderRequest::Append(_, reply)) if reply.session.is_broken() => {
@@ -619,6 +624,10 @@ impl Appender {
                         reply.send(Err(AppenderFailure::LogFull));
                     }
                     (CapacityCheck::Fits, AppenderRequest::Append(append, reply)) => {
+                        if !self.backlog.charge(&reply.permit, usage) {
+                            reply.send(Err(AppenderFailure::LogFull));
+                            continue;
+                        }
                         data_len += append.records.bytes().len();
                         appends.push(append);
                         replies.push(reply);
@@ -626,12 +635,14 @@ impl Appender {
                     (CapacityCheck::Fits, AppenderRequest::Command(queued, reply)) => {
                         command = Some((queued, reply));
                     }
+                    (CapacityCheck::FitsLater, AppenderRequest::Append(append, reply))
+                        if !appends.is_empty() =>
+                    {
+                        self.backlog.put_back(append, reply);
+                        break;
+                    }
                     (CapacityCheck::FitsLater, work) => {
-                        if appends.is_empty() {
-                            self.carried_over = Some(work);
-                        } else {
-                            self.backlog.put_back(work);
-                        }
+                        self.carried_over = Some(work);
                         break;
                     }
                     (CapacityCheck::LogFull, work) => work.refuse(AppenderFailure::LogFull),
@@ -645,7 +656,8 @@ impl Appender {
             if command_reply.is_some() {
                 self.gate.record_command(stamp.number, payload.len());
             } else {
-                self.gate.record_appends(stamp.number, payload.len());
+                let tenants = replies.iter().map(|reply| &reply.permit.tenant);
+                self.gate.record_appends(stamp.number, payload.len(), capacity, tenants);
             }
             let (next_number, saved_ms) = (stamp.number + 1, stamp.running_ms);
             self.term = Some(LeaderTerm { next_number, saved_ms, is_bootstrapped: true, ..term });
@@ -704,13 +716,14 @@ impl Appender {
 
     /// Returns whether any work waits for which the gate has capacity.
     fn has_work(&self) -> bool {
-        let Capacity { appends, commands } = self.gate.capacity();
+        let capacity = self.gate.capacity(self.backlog.is_shared());
         self.carried_over.is_some()
-            || (appends && (self.backlog.has_appends() || !self.appends.is_empty()))
-            || (commands && !(self.backlog.needs_command() && self.commands.is_empty()))
+            || (capacity.takes_appends()
+                && (self.backlog.has_appends() || !self.appends.is_empty()))
+            || (capacity.commands && !(self.backlog.needs_command() && self.commands.is_empty()))
     }
 
-    fn next_work(&mut self, is_entry_empty: bool, usage: WalUsage) -> Option<AppenderRequest> {
+    fn receive_work(&mut self) {
         while let Ok(work) = self.appends.try_recv() {
             self.backlog.push(work);
         }
@@ -719,10 +732,22 @@ impl Appender {
         {
             self.backlog.push(work);
         }
-        let mut capacity = self.gate.capacity();
+    }
+
+    /// Returns the next work for an entry that has `op_count` appends with `data_len` bytes so far.
+    fn next_work(
+        &mut self,
+        mut capacity: Capacity,
+        op_count: usize,
+        data_len: usize,
+        usage: WalUsage,
+    ) -> Option<AppenderRequest> {
+        self.receive_work();
         // A command needs an entry of its own.
-        capacity.commands &= is_entry_empty;
-        self.carried_over.take().or_else(|| self.backlog.pop(capacity, usage))
+        capacity.commands &= op_count == 0;
+        let bytes_max = SMALL_ENTRY_BYTES.saturating_sub(entry::batch_len(op_count, data_len));
+        let small = SmallAppends { bytes_max, unflushed: &self.gate.tenants };
+        self.carried_over.take().or_else(|| self.backlog.pop(capacity, small, usage))
     }
 
     fn refuse_queued(&mut self) {
@@ -809,13 +834,19 @@ async fn sleep_until_some(deadline: Option<Instant>) {
 /// The maximum number of unflushed entries with appends: one being flushed and one ready.
 const UNFLUSHED_APPENDS_MAX: usize = 2;
 
+/// The size of an entry with which small appends pass the appends that wait.
+const SMALL_ENTRY_BYTES: usize = 64 << 10;
+
+/// Small appends no longer pass while their unflushed entries count for this many bytes.
+const UNFLUSHED_SMALL_BYTES_MAX: u64 = 256 << 10;
+
 /// Commands wait while the unflushed ones count for this many bytes, which is about 250 small ones.
 /// They thus delay an append no more than one full entry does.
 const UNFLUSHED_COMMAND_BYTES_MAX: u64 = 1 << 20;
 
-/// The bytes that an unflushed command counts for in addition to its length, because it may get a
-/// block of the log to itself.
-const COMMAND_PADDING_BYTES: u64 = 4096;
+/// The bytes that an unflushed command or small entry counts for in addition to its length, because it
+/// may get a block of the log to itself.
+const PADDING_BYTES: u64 = 4096;
 
 /// The effect of an entry on log space, which determines how much of the reserve it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -895,7 +926,12 @@ impl EntryClass {
 struct ProposalGate {
     log: watch::Receiver<wal::AvailableSpace>,
     appends: UnflushedEntries,
+    small_appends: UnflushedEntries,
     commands: UnflushedEntries,
+    /// The number of unflushed entries in which each tenant has appends.
+    tenants: Ledger,
+    /// The entry numbers for `tenants`, oldest first.
+    tenant_entries: VecDeque<(u64, Tenant)>,
 }
 
 /// The entries of one kind that may be unflushed.
@@ -932,23 +968,48 @@ enum CapacityCheck {
 
 impl ProposalGate {
     fn new(log: watch::Receiver<wal::AvailableSpace>) -> Self {
-        Self { log, appends: UnflushedEntries::default(), commands: UnflushedEntries::default() }
+        Self {
+            log,
+            appends: UnflushedEntries::default(),
+            small_appends: UnflushedEntries::default(),
+            commands: UnflushedEntries::default(),
+            tenants: Ledger::default(),
+            tenant_entries: VecDeque::new(),
+        }
     }
 
-    /// Records that an entry with appends was proposed.
-    fn record_appends(&mut self, number: u64, len_bytes: usize) {
-        self.appends.push(number, len_bytes as u64);
+    /// Records that an entry with appends of `tenants` was proposed within `capacity`.
+    fn record_appends<'a>(
+        &mut self,
+        number: u64,
+        len_bytes: usize,
+        capacity: Capacity,
+        tenants: impl Iterator<Item = &'a Tenant>,
+    ) {
+        if capacity.small_appends && len_bytes <= SMALL_ENTRY_BYTES {
+            self.small_appends.push(number, len_bytes as u64 + PADDING_BYTES);
+        } else {
+            self.appends.push(number, len_bytes as u64);
+        }
+        for tenant in tenants.collect::<BTreeSet<_>>() {
+            self.tenants.add(tenant, 1);
+            self.tenant_entries.push_back((number, tenant.clone()));
+        }
     }
 
     /// Records that an entry with a command was proposed.
     fn record_command(&mut self, number: u64, len_bytes: usize) {
-        self.commands.push(number, len_bytes as u64 + COMMAND_PADDING_BYTES);
+        self.commands.push(number, len_bytes as u64 + PADDING_BYTES);
     }
 
     /// Records that all entries up to number `upto` are flushed.
     fn flushed(&mut self, upto: u64) {
         self.appends.remove_upto(upto);
+        self.small_appends.remove_upto(upto);
         self.commands.remove_upto(upto);
+        while let Some((_, tenant)) = self.tenant_entries.pop_front_if(|(at, _)| *at <= upto) {
+            self.tenants.remove(&tenant, 1);
+        }
     }
 
     /// Forgets all unflushed entries, because entry numbers may restart.
@@ -956,10 +1017,15 @@ impl ProposalGate {
         self.flushed(u64::MAX);
     }
 
-    /// Returns of which kinds another entry may be in flight.
-    fn capacity(&self) -> Capacity {
+    /// Returns of which kinds another entry may be in flight. `is_shared` tells whether several tenants
+    /// append.
+    fn capacity(&self, is_shared: bool) -> Capacity {
+        let entries_max = if is_shared { 1 } else { UNFLUSHED_APPENDS_MAX };
+        let appends = self.appends.entries.len() < entries_max;
+        let has_small_space = self.small_appends.bytes < UNFLUSHED_SMALL_BYTES_MAX;
         Capacity {
-            appends: self.appends.entries.len() < UNFLUSHED_APPENDS_MAX,
+            appends,
+            small_appends: is_shared && !appends && has_small_space,
             commands: self.commands.bytes < UNFLUSHED_COMMAND_BYTES_MAX,
         }
     }
@@ -981,7 +1047,7 @@ impl ProposalGate {
         let log = *self.log.borrow();
         let reserved_bytes = log.reserve_bytes / 16 * class.reserved_sixteenths();
         let bytes = if class == EntryClass::AddsData { log.append_bytes } else { log.bytes };
-        let unflushed = self.appends.bytes + self.commands.bytes;
+        let unflushed = self.appends.bytes + self.small_appends.bytes + self.commands.bytes;
         if unflushed + len_bytes as u64 + reserved_bytes <= bytes {
             CapacityCheck::Fits
         } else if log.is_exhausted && unflushed == 0 {
@@ -1008,10 +1074,10 @@ mod tests {
         let mut gate = ProposalGate::new(receiver);
         let fits = |gate: &ProposalGate, len: [usize; 2]| len.map(|len| gate.fits_append(len));
         assert_eq!(fits(&gate, [100, 101]), [CapacityCheck::Fits, CapacityCheck::LogFull]);
-        gate.record_appends(7, 60);
+        gate.record_appends(7, 60, Capacity::ALL, iter::empty());
         assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
-        gate.record_appends(8, 10);
-        assert_eq!(gate.capacity(), Capacity { appends: false, commands: true });
+        gate.record_appends(8, 10, Capacity::ALL, iter::empty());
+        assert_eq!(gate.capacity(false), Capacity { appends: false, ..Capacity::ALL });
         assert_eq!(fits(&gate, [30, 31]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
         gate.flushed(7);
         assert_eq!(fits(&gate, [90, 91]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
@@ -1027,17 +1093,33 @@ mod tests {
         let (_files, receiver) = watch::channel(log(UNFLUSHED_COMMAND_BYTES_MAX + 180, true));
         let mut gate = ProposalGate::new(receiver);
         (1..256).for_each(|number| gate.record_command(number, 0));
-        assert_eq!(gate.capacity(), Capacity::ALL);
+        assert_eq!(gate.capacity(false), Capacity::ALL);
         gate.record_command(256, 0);
-        assert_eq!(gate.capacity(), Capacity { appends: true, commands: false });
+        assert_eq!(gate.capacity(false), Capacity { commands: false, ..Capacity::ALL });
         let fits = [100, 101].map(|len| gate.fits_append(len));
         assert_eq!(fits, [CapacityCheck::Fits, CapacityCheck::FitsLater]);
         gate.flushed(256);
         gate.record_command(257, (1 << 20) - 4097);
-        assert_eq!(gate.capacity(), Capacity::ALL);
+        assert_eq!(gate.capacity(false), Capacity::ALL);
         gate.reset();
         gate.record_command(1, (1 << 20) - 4096);
-        assert!(!gate.capacity().commands);
+        assert!(!gate.capacity(false).commands);
+    }
+
+    #[test]
+    fn shared_log_takes_one_large_entry_and_small_ones_beside_it() {
+        let (_files, receiver) = watch::channel(log(0, true));
+        let (mut gate, tenant) = (ProposalGate::new(receiver), Tenant::named("a"));
+        let mut record = |number, len_bytes| {
+            gate.record_appends(number, len_bytes, gate.capacity(true), [&tenant; 2].into_iter());
+            gate.capacity(true)
+        };
+        let only_small = Capacity { appends: false, small_appends: true, commands: true };
+        assert_eq!(record(1, 1 << 20), only_small);
+        assert!((2..65).all(|number| record(number, 0) == only_small));
+        assert!(!record(65, 0).takes_appends());
+        gate.flushed(1);
+        assert_eq!((gate.capacity(true), gate.tenants.get(&tenant)), (Capacity::ALL, 64));
     }
 
     #[test]

@@ -17,11 +17,9 @@ use pyramid_protocol::pb::stored::v1::{ObjectRef, Subscription};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Grantee, OperatorTerm, SpiffeId};
 use pyramid_runtime::net::Peer;
-use pyramid_state::{State, Stream};
+use pyramid_state::{State, Stream, Tenant};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
-
-use crate::log::admission::Tenant;
 
 /// The owner of producers that are created without TLS. It is not a valid SPIFFE id, so it cannot
 /// collide with one.
@@ -94,11 +92,10 @@ impl Caller {
 
     /// Returns the party whose share of the Writer this caller uses.
     pub(crate) fn tenant(&self) -> Tenant {
-        let namespace = match self {
-            Self::Local => None,
-            Self::Authenticated { identity, .. } => identity.service_accounts_prefix(),
-        };
-        namespace.unwrap_or_else(|| self.identity()).into()
+        match self {
+            Self::Local => Tenant::local(),
+            Self::Authenticated { identity, .. } => Tenant::of_identity(Some(identity)),
+        }
     }
 
     /// Checks one permission on a stream.

@@ -7,7 +7,6 @@ use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal, append_respo
 use pyramid_state::{AppendOutcome, AppendRefusal, ControlRefusal};
 use pyramid_wal::WalUsage;
 
-use crate::log::admission::{self, AdmissionError};
 use crate::log::appender::AppenderFailure;
 use crate::log::raft::PeerStatus;
 use crate::member::attachments::TooManyPushers;
@@ -180,11 +179,6 @@ pub(crate) fn no_leader(node_id: u64, problems: &[(&PeerStatus, &str)]) -> Refus
 pub(crate) fn with_unknown_effect(not_leader: Refusal) -> Refusal {
     let message = format!("{}; {}", AppenderFailure::Unknown, not_leader.message);
     Refusal { effect: Effect::Unknown.into(), message, ..not_leader }
-}
-
-pub(crate) fn resource_exhausted(exhausted: AdmissionError) -> Refusal {
-    Refusal::new(Reason::ResourceExhausted, exhausted.to_string())
-        .with_retry_after_ms(admission::RETRY_AFTER_MS)
 }
 
 pub(crate) fn stream_closed() -> Refusal {

@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use crate::log::raft::{Consensus, PeerStatus, Role};
 use crate::member::lag::LagSnapshot;
 use crate::member::{Member, MemberPhase};
-use crate::memory::MemoryShare;
 use crate::objects::overdue::OverdueDeletions;
 use crate::ops::health::HealthSampler;
+use crate::pool::Pool;
 
 /// The maximum number of series per metric of streams. Beyond it, offsets are omitted and only the
 /// largest closed streams are reported.
@@ -99,6 +99,7 @@ impl Collector for ReplicaCollector {
         write_storage(scrape, member)?;
         write_deletions(scrape, member)?;
         write_memory(scrape, member)?;
+        write_tenants(scrape, member)?;
         write_subscriptions(scrape, member)?;
         let contents = member.map(|member| member.view.read(StateSample::read));
         contents.unwrap_or_default().write(scrape, member)
@@ -207,7 +208,7 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
              records";
         "wal_max" in Bytes = usage.map(|usage| usage.max_bytes),
             "Budget of the write-ahead log, excluding one spare segment; the smallest among the voters";
-        "wal_full" = usage.map(|usage| u64::from(usage.refuses_appends())),
+        "wal_full" = member.map(|member| u64::from(member.is_wal_full())),
             "1 if appends are refused because the write-ahead log or its disk is full";
         "recovery_point_age" in Seconds = recovery_point_age,
             "Age of the oldest change that is not archived; 0 if there is none; reported by the \
@@ -261,14 +262,14 @@ fn write_deletions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Res
 
 fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
     let in_flight = member.map(|member| member.admission.in_flight_bytes());
-    let share = |share| member.map(|member| member.memory.clients.used_bytes(share));
-    let calls = share(MemoryShare::Calls);
-    let reads = share(MemoryShare::Reads).zip(share(MemoryShare::Responses));
+    let share = |pool| member.map(|member| member.memory.clients.used(pool));
+    let calls = share(Pool::Calls);
+    let reads = share(Pool::Reads).zip(share(Pool::Responses));
     gauges! { scrape;
         "in_flight" in Bytes = in_flight.map(|(used, _)| count(used)),
             "Size of the appends that are waiting for a response";
         "in_flight_max" in Bytes = in_flight.map(|(_, max)| count(max)),
-            "Limit on the size of in-flight appends, of which one namespace may use 75%";
+            "Limit on the size of in-flight appends of all tenants";
         "call_memory" in Bytes = calls.map(|(used, _)| count(used)),
             "Memory used by connections, sessions and partial requests";
         "call_memory_max" in Bytes = calls.map(|(_, max)| count(max)),
@@ -279,6 +280,27 @@ fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result
             "Limit on read memory; further reads are refused";
     }
     Ok(())
+}
+
+fn write_tenants(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
+    let shares = member.map(Member::fullest_shares).unwrap_or_default();
+    let labeled = || {
+        let shares = shares.iter();
+        shares.map(|(pool, tenant, it)| ([("pool", pool.name()), ("tenant", tenant.as_str())], it))
+    };
+    scrape.gauges(
+        "tenant_used",
+        None,
+        "Bytes or connections that a tenant uses, by pool and tenant; limited to the 10 tenants of \
+         each pool that are closest to their limits",
+        labeled().map(|(labels, share)| (labels, count(share.used))),
+    )?;
+    scrape.gauges(
+        "tenant_limit",
+        None,
+        "Bytes or connections that a tenant may use now, by pool and tenant",
+        labeled().map(|(labels, share)| (labels, count(share.limit))),
+    )
 }
 
 /// Writes the lag of every subscription. There is no limit, because an alert or an autoscaler must

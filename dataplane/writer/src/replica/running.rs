@@ -310,7 +310,7 @@ impl RunningMember {
             wal,
             chunks,
             shipper,
-            admission: Admission::new(config.memory.in_flight),
+            admission: Admission::new(config.memory.in_flight, Arc::clone(&parts.memory.quotas)),
             memory: parts.memory.clone(),
             attachments: Attachments::default(),
             metrics: Arc::clone(metrics),

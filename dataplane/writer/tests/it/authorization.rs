@@ -42,7 +42,11 @@ pub(crate) fn permissions(
 }
 
 /// Returns a subscription that these accounts may attach to.
-fn subscription_of(name: &str, streams: &[&str], accounts: &[&str]) -> pb::PutSubscription {
+pub(crate) fn subscription_of(
+    name: &str,
+    streams: &[&str],
+    accounts: &[&str],
+) -> pb::PutSubscription {
     let service_accounts = accounts.iter().map(|account| (*account).to_owned()).collect();
     pb::PutSubscription { service_accounts, ..subscription(name, 1, streams) }
 }
@@ -599,13 +603,13 @@ impl Watcher {
     }
 }
 
-struct AttachedPusher {
+pub(crate) struct AttachedPusher {
     _requests: mpsc::Sender<pb::AttachRequest>,
     from: Streaming<pb::AttachResponse>,
 }
 
 impl AttachedPusher {
-    async fn open(tenant: &mut Tenant, subscription: &str) -> Self {
+    pub(crate) async fn open(tenant: &mut Tenant, subscription: &str) -> Self {
         let (to, requests) = mpsc::channel(1);
         let hello = pb::AttachHello { subscription: subscription.into(), ..Default::default() };
         let message = Some(ToWriter::Hello(hello));
@@ -626,7 +630,7 @@ impl AttachedPusher {
     }
 
     /// Returns the names of the assigned streams, or the refusal.
-    async fn receive(&mut self) -> Result<Vec<String>, Refusal> {
+    pub(crate) async fn receive(&mut self) -> Result<Vec<String>, Refusal> {
         let update =
             timeout(DEADLINE, self.from.message()).await.expect("a response arrives").unwrap();
         match update.expect("the call stays open").message.unwrap() {

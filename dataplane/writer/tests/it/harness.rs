@@ -610,6 +610,15 @@ impl TenantConnector {
         Arc::new(self.writer.clone())
     }
 
+    /// Returns the Writer port and the Admin port for raw connections with this identity.
+    pub(crate) fn ports_for(&self, identity: &str) -> [PipeConnect; 2] {
+        [&self.writer, &self.admin].map(|port| {
+            let mut connect = port.clone();
+            connect.identity = Some(identity.parse().unwrap());
+            connect
+        })
+    }
+
     fn connect(&self, identity: Option<&SpiffeId>) -> Tenant {
         let to = |port: &PipeConnect| {
             let mut connect = port.clone();

@@ -76,7 +76,7 @@ async fn start_with_limit(machine: &Machine, in_flight: u64) -> (Writer, TenantC
 async fn excess_bytes_in_flight_are_refused_then_accepted() {
     let machine = Machine::new(&[]);
     let (mut writer, _) = start_with_limit(&machine, 3_000).await;
-    let refusal = pipeline_until_refused(&mut writer, &"x".repeat(1_000), "the Writer is at").await;
+    let refusal = pipeline_until_refused(&mut writer, &"x".repeat(1_000), "pool in_flight").await;
     assert_throttled(&refusal);
     let next = writer.info("a").await.next_offset;
     // A lone append is accepted even if it exceeds the limit.

@@ -29,6 +29,7 @@ mod retention;
 mod shipping;
 mod skips;
 mod store;
+mod tenants;
 
 /// Prints a test's statistics to standard error, bypassing the output capture.
 fn print_stats(text: &str) {

@@ -1,5 +1,7 @@
 //! Builds the response of `Admin.GetInfo`, which is available in every phase.
 
+use std::cmp::Reverse;
+
 use pyramid_protocol::pb::v1::{self as pb, DataState, FaultKind};
 use pyramid_runtime::millis;
 use pyramid_state::State;
@@ -9,6 +11,9 @@ use pyramid_wal::WalIdentity;
 use crate::log::raft::PeerStatus;
 use crate::member::{Member, MemberPhase};
 use crate::objects::keks::fingerprint;
+
+/// The number of shares in a response.
+const TENANT_SHARES_MAX: usize = 16;
 
 pub(super) fn replica_info(phase: &MemberPhase, tls: Option<&Tls>) -> pb::GetInfoResponse {
     let info = match phase {
@@ -98,8 +103,21 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
         drain_error: drain_error.unwrap_or_default(),
         append_refusal: append_refusal(member, &state).filter(|_| leader).unwrap_or_default(),
         restart_hazard: restart_hazard.unwrap_or_default(),
+        tenant_shares: if leader { tenant_shares(member) } else { Vec::new() },
         ..Default::default()
     }
+}
+
+fn tenant_shares(member: &Member) -> Vec<pb::TenantShare> {
+    let mut shares = member.fullest_shares();
+    shares.sort_by_key(|(.., share)| Reverse((share.used_percent(), share.used)));
+    let shares = shares.into_iter().map(|(pool, tenant, share)| pb::TenantShare {
+        tenant: tenant.to_string(),
+        pool: pool.to_string(),
+        used: share.used as u64,
+        used_percent: u32::try_from(share.used_percent()).unwrap_or(u32::MAX),
+    });
+    shares.take(TENANT_SHARES_MAX).collect()
 }
 
 /// Returns why a leader stores no append, whatever its stream.
@@ -115,7 +133,7 @@ fn append_refusal(member: &Member, state: &State) -> Option<String> {
         fault.message.as_str()
     } else if usage.is_disk_full {
         "a volume that it needs is full"
-    } else if usage.refuses_appends() {
+    } else if member.is_wal_full() {
         "the write-ahead log is full until more records are shipped to the object store"
     } else if consensus.members().is_quorum(acknowledges) {
         return None;

@@ -2,15 +2,20 @@
 //!
 //! Entries with appends take turns with commands, so that an overload cannot delay the commands
 //! that free the log. While the log fills faster than it is shipped, appends are throttled: they
-//! wait here, in fair order, instead of being refused.
+//! wait here, in fair order, instead of being refused. So do those of a tenant above its rate. In
+//! both cases, the appends of other tenants pass them.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use pyramid_state::entry::Append;
+use pyramid_state::{Ledger, Tenant};
 use pyramid_wal::WalUsage;
 use tokio::time::Instant;
 
-use super::AppenderRequest;
 use super::fair_queue::FairQueue;
+use super::{AppendReply, AppenderRequest, UNFLUSHED_APPENDS_MAX};
+use crate::log::admission::{Permit, duration_at};
 
 /// Throttled appends get the rate that would use up the free space in this many seconds, so they
 /// slow down as it shrinks. The space must last long, because the log is not freed chunk by chunk:
@@ -24,40 +29,80 @@ const THROTTLED_RATE_MIN: u64 = 4 << 20;
 /// How much unused time throttled appends may make up for, because timers are coarse.
 const BURST: Duration = Duration::from_millis(10);
 
+/// A throttled tenant counts as active for this long after it could have sent its next append.
+const THROTTLE_IDLE: Duration = Duration::from_secs(1);
+
+/// The log counts as shared for this long after appends of two tenants have followed each other.
+const SHARED_DURATION: Duration = Duration::from_secs(60);
+
 /// The kinds of work that the log can take now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Capacity {
     pub(super) appends: bool,
+    /// Whether small appends may pass the others, if those have to wait.
+    pub(super) small_appends: bool,
     pub(super) commands: bool,
 }
 
 impl Capacity {
-    pub(super) const ALL: Self = Self { appends: true, commands: true };
-    pub(super) const NONE: Self = Self { appends: false, commands: false };
+    /// With this capacity no work waits, so nothing needs to pass.
+    pub(super) const ALL: Self = Self { appends: true, small_appends: false, commands: true };
+    pub(super) const NONE: Self = Self { appends: false, small_appends: false, commands: false };
+
+    pub(super) fn takes_appends(self) -> bool {
+        self.appends || self.small_appends
+    }
 }
 
+/// The appends that may use [`Capacity::small_appends`].
+#[derive(Clone, Copy)]
+pub(super) struct SmallAppends<'a> {
+    /// The space that is left in the entry.
+    pub(super) bytes_max: usize,
+    /// The number of unflushed entries in which each tenant has appends.
+    pub(super) unflushed: &'a Ledger,
+}
+
+type WaitingAppend = (Append, AppendReply);
+
 pub(super) struct Backlog {
-    appends: FairQueue<AppenderRequest>,
-    /// The append that did not fit in the previous entry. It precedes all other appends.
-    next_append: Option<AppenderRequest>,
+    /// The appends that wait for their tenant's rate, by due time and arrival.
+    delayed: BTreeMap<(Instant, u64), WaitingAppend>,
+    arrivals: u64,
+    appends: FairQueue<WaitingAppend>,
+    /// The appends that did not fit in an entry. Each precedes all others of its tenant.
+    next_appends: VecDeque<WaitingAppend>,
     next_command: Option<AppenderRequest>,
     is_turn_of_commands: bool,
     throttle: Throttle,
+    last_tenant: Option<Tenant>,
+    shared_until: Option<Instant>,
 }
 
 impl Backlog {
     pub(super) fn new() -> Self {
         Self {
+            delayed: BTreeMap::new(),
+            arrivals: 0,
             appends: FairQueue::new(),
-            next_append: None,
+            next_appends: VecDeque::new(),
             next_command: None,
             is_turn_of_commands: true,
-            throttle: Throttle { ready_at: None },
+            throttle: Throttle::default(),
+            last_tenant: None,
+            shared_until: None,
         }
     }
 
     pub(super) fn has_appends(&self) -> bool {
-        !self.appends.is_empty() || self.next_append.is_some()
+        self.appends.tenants().next().is_some()
+            || !self.next_appends.is_empty()
+            || !self.delayed.is_empty()
+    }
+
+    /// Returns whether several tenants have appended recently.
+    pub(super) fn is_shared(&self) -> bool {
+        self.shared_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns whether a command may be pushed. The backlog holds only the next one.
@@ -66,80 +111,145 @@ impl Backlog {
     }
 
     pub(super) fn push(&mut self, work: AppenderRequest) {
-        match &work {
+        match work {
             AppenderRequest::Append(append, reply) => {
-                let (tenant, bytes) = (reply.permit.tenant.clone(), reply.permit.bytes);
-                self.appends.push(tenant, append.stream_id, bytes, work);
+                let tenant = &reply.permit.tenant;
+                if self.last_tenant.replace(tenant.clone()).is_some_and(|last| last != *tenant) {
+                    self.shared_until = Some(Instant::now() + SHARED_DURATION);
+                }
+                // Even an append that is due goes through `delayed`, behind the earlier ones.
+                if let Some(not_before) = reply.permit.not_before {
+                    self.arrivals += 1;
+                    self.delayed.insert((not_before, self.arrivals), (append, reply));
+                } else {
+                    self.enqueue((append, reply));
+                }
             }
-            AppenderRequest::Command(..) => self.next_command = Some(work),
+            command @ AppenderRequest::Command(..) => self.next_command = Some(command),
         }
+    }
+
+    fn enqueue(&mut self, (append, reply): WaitingAppend) {
+        let (tenant, bytes) = (reply.permit.tenant.clone(), reply.permit.bytes);
+        self.appends.push(tenant, append.stream_id, bytes, (append, reply));
     }
 
     /// Takes back the append that [`Self::pop`] has just returned, because the entry is full.
-    pub(super) fn put_back(&mut self, append: AppenderRequest) {
-        self.next_append = Some(append);
+    pub(super) fn put_back(&mut self, append: Append, reply: AppendReply) {
+        self.next_appends.push_back((append, reply));
     }
 
     /// Returns the next work for which there is capacity.
-    pub(super) fn pop(&mut self, capacity: Capacity, usage: WalUsage) -> Option<AppenderRequest> {
+    pub(super) fn pop(
+        &mut self,
+        capacity: Capacity,
+        small: SmallAppends<'_>,
+        usage: WalUsage,
+    ) -> Option<AppenderRequest> {
+        let has_command = capacity.commands && self.next_command.is_some();
+        if !(has_command && self.is_turn_of_commands)
+            && let Some((append, reply)) = self.pop_append(capacity, small, usage)
+        {
+            self.is_turn_of_commands = true;
+            return Some(AppenderRequest::Append(append, reply));
+        }
+        self.is_turn_of_commands &= !has_command;
+        self.next_command.take_if(|_| has_command)
+    }
+
+    fn pop_append(
+        &mut self,
+        capacity: Capacity,
+        small: SmallAppends<'_>,
+        usage: WalUsage,
+    ) -> Option<WaitingAppend> {
         let now = Instant::now();
-        let is_append_ready = capacity.appends
-            && (self.next_append.is_some()
-                || (!self.appends.is_empty() && self.throttle.allows(usage, now)));
-        let prefers_command = self.is_turn_of_commands || !is_append_ready;
-        if capacity.commands && prefers_command && self.next_command.is_some() {
-            self.is_turn_of_commands = false;
-            return self.next_command.take();
+        while let Some(due) = self.delayed.first_entry().filter(|it| it.key().0 <= now) {
+            let due = due.remove();
+            self.enqueue(due);
         }
-        if !is_append_ready {
-            return None;
+        if !is_throttled(usage) {
+            self.throttle = Throttle::default();
         }
-        self.is_turn_of_commands = true;
-        if self.next_append.is_some() {
-            return self.next_append.take();
+        if capacity.appends && !self.next_appends.is_empty() {
+            return self.next_appends.pop_front();
         }
-        let work = self.appends.pop()?;
-        if let AppenderRequest::Append(_, reply) = &work {
-            self.throttle.charge(reply.permit.bytes, usage, now);
+        let Self { appends, next_appends, throttle, .. } = self;
+        appends.pop(|tenant, bytes| {
+            let may_pass = || {
+                capacity.small_appends
+                    && bytes <= small.bytes_max
+                    && small.unflushed.get(tenant) < UNFLUSHED_APPENDS_MAX
+                    && next_appends.iter().all(|(_, reply)| reply.permit.tenant != *tenant)
+            };
+            (capacity.appends || may_pass()) && throttle.ready_at(tenant).is_none_or(|at| at <= now)
+        })
+    }
+
+    /// Charges an append that enters the log to its tenant. Returns `false` if it must be refused,
+    /// because the tenant has used up its share of the log.
+    pub(super) fn charge(&mut self, permit: &Permit, usage: WalUsage) -> bool {
+        if !is_throttled(usage) {
+            return true;
         }
-        Some(work)
+        let Ok(free_bytes) = permit.charge_wal(usage) else { return false };
+        self.throttle.charge(&permit.tenant, permit.bytes, rate(free_bytes), Instant::now());
+        true
     }
 
     /// Returns any work, whether or not it is its turn.
     pub(super) fn pop_any(&mut self) -> Option<AppenderRequest> {
-        self.next_command.take().or_else(|| self.next_append.take()).or_else(|| self.appends.pop())
+        self.next_command.take().or_else(|| {
+            let append = self.next_appends.pop_front().or_else(|| self.appends.pop(|_, _| true));
+            let (append, reply) = append.or_else(|| Some(self.delayed.pop_first()?.1))?;
+            Some(AppenderRequest::Append(append, reply))
+        })
     }
 
-    /// Returns when to call [`Self::pop`] again, if throttled appends are waiting.
+    /// Returns when to call [`Self::pop`] again, if appends wait for the throttle or for a rate.
     pub(super) fn ready_at(&self) -> Option<Instant> {
-        self.throttle.ready_at.filter(|_| !self.appends.is_empty())
+        let throttled = self.appends.tenants().filter_map(|tenant| self.throttle.ready_at(tenant));
+        throttled.chain(self.delayed.keys().next().map(|(due, _)| *due)).min()
     }
 }
 
-/// Paces appends at a rate that depends on the usage of the log.
+/// Paces appends while the log is filling. Each active tenant can count on an equal part of the rate,
+/// and may also use what the others leave.
+#[derive(Default)]
 struct Throttle {
-    /// The earliest time of the next append, or `None` while appends are not throttled.
-    ready_at: Option<Instant>,
+    /// The earliest time of the next append at the whole rate.
+    shared: Option<Instant>,
+    /// The earliest time of each active tenant's next append at its part of the rate.
+    tenants: BTreeMap<Tenant, Instant>,
 }
 
 impl Throttle {
-    fn allows(&self, usage: WalUsage, now: Instant) -> bool {
-        rate(usage).is_none() || self.ready_at.is_none_or(|ready_at| ready_at <= now)
+    /// Returns the earliest time of a tenant's next append, or `None` if it has none.
+    fn ready_at(&self, tenant: &Tenant) -> Option<Instant> {
+        Some(self.shared?.min(*self.tenants.get(tenant)?))
     }
 
-    fn charge(&mut self, bytes: usize, usage: WalUsage, now: Instant) {
+    fn charge(&mut self, tenant: &Tenant, bytes: usize, rate: u64, now: Instant) {
         let earliest = now.checked_sub(BURST).unwrap_or(now);
-        let start = self.ready_at.map_or(earliest, |ready_at| ready_at.max(earliest));
-        let cost = |rate| Duration::from_nanos(bytes as u64 * 1_000_000_000 / rate);
-        self.ready_at = rate(usage).map(|rate| start + cost(rate));
+        let start = self.shared.map_or(earliest, |shared| shared.max(earliest));
+        self.shared = Some(start + duration_at(rate, bytes));
+        self.tenants.retain(|_, own| *own + THROTTLE_IDLE > now);
+        let own = *self.tenants.entry(tenant.clone()).or_insert(earliest);
+        if own <= now {
+            let part = (rate / self.tenants.len() as u64).max(1);
+            self.tenants.insert(tenant.clone(), own.max(earliest) + duration_at(part, bytes));
+        }
     }
 }
 
-/// Returns the limit in bytes per second, if there is one. A full log has none, because its appends
-/// should get their refusal at once.
-fn rate(usage: WalUsage) -> Option<u64> {
-    let is_throttled = usage.is_under_pressure() && !usage.refuses_appends();
-    is_throttled.then(|| (usage.free_bytes() / FREE_SPACE_SECONDS).max(THROTTLED_RATE_MIN))
+/// A full log is not throttled, because its appends should get their refusal at once.
+fn is_throttled(usage: WalUsage) -> bool {
+    usage.is_under_pressure() && !usage.refuses_appends()
+}
+
+/// Returns the rate in bytes per second for a tenant that is refused after another `free_bytes`.
+fn rate(free_bytes: u64) -> u64 {
+    (free_bytes / FREE_SPACE_SECONDS).max(THROTTLED_RATE_MIN)
 }
 
 #[cfg(test)]
@@ -158,16 +268,22 @@ mod tests {
 
     #[test]
     fn rate_falls_between_pressure_and_refusal() {
-        let rates = [700, 702, 800, 900, 901].map(|permille| rate(usage(permille)));
+        let usages = [700, 702, 800, 900, 901].map(usage);
+        let rates = usages.map(|usage| is_throttled(usage).then(|| rate(usage.free_bytes())));
         assert_eq!(rates, [None, Some(99 << 20), Some(50 << 20), Some(THROTTLED_RATE_MIN), None]);
     }
 
     #[test]
-    fn throttled_append_delays_the_next_one_only_while_the_log_is_filling() {
-        let (mut throttle, start) = (Throttle { ready_at: None }, Instant::now() + BURST);
-        throttle.charge(1 << 20, usage(900), start);
-        let allows = |used, ms| throttle.allows(usage(used), start + Duration::from_millis(ms));
-        assert_eq!([allows(900, 239), allows(900, 240)], [false, true]);
-        assert_eq!([allows(700, 0), allows(901, 0)], [true, true]);
+    fn throttled_append_delays_only_its_own_tenant() {
+        let (mut throttle, start) = (Throttle::default(), Instant::now() + BURST);
+        let [loud, quiet] = ["loud", "quiet"].map(Tenant::named);
+        throttle.charge(&loud, 1 << 20, THROTTLED_RATE_MIN, start);
+        assert_eq!(throttle.ready_at(&loud), Some(start + Duration::from_millis(240)));
+        assert_eq!(throttle.ready_at(&quiet), None);
+        throttle.charge(&quiet, 1 << 10, THROTTLED_RATE_MIN, start);
+        assert!(throttle.ready_at(&quiet) < Some(start));
+        // At half of the rate, a large append makes this tenant wait too.
+        throttle.charge(&quiet, 1 << 20, THROTTLED_RATE_MIN, start);
+        assert!(throttle.ready_at(&quiet) > Some(start + Duration::from_millis(490)));
     }
 }

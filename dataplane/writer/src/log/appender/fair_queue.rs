@@ -8,35 +8,51 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 
 use pyramid_protocol::StreamId;
-
-use crate::log::admission::Tenant;
+use pyramid_state::Tenant;
 
 pub(super) struct FairQueue<T> {
-    /// One turn for each item. The tenant's own queue decides which item uses it.
-    turns: Flows<Tenant, ()>,
-    tenants: HashMap<Tenant, Flows<StreamId, T>>,
+    tenants: BTreeMap<Tenant, TenantQueue<T>>,
+    /// The virtual time, which counts bytes: the latest finish time that was served.
+    now: u64,
+}
+
+struct TenantQueue<T> {
+    /// The virtual time at which the tenant's next item starts.
+    start: u64,
+    /// The items with their bytes.
+    streams: Flows<StreamId, (usize, T)>,
 }
 
 impl<T> FairQueue<T> {
     pub(super) fn new() -> Self {
-        Self { turns: Flows::new(), tenants: HashMap::new() }
+        Self { tenants: BTreeMap::new(), now: 0 }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.tenants.is_empty()
+    /// Returns the tenants that have an item.
+    pub(super) fn tenants(&self) -> impl Iterator<Item = &Tenant> {
+        self.tenants.keys()
     }
 
     /// Adds an item of `bytes`, which must not be zero.
     pub(super) fn push(&mut self, tenant: Tenant, stream: StreamId, bytes: usize, item: T) {
-        self.turns.push(tenant.clone(), bytes, ());
-        self.tenants.entry(tenant).or_insert_with(Flows::new).push(stream, bytes, item);
+        let new = || TenantQueue { start: self.now, streams: Flows::new() };
+        self.tenants.entry(tenant).or_insert_with(new).streams.push(stream, bytes, (bytes, item));
     }
 
-    pub(super) fn pop(&mut self) -> Option<T> {
-        let (tenant, ()) = self.turns.pop()?;
-        let streams = self.tenants.get_mut(&tenant)?;
-        let (_, item) = streams.pop()?;
-        if streams.items.is_empty() {
+    /// Returns the next item of those tenants for whose next item's bytes `is_ready` holds. The
+    /// others keep their places.
+    pub(super) fn pop(&mut self, is_ready: impl Fn(&Tenant, usize) -> bool) -> Option<T> {
+        let heads = self.tenants.iter().filter_map(|(tenant, queue)| {
+            let (_, (_, (bytes, _))) = queue.streams.items.first_key_value()?;
+            is_ready(tenant, *bytes).then_some((queue.start + *bytes as u64, tenant))
+        });
+        let (finish, tenant) = heads.min().map(|(finish, tenant)| (finish, tenant.clone()))?;
+        let queue = self.tenants.get_mut(&tenant)?;
+        let (_, (_, item)) = queue.streams.pop()?;
+        // A tenant that was not ready has saved up no more than this one item.
+        self.now = self.now.max(finish);
+        queue.start = self.now;
+        if queue.streams.items.is_empty() {
             self.tenants.remove(&tenant);
         }
         Some(item)
@@ -83,13 +99,13 @@ mod tests {
 
     fn push(queue: &mut FairQueue<char>, tenant: &str, stream: u64, bytes: usize, items: &str) {
         for item in items.chars() {
-            queue.push(tenant.into(), StreamId::new(stream).unwrap(), bytes, item);
+            queue.push(Tenant::named(tenant), StreamId::new(stream).unwrap(), bytes, item);
         }
     }
 
     fn drain(mut queue: FairQueue<char>) -> String {
-        let order = std::iter::from_fn(|| queue.pop()).collect();
-        assert!(queue.is_empty() && queue.turns.last_finish.is_empty());
+        let order = std::iter::from_fn(|| queue.pop(|_, _| true)).collect();
+        assert!(queue.tenants.is_empty());
         order
     }
 
@@ -104,10 +120,20 @@ mod tests {
     #[test]
     fn more_streams_do_not_get_a_tenant_more() {
         let mut queue = FairQueue::new();
-        push(&mut queue, "wide", 1, 10, "AB");
-        push(&mut queue, "wide", 2, 10, "12");
+        push(&mut queue, "broad", 1, 10, "AB");
+        push(&mut queue, "broad", 2, 10, "12");
         push(&mut queue, "narrow", 3, 10, "abcd");
         assert_eq!(drain(queue), "Aa1bBc2d");
+    }
+
+    #[test]
+    fn tenant_that_is_not_ready_holds_up_no_other() {
+        let mut queue = FairQueue::new();
+        push(&mut queue, "held", 1, 10, "ABC");
+        push(&mut queue, "ready", 2, 10, "abcde");
+        let ready = std::iter::from_fn(|| queue.pop(|tenant, _| tenant.as_str() == "ready"));
+        assert_eq!(ready.take(3).collect::<String>(), "abc");
+        assert_eq!(drain(queue), "ABdCe");
     }
 
     #[test]
@@ -115,8 +141,8 @@ mod tests {
         let mut queue = FairQueue::new();
         push(&mut queue, "large", 1, 100, "A");
         let overtaken = (0..1_000).position(|number| {
-            push(&mut queue, &number.to_string(), 2, 10, "a");
-            queue.pop() == Some('A')
+            push(&mut queue, &format!("new {number}"), 2, 10, "a");
+            queue.pop(|_, _| true) == Some('A')
         });
         assert_eq!(overtaken, Some(9));
     }

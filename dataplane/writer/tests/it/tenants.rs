@@ -1,0 +1,352 @@
+//! Tests that a tenant that exhausts a shared pool, or is slowed down, affects no other tenant.
+
+use std::any::Any;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
+use pyramid_writer::memory::MemoryShares;
+use pyramid_writer::pool::Pool;
+use tokio::time::{Instant, sleep};
+
+use crate::authorization::{AttachedPusher, TENANT_A, TENANT_B, permissions, subscription_of};
+use crate::harness::{
+    BINARY_SEGMENT_FLAGS, OPERATOR, Session, TenantConnector, Writer, append, offsets, read,
+    refusal, values,
+};
+use crate::machine::Machine;
+use crate::ops::{scrape, wait_for_metric};
+
+/// The stream of the loud tenant, to which the quiet one may append too.
+const LOUD_STREAM: &str = "a/loud";
+
+const CALLS_OF_LOUD: &str = r#"tenant_used{pool="calls",tenant="a"}"#;
+
+/// A Writer with the loud tenant A and the quiet tenant B.
+struct SharedWriter {
+    machine: Machine,
+    writer: Writer,
+    tenants: TenantConnector,
+}
+
+impl SharedWriter {
+    async fn start(flags: &[&str], change: impl FnOnce(&mut MemoryShares)) -> Self {
+        let machine = Machine::new(&[]);
+        let mut config = machine.dir.config(&[&BINARY_SEGMENT_FLAGS[..], flags].concat());
+        change(&mut config.memory);
+        let (mut writer, tenants) = machine.bootstrap_with_tenants(config).await;
+        let granted = permissions(&[TENANT_A, TENANT_B], &[TENANT_A], &[]);
+        writer.put_permissions(LOUD_STREAM, granted).await;
+        Self { machine, writer, tenants }
+    }
+
+    /// Starts a Writer whose `pool` is small enough to exhaust.
+    async fn with_small(pool: Pool) -> Self {
+        match pool {
+            Pool::Connections => Self::start(&[], |memory| memory.calls = 1 << 30).await,
+            Pool::Calls => Self::start(&[], |memory| memory.calls = 8 << 20).await,
+            Pool::Reads => Self::start(&[], |memory| memory.reads = 1 << 20).await,
+            Pool::Responses => Self::start(&[], |memory| memory.responses = 2 << 20).await,
+            Pool::InFlight => Self::start(&[], |memory| memory.in_flight = 2_000_000).await,
+            Pool::Metadata => Self::start(&[], |memory| memory.state = 100_000).await,
+            Pool::Wal => Self::start(&["--wal-bytes-max=30000000"], |_| {}).await,
+            Pool::Rate => Self::start(&["--quota=tenant=a,rate=10KiB"], |_| {}).await,
+        }
+    }
+
+    async fn session(&self, identity: &str) -> Session {
+        Session::open(&mut self.tenants.tenant(identity).calls).await
+    }
+
+    /// Lets A take all that it can get of `pool`. Returns what A holds, and its refusal if the pool
+    /// has one.
+    async fn exhaust(&self, pool: Pool) -> (Box<dyn Any>, Option<Refusal>) {
+        let mut calls = self.tenants.tenant(TENANT_A).calls;
+        match pool {
+            Pool::Connections => (Box::new(self.open_connections().await), None),
+            Pool::Calls => {
+                let mut sessions = Vec::new();
+                loop {
+                    let mut session = Session::open(&mut calls).await;
+                    match session.append(of_len(1)).await {
+                        Ok(_) => sessions.push(session),
+                        Err(refused) => return (Box::new(sessions), Some(refused)),
+                    }
+                }
+            }
+            Pool::Reads => {
+                let mut reads = Vec::new();
+                loop {
+                    let request = pb::ReadRequest { follow: true, ..read(LOUD_STREAM, 0) };
+                    match calls.read(request).await {
+                        Ok(items) => reads.push(items),
+                        Err(status) => return (Box::new(reads), Some(refusal(status))),
+                    }
+                }
+            }
+            Pool::Responses => (Box::new(self.stall_reads().await), None),
+            Pool::InFlight => self.flood(100_000).await,
+            Pool::Metadata => {
+                let mut number = 0;
+                loop {
+                    number += 1;
+                    if let Err(status) = calls.init_producer(producer(LOUD_STREAM, number)).await {
+                        return (Box::new(()), Some(refusal(status)));
+                    }
+                }
+            }
+            Pool::Wal => {
+                let mut session = Session::open(&mut calls).await;
+                loop {
+                    if let Err(refused) = session.append(of_len(100_000)).await {
+                        return (Box::new(()), Some(refused));
+                    }
+                }
+            }
+            Pool::Rate => self.flood(10_000).await,
+        }
+    }
+
+    /// Opens more connections than a port takes, half of them to the Admin port.
+    async fn open_connections(&self) -> impl Any + use<> {
+        let mut open = Vec::new();
+        for port in self.tenants.ports_for(TENANT_A) {
+            for _ in 0..2_100 {
+                open.push(port.open(64).await.unwrap());
+            }
+        }
+        sleep(Duration::from_millis(100)).await;
+        open
+    }
+
+    /// Starts reads that exceed the client's window, until the Writer has closed their connection.
+    async fn stall_reads(&self) -> impl Any + use<> {
+        let mut session = self.session(TENANT_A).await;
+        for _ in 0..24 {
+            session.append(of_len(250_000)).await.unwrap();
+        }
+        let (mut calls, mut reads) = (self.tenants.tenant(TENANT_A).calls, Vec::new());
+        for _ in 0..10 {
+            reads.extend(calls.read(read(LOUD_STREAM, 0)).await.map(tonic::Response::into_inner));
+            sleep(Duration::from_millis(100)).await;
+        }
+        while let Ok(item) = reads[0].message().await {
+            assert!(item.is_some(), "the connection must be closed");
+        }
+        reads
+    }
+
+    /// Sends one append in each of many sessions to a slow disk, and waits for the first refusal.
+    async fn flood(&self, len: usize) -> (Box<dyn Any>, Option<Refusal>) {
+        self.machine.disk.set_sync_time(Duration::from_millis(100));
+        let mut sessions = Vec::new();
+        for _ in 0..30 {
+            sessions.push(self.session(TENANT_A).await);
+        }
+        for session in &mut sessions {
+            session.send(of_len(len)).await;
+        }
+        let mut responses: FuturesUnordered<_> =
+            sessions.iter_mut().map(Session::response).collect();
+        let refused = loop {
+            if let Err(refused) = responses.next().await.expect("an append is refused") {
+                break refused;
+            }
+        };
+        drop(responses);
+        (Box::new(sessions), Some(refused))
+    }
+
+    /// The operator declares a stream and a subscription, and B produces and consumes. All use new
+    /// connections, and none retries.
+    async fn use_as_quiet_tenant(&mut self) {
+        self.writer.admin = self.tenants.tenant(OPERATOR).admin;
+        self.writer.put_permissions("b/quiet", permissions(&[TENANT_B], &[], &[])).await;
+        let subscription = subscription_of("b/app", &["b/quiet"], &[TENANT_B]);
+        self.writer.put_subscription(subscription).await.unwrap();
+
+        let mut quiet = self.tenants.tenant(TENANT_B);
+        let started = quiet.calls.init_producer(producer("b/quiet", 1)).await.unwrap().into_inner();
+        let producer = Some(pb::Producer { id: started.id, epoch: started.epoch, sequence: 0 });
+        let request = pb::AppendRequest { producer, ..append("b/quiet", &["tea"]) };
+        let mut session = Session::open(&mut quiet.calls).await;
+        assert_eq!(offsets(session.append(request).await), (0, 1));
+
+        let mut pusher = AttachedPusher::open(&mut quiet, "b/app").await;
+        assert_eq!(pusher.receive().await, Ok(vec!["b/quiet".to_owned()]));
+        let mut items = quiet.calls.read(read("b/quiet", 0)).await.unwrap().into_inner();
+        let mut records = Vec::new();
+        while let Some(response) = items.message().await.unwrap() {
+            records.extend(values(&response.item.unwrap()));
+        }
+        assert_eq!(records, [(0, "tea".to_owned())]);
+    }
+}
+
+fn of_len(len: usize) -> pb::AppendRequest {
+    append(LOUD_STREAM, &[&"x".repeat(len)])
+}
+
+fn producer(stream: &str, number: u32) -> pb::InitProducerRequest {
+    let name = format!("pod-{number}");
+    pb::InitProducerRequest { stream: stream.to_owned(), name, ..Default::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn tenant_that_exhausts_a_pool_stops_no_other() {
+    for pool in Pool::ALL {
+        let mut shared = SharedWriter::with_small(pool).await;
+        let (held, refused) = shared.exhaust(pool).await;
+        if let Some(refused) = refused {
+            let text = format!("tenant a has used up its share of the Writer's pool {pool} at");
+            assert!(refused.message.starts_with(&text), "{pool}: {refused:?}");
+            assert_eq!((refused.effect(), refused.retry), (Effect::NoEffect, true), "{pool}");
+        }
+        // Unsent responses are freed instead of refused.
+        if pool != Pool::Responses {
+            let fullest = shared.writer.get_info().await.tenant_shares.remove(0);
+            assert_eq!((&*fullest.tenant, &*fullest.pool), ("a", pool.name()));
+            assert!(fullest.used_percent >= 90, "{fullest:?}");
+        }
+        let started = Instant::now();
+        shared.use_as_quiet_tenant().await;
+        assert!(started.elapsed() < Duration::from_secs(3), "{pool}: {:?}", started.elapsed());
+        drop(held);
+        shared.writer.stop().await;
+    }
+}
+
+/// A new share of the memory does not compile here, and a new limit in the metrics fails, until it is
+/// either a [`Pool`] or known to be the Writer's own. The test above then needs a way to exhaust it.
+#[tokio::test(start_paused = true)]
+async fn every_limit_of_the_writer_has_an_owner() {
+    // Clients cannot hold these: caches evict, and background tasks wait for their own memory.
+    let MemoryShares {
+        cache: _,
+        pages: _,
+        uploads: _,
+        archive: _,
+        // These are pools. The live index counts as part of the WAL.
+        calls: _,
+        reads: _,
+        responses: _,
+        in_flight: _,
+        state: _,
+        live_index: _,
+    } = MemoryShares::of(0);
+    let owned = [
+        ("call_memory_max_bytes", Pool::Calls),
+        ("in_flight_max_bytes", Pool::InFlight),
+        ("live_index_max_bytes", Pool::Wal),
+        ("read_memory_max_bytes", Pool::Reads),
+        ("state_memory_max_bytes", Pool::Metadata),
+        ("wal_max_bytes", Pool::Wal),
+    ];
+    let (_machine, writer) = Machine::bootstrapped(&[]).await;
+    let series = scrape(&writer).await;
+    let limits: Vec<_> = series.keys().filter(|name| name.ends_with("_max_bytes")).collect();
+    assert_eq!(limits, owned.map(|(name, _)| name));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn revocation_frees_idle_sessions() {
+    let mut shared = SharedWriter::with_small(Pool::Calls).await;
+    let mut calls = shared.tenants.tenant(TENANT_A).calls;
+    let (mut revoked, mut kept) = (Session::open(&mut calls).await, shared.session(TENANT_B).await);
+    for session in [&mut revoked, &mut kept] {
+        session.append(of_len(1)).await.unwrap();
+    }
+    let mut never_allowed = Session::open(&mut calls).await;
+    never_allowed.append(append("missing", &["x"])).await.unwrap_err();
+    wait_for_metric(&shared.writer, CALLS_OF_LOUD, f64::from((64 + 2 * 280) << 10)).await;
+
+    shared.writer.put_permissions(LOUD_STREAM, permissions(&[TENANT_B], &[], &[])).await;
+    // Only the connection is left.
+    wait_for_metric(&shared.writer, CALLS_OF_LOUD, f64::from(64 << 10)).await;
+    for session in [&mut revoked, &mut never_allowed] {
+        let closed = refusal(session.responses.message().await.unwrap_err());
+        assert_eq!((closed.reason(), closed.effect()), (Reason::SessionBroken, Effect::NoEffect));
+    }
+    kept.append(of_len(1)).await.unwrap();
+    shared.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_append_waits_for_one_foreign_block() {
+    let shared = SharedWriter::start(&[], |_| {}).await;
+    let (mut loud, mut quiet) = (shared.session(TENANT_A).await, shared.session(TENANT_B).await);
+    for session in [&mut loud, &mut quiet] {
+        session.append(of_len(1)).await.unwrap();
+    }
+    shared.machine.disk.set_stalled(true);
+    for _ in 0..8 {
+        loud.send(of_len(600_000)).await;
+    }
+    sleep(Duration::from_millis(100)).await;
+    quiet.send(of_len(1)).await;
+    sleep(Duration::from_millis(100)).await;
+    shared.machine.disk.set_stalled(false);
+    assert_eq!(offsets(quiet.response().await), (3, 4));
+    for offset in [2, 4, 5, 6, 7, 8, 9, 10] {
+        assert_eq!(offsets(loud.response().await).0, offset);
+    }
+    shared.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn throttled_tenant_waits_alone() {
+    let shared = SharedWriter::start(&["--wal-bytes-max=117440512"], |_| {}).await;
+    let (mut loud, mut quiet) = (shared.session(TENANT_A).await, shared.session(TENANT_B).await);
+    loop {
+        loud.append(of_len(1_000_000)).await.unwrap();
+        let info = shared.writer.get_info().await;
+        if info.wal_bytes * 100 > info.wal_bytes_max * 70 {
+            break;
+        }
+    }
+    let started = Instant::now();
+    for _ in 0..10 {
+        loud.send(of_len(1_000_000)).await;
+    }
+    // One append of the loud tenant takes 240 ms.
+    for _ in 0..20 {
+        sleep(Duration::from_millis(50)).await;
+        let sent = Instant::now();
+        quiet.append(of_len(1_000)).await.unwrap();
+        assert!(sent.elapsed() < Duration::from_millis(20), "{:?}", sent.elapsed());
+    }
+    for _ in 0..10 {
+        loud.response().await.unwrap();
+    }
+    assert!(started.elapsed() > Duration::from_secs(2), "{:?}", started.elapsed());
+    shared.writer.stop().await;
+}
+
+/// The session sends what takes a minute at the rate, far more than an append may wait.
+#[tokio::test(start_paused = true)]
+async fn rate_slows_a_session_down_and_keeps_its_order() {
+    let shared = SharedWriter::start(&["--quota=rate=10kB"], |_| {}).await;
+    let (mut session, started) = (shared.session(TENANT_A).await, Instant::now());
+    for _ in 0..62 {
+        session.send(of_len(10_000)).await;
+    }
+    for offset in 0..62 {
+        assert_eq!(offsets(session.response().await).0, offset);
+    }
+    assert_eq!(started.elapsed().as_secs(), 60);
+    shared.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn metrics_name_only_the_ten_fullest_tenants() {
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
+    let names = (0..11).flat_map(|n| (0..=n).map(move |stream| format!("t{n:02}/s{stream}")));
+    writer.put_streams(&names.collect::<Vec<_>>()).await;
+    let series = scrape(&writer).await;
+    let prefix = r#"tenant_used{pool="metadata",tenant=""#;
+    let named: Vec<_> = series.keys().filter_map(|it| it.strip_prefix(prefix)?.get(..3)).collect();
+    assert_eq!(named, (1..11).map(|n| format!("t{n:02}")).collect::<Vec<_>>());
+    writer.stop().await;
+}
