@@ -200,6 +200,11 @@ pub struct WriterSpec {
     /// Controls which Streams may bind to this Writer.
     #[serde(default)]
     pub allowed_streams: AllowedStreams,
+    /// Limits what each namespace may use. Without quotas, there is no rate, and a namespace may use
+    /// 75% of what the others leave of each shared pool. A change restarts the replicas, one at a
+    /// time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quotas: Option<Quotas>,
     /// Constrains the nodes on which replicas may run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduling: Option<Scheduling>,
@@ -415,6 +420,48 @@ pub struct ChunkLimits {
     pub max_age_seconds: Option<i32>,
 }
 
+/// The limits of the namespaces that use a Writer.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Quotas {
+    /// The limits of each namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default: Option<Quota>,
+    /// The exceptions. A limit that an exception does not set has its default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(
+        length(max = 256),
+        extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"])
+    )]
+    pub namespaces: Option<Vec<NamespaceQuota>>,
+}
+
+/// The limits of one namespace.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct NamespaceQuota {
+    /// The name of the namespace.
+    #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"))]
+    pub name: String,
+    /// The limits of the namespace.
+    #[serde(flatten)]
+    pub quota: Quota,
+}
+
+/// The limits of a namespace.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct Quota {
+    /// The size of the records that all Pods of the namespace may append per second, as a whole number
+    /// with the unit Ki, Mi or Gi. Faster producers wait. Defaults to no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 3, max = 8), regex(pattern = "^[1-9][0-9]*[KMG]i$"))]
+    pub bytes_per_second: Option<String>,
+    /// The percentage of each shared pool that the namespace may use: connections, calls, reads,
+    /// responses, appends in flight, metadata, and the end of a filling log. Defaults to 75.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 90))]
+    pub share_percent: Option<i32>,
+}
+
 /// A reference to an object in the same namespace.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LocalRef {
@@ -583,6 +630,11 @@ pub struct WriterStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "atomic"))]
     pub keys: Vec<KeyStatus>,
+    /// The namespaces that use about half of their share of the connections, calls, reads or
+    /// metadata, or more. Empty without a leader.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "atomic"))]
+    pub tenants: Vec<TenantStatus>,
     /// The value for the annotation pyramid.dev/end-window. It works once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window_token: Option<String>,
@@ -595,6 +647,18 @@ pub struct WriterStatus {
         extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"])
     )]
     pub conditions: Vec<Condition>,
+}
+
+/// How much of its share of one pool a namespace uses.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[serde(rename_all = "camelCase")]
+pub struct TenantStatus {
+    /// The namespace.
+    pub name: String,
+    /// The pool: connections, calls, reads or metadata.
+    pub pool: String,
+    /// The part of the share that is in use, to within 10 percentage points.
+    pub used_percent: i64,
 }
 
 /// A key-encryption key.

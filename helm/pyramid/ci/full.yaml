@@ -38,6 +38,7 @@ defaultWriter:
     objectStorage: {bucket: acme-events, region: eu-north-1, credentialsSecretRef: {name: acme-s3}}
     chunks: {size: 16Mi, maxAgeSeconds: 600}
     allowedStreams: {from: Same}
+    quotas: {default: {sharePercent: 25}, namespaces: [{name: shop, bytesPerSecond: 50Mi}]}
 injector: {failurePolicy: Ignore, timeoutSeconds: 10, excludedNamespaces: [legacy], enforce: false, caBundle: cm9vdAo=}
 pki: {trustDomain: acme.example, rootLifetimeSeconds: 7200, writerLifetimeSeconds: 600, operatorLifetimeSeconds: 360, podLifetimeSeconds: 360, unboundLifetimeSeconds: 360}
 waits: {resyncSeconds: 60, progressSeconds: 1, statsSeconds: 1, driftSeconds: 10, leaseSeconds: 5, chunkUrlSeconds: 60}

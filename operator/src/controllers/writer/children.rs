@@ -36,7 +36,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pyramid_crds::quantity;
-use pyramid_crds::writer::{CA_KEY, ChunkLimits, ObjectStorage, pod_name};
+use pyramid_crds::writer::{CA_KEY, ChunkLimits, ObjectStorage, Quota, Quotas, pod_name};
 use pyramid_crds::{Writer, label};
 
 use crate::settings::{NetworkPolicySettings, Settings};
@@ -614,6 +614,7 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         ("RECOVERY_WINDOW_SECONDS", recovery_window_seconds.map(|seconds| seconds.to_string())),
         ("CHUNK_BYTES", chunk_bytes.map(|bytes| bytes.to_string())),
         ("CHUNK_AGE_MS", max_age_seconds.map(|seconds| format!("{seconds}000"))),
+        ("QUOTA", parent.writer.spec.quotas.as_ref().and_then(quota_setting)),
         ("WAL_BYTES_MAX", Some(wal_bytes.to_string())),
         ("URL_LIFETIME_SECONDS", Some(url_lifetime_seconds.to_string())),
         ("LOG_FORMAT", Some("json".to_owned())),
@@ -630,6 +631,24 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         .map(|(name, value)| EnvVar { name: format!("PYRAMID_{name}"), value, ..EnvVar::default() })
         .chain([pod_uid])
         .collect()
+}
+
+/// Returns the quotas in the form of the Writer's `--quota`, or `None` if they limit nothing. They are
+/// sorted, so that reordering the list restarts no Pod.
+fn quota_setting(quotas: &Quotas) -> Option<String> {
+    let entry = |namespace: Option<&str>, quota: &Quota| {
+        let rate = quota.bytes_per_second.as_deref().and_then(quantity::bytes);
+        let share = quota.share_percent.map(|percent| format!("share={percent}"));
+        let limits: Vec<_> =
+            rate.map(|rate| format!("rate={rate}")).into_iter().chain(share).collect();
+        let tenant = namespace.map(|name| format!("tenant={name},")).unwrap_or_default();
+        (!limits.is_empty()).then(|| format!("{tenant}{}", limits.join(",")))
+    };
+    let default = quotas.default.iter().map(|quota| entry(None, quota));
+    let exceptions = quotas.namespaces.iter().flatten().map(|it| entry(Some(&it.name), &it.quota));
+    let mut entries: Vec<_> = default.chain(exceptions).flatten().collect();
+    entries.sort();
+    (!entries.is_empty()).then(|| entries.join(";"))
 }
 
 fn mounts(objects: &ObjectStorage) -> Vec<VolumeMount> {
@@ -746,6 +765,23 @@ mod tests {
         let set = stateful_set(parent(&writer), &settings, volume, 1, Some("s1"));
         let expected = parse_yaml(include_str!("../../../tests/golden/writer_full.yaml"));
         assert_eq!(to_json(&set), expected);
+    }
+
+    #[test]
+    fn quotas_become_one_variable_in_a_fixed_order() {
+        let variable = |quotas| {
+            let mut writer = writer();
+            writer.spec.quotas = Some(from::<Quotas>(quotas));
+            let variables = environment(parent(&writer), &settings(), GIB);
+            variables.into_iter().find(|it| it.name == "PYRAMID_QUOTA").and_then(|it| it.value)
+        };
+        let quotas = json!({
+            "default": {"bytesPerSecond": "1Ki", "sharePercent": 10},
+            "namespaces": [{"name": "b", "sharePercent": 90}, {"name": "a", "bytesPerSecond": "1Mi"}],
+        });
+        let expected = "rate=1024,share=10;tenant=a,rate=1048576;tenant=b,share=90";
+        assert_eq!(variable(quotas).as_deref(), Some(expected));
+        assert_eq!(variable(json!({"default": {}, "namespaces": [{"name": "a"}]})), None);
     }
 
     #[test]

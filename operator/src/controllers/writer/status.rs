@@ -10,7 +10,7 @@ use kube::ResourceExt;
 use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{ConditionContext, find, reasons, types};
 use pyramid_crds::writer::{
-    KeyStatus, Member, Outage, RecoveredStream, RecoverySummary, Role, WriterStatus,
+    KeyStatus, Member, Outage, RecoveredStream, RecoverySummary, Role, TenantStatus, WriterStatus,
 };
 use pyramid_crds::{Writer, annotation};
 use pyramid_protocol::pb::v1 as pb;
@@ -37,6 +37,15 @@ const KEYS_MAX: usize = 16;
 /// How far the estimate of a key's retirement may move before the status follows it. The estimate
 /// differs in every response, and each new status triggers a reconciliation.
 const ESTIMATE_DRIFT_MAX: SignedDuration = SignedDuration::from_mins(5);
+
+/// The maximum number of tenants' shares in the status, and the length of a tenant's name.
+const TENANTS_MAX: usize = 16;
+const TENANT_NAME_BYTES_MAX: usize = 63;
+/// The pools that the status reports. The usage of the others differs in every response.
+const STEADY_POOLS: [&str; 4] = ["connections", "calls", "reads", "metadata"];
+/// The usage from which a share is listed, and how far it must move before the status follows it.
+const TENANT_PERCENT_MIN: i64 = 50;
+const TENANT_PERCENT_DRIFT: i64 = 10;
 
 /// The inputs from which the status is computed.
 #[derive(Clone, Copy, Debug)]
@@ -82,6 +91,10 @@ impl StatusInputs<'_> {
             leader: leader.as_ref().map(|leader| leader.slot.pod_name.clone()),
             streams: Some(count(self.live.streams)),
             keys: leader.as_ref().map(|it| keys(&it.info.keks, &previous.keys)).unwrap_or_default(),
+            tenants: leader
+                .as_ref()
+                .map(|it| tenants(&it.info.tenant_shares, &previous.tenants))
+                .unwrap_or_default(),
             window_token: leader.as_ref().map(|leader| self.observed.window_token(leader)),
             conditions: self.conditions(&context, &members, token),
             feature_level_rises_at: self.feature_level_rises_at(&previous, now),
@@ -491,6 +504,24 @@ impl StatusInputs<'_> {
 pub(crate) fn new_outage_token(writer: &Writer) -> String {
     let (uid, version) = (writer.uid(), writer.resource_version());
     format!("{}.{}", uid.unwrap_or_default(), version.unwrap_or_default())
+}
+
+/// Returns the shares that are at least half full. Small changes keep the previous status, because each
+/// new one triggers a reconciliation.
+fn tenants(shares: &[pb::TenantShare], previous: &[TenantStatus]) -> Vec<TenantStatus> {
+    let steady = shares.iter().filter(|it| STEADY_POOLS.contains(&it.pool.as_str()));
+    let listed = steady.filter_map(|share| {
+        let name = truncate(&share.tenant, TENANT_NAME_BYTES_MAX).to_owned();
+        let used_percent = i64::from(share.used_percent);
+        let before = previous.iter().find(|it| it.name == name && it.pool == share.pool);
+        let kept =
+            before.filter(|it| (it.used_percent - used_percent).abs() < TENANT_PERCENT_DRIFT);
+        let new = TenantStatus { name, pool: share.pool.clone(), used_percent };
+        kept.cloned().or((used_percent >= TENANT_PERCENT_MIN).then_some(new))
+    });
+    let mut tenants: Vec<_> = listed.take(TENANTS_MAX).collect();
+    tenants.sort();
+    tenants
 }
 
 /// Returns the status of the newest keys.

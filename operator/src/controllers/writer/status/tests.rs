@@ -325,6 +325,22 @@ fn ready_repeats_why_the_leader_refuses_appends() {
 }
 
 #[test]
+fn tenant_is_listed_from_half_its_share_and_changes_in_steps() {
+    let mut listed = Vec::new();
+    let percents = [49, 50, 59, 41, 60, 100, 0].map(|used_percent| {
+        let share = |pool: &str| pb::TenantShare {
+            tenant: "shop".to_owned(),
+            pool: pool.to_owned(),
+            used: 1,
+            used_percent,
+        };
+        listed = tenants(&[share("in_flight"), share("calls")], &listed);
+        listed.iter().map(|it| it.used_percent).sum::<i64>()
+    });
+    assert_eq!(percents, [0, 50, 50, 50, 60, 100, 0]);
+}
+
+#[test]
 fn stall_has_advice_and_leaves_a_serving_writer_ready() {
     let foreign = ForeignChild {
         child: "Service billing-writer".to_owned(),

@@ -1,0 +1,15 @@
+apiVersion: pyramid.dev/v1alpha1
+kind: Writer
+metadata:
+  name: billing
+spec:
+  quotas:
+    default:
+      bytesPerSecond: 1Ki
+      sharePercent: 1
+    namespaces:
+      - name: shop
+        bytesPerSecond: 999999Gi
+        sharePercent: 90
+  objectStorage:
+    bucket: acme-events
