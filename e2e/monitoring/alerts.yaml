@@ -199,6 +199,21 @@ tests:
           - exp_labels: {severity: warning, namespace: a, pod: bad}
   - interval: 1m
     input_series:
+      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="leader",tenant="good",pool="calls"}', values: 90x20}
+      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="leader",tenant="good",pool="calls"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="leader",tenant="bad",pool="calls"}', values: 91x20}
+      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="leader",tenant="bad",pool="calls"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="follower",tenant="bad",pool="calls"}', values: 91x20}
+      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="follower",tenant="bad",pool="calls"}', values: 100x20}
+      - {series: 'pyramid_writer_role{namespace="a",pod="follower",role="follower"}', values: 1x20}
+    alert_rule_test:
+      - {alertname: PyramidTenantAtLimit, eval_time: 4m}
+      - alertname: PyramidTenantAtLimit
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: calls}
+  - interval: 1m
+    input_series:
       - {series: 'pyramid_pusher_streams{state="RETRYING",namespace="a",pod="good"}', values: 1x20}
       - {series: 'pyramid_pusher_streams{state="HALTED_REJECTED",namespace="a",pod="good"}', values: 0x20}
       - {series: 'pyramid_pusher_streams{state="HALTED_REJECTED",namespace="a",pod="bad"}', values: 1x20}

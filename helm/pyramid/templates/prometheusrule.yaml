@@ -159,6 +159,16 @@ spec:
           annotations:
             summary: A Writer's stream and chunk metadata uses over 80% of its memory budget.
             runbook_url: {{ $runbooks }}#pyramidstatelarge
+        - alert: PyramidTenantAtLimit
+          expr: >-
+            max by (namespace, pod, tenant, pool) (pyramid_writer_tenant_used / pyramid_writer_tenant_limit) > 0.9
+            unless on (namespace, pod) pyramid_writer_role{role="follower"} == 1
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: A tenant uses over 90% of its share of one of a Writer's pools.
+            runbook_url: {{ $runbooks }}#pyramidtenantatlimit
         - alert: PyramidStreamHalted
           expr: sum by (namespace, pod, state) (pyramid_pusher_streams{state=~"HALTED.*"}) > 0
           for: 5m

@@ -16,6 +16,8 @@ const LAG_SECONDS_MAX = 60;
 const RECOVERY_POINT_SECONDS_MAX = 660;
 /** The age from which a list of streams has no current rate. */
 const LIST_AGE_MS_MAX = 30000;
+/** The percentage of its share from which a tenant is a problem. */
+const SHARE_PERCENT_MAX = 90;
 
 const fullName = (it) => (it.namespace ? `${it.namespace}/${it.name}` : it.name);
 const isFailing = (row) => /^(HALTED|RETRYING)/.test(row.state);
@@ -72,11 +74,14 @@ function overview(_, signal) {
     const all = subscriptions.error ? [] : worstFirst(subscriptions);
     const archiveSeconds = streams.recovery_point_ms ? (Date.now() - streams.recovery_point_ms) / 1000 : 0;
     const card = (kind, title, ...content) => h(`section.card.${kind}`, h("h2", title), content);
+    const shares = (writer.tenants ?? []).filter((it) => it.used_percent > 0).toSorted((a, b) => b.used_percent - a.used_percent);
     const problems = [
       writer.notes?.length && card("bad", "The Writer needs attention", writer.notes.map((it) => h("p", it)), command("replica list")),
       writer.store_error && card("bad", "The object store is failing", h("p", writer.store_error), h("p", "Appends stop when the log is full.")),
       writer.warnings?.map(([title, text]) => card("warn", title, h("p", text))),
       archiveSeconds > RECOVERY_POINT_SECONDS_MAX && card("warn", "The archive is behind", h("p", `A loss of all volumes would lose the last ${duration(archiveSeconds)}. Check the Writer's log.`)),
+      shares.filter((it) => it.used_percent >= SHARE_PERCENT_MAX).map((it) =>
+        card("warn", `Tenant ${it.tenant} is at its limit`, h("p", `It uses ${it.used_percent}% of its share of the pool ${it.pool}. At 100%, it is refused.`))),
       all.filter(problem).slice(0, CARDS_MAX).map((it) =>
         card(severity(it) > 1 ? "bad" : "warn", [link(it.name, "subscriptions", { name: it.name }), ` ${problem(it)}`], advice(it))),
       streams.notes?.length && card("warn", "Some streams are not shown", streams.notes.map((it) => h("p", it))),
@@ -95,6 +100,8 @@ function overview(_, signal) {
         tile("Object store", storeState[0], writer.store, `div.card${storeState[1]}`)),
       writer.replicas && h("section.card", h("h2", "Replicas"), table(["Replica", "Role", "Address", ">Log entries behind"],
         writer.replicas.map((it) => [it.id, badge(it.role), it.address ?? it.pod, number(it.lag)]))),
+      shares.length > 0 && h("section.card", h("h2", "Tenants"), table(["Tenant", "Pool", ">Share used"],
+        shares.map((it) => [it.tenant, it.pool, `${it.used_percent}%`]))),
       all.length > 0 && h("section.card", h("h2", "Subscriptions"), subscriptionTable(all.slice(0, 10)),
         all.length > 10 && h("p", link(`All ${number(all.length)}`, "subscriptions"))),
     ];

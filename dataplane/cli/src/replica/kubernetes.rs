@@ -13,7 +13,7 @@ use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::list::WriterReport;
+use super::list::{WriterReport, share_json};
 use super::print_transfer;
 use crate::cluster::streams::format_condition;
 use crate::cluster::{ChartRole, Cluster, SYSTEM_NAMESPACE, explain_api_error};
@@ -84,6 +84,11 @@ impl Cluster {
             store: Some(format!("bucket {}", writer.spec.object_storage.bucket)),
             store_error: store
                 .map(|it| if it.status == "True" { String::new() } else { format_condition(it) }),
+            tenants: status
+                .tenants
+                .iter()
+                .map(|it| share_json(&it.name, &it.pool, it.used_percent))
+                .collect(),
         })
     }
 

@@ -52,6 +52,8 @@ pub(crate) struct WriterReport {
     pub(crate) store: Option<String>,
     /// Why the object store fails. It is empty if it works, and `None` if that is unknown.
     pub(crate) store_error: Option<String>,
+    /// The shares that are closest to their limits.
+    pub(crate) tenants: Vec<Value>,
 }
 
 pub(super) async fn run(target: &WriterTarget, output: &mut Output) -> anyhow::Result<()> {
@@ -71,8 +73,22 @@ pub(crate) async fn report(target: &WriterTarget) -> anyhow::Result<WriterReport
     if leader.as_ref().is_some_and(|it| it.drain_state() != pb::DrainState::Unspecified) {
         notes.push("it is drained, and refuses appends; see `pyramid drain --help`".to_owned());
     }
+    let shares = leader.iter().flat_map(|it| &it.tenant_shares);
+    let tenants =
+        shares.map(|it| share_json(&it.tenant, &it.pool, it.used_percent.into())).collect();
     let (store, store_error) = (target.object_store(), leader.map(|it| it.shipping_error));
-    Ok(WriterReport { replicas: json!(replicas), notes, warnings: Vec::new(), store, store_error })
+    Ok(WriterReport {
+        replicas: json!(replicas),
+        notes,
+        warnings: Vec::new(),
+        store,
+        store_error,
+        tenants,
+    })
+}
+
+pub(super) fn share_json(tenant: &str, pool: &str, used_percent: i64) -> Value {
+    json!({ "tenant": tenant, "pool": pool, "used_percent": used_percent })
 }
 
 /// Returns the members, the problems, and the leader's own report.
