@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from peers import KAFKA_NOT_SYNCED, KAFKA_SYNCED, NATS_SYNCED, Kafka, KafkaInProduction, Nats, NatsInProduction
-from systems import Pyramid, PyramidInProduction, PyramidOverHttp, client_processor_seconds, pyramid_with
+from systems import (WORKLOAD_TIMEOUT, Pyramid, PyramidInProduction, PyramidOverHttp, client_processor_seconds,
+                     pyramid_with)
 
 OURS, BASELINE = Pyramid.name, "Baseline"
 DURABLE_PEERS = (KAFKA_SYNCED, NATS_SYNCED)
@@ -28,6 +29,8 @@ SLOWDOWN = 10
 # The modelled load of the ceiling. The first seconds fill the pipeline, and are not counted.
 CEILING_MEGABYTES_PER_SECOND, CEILING_SECONDS, CEILING_SKIPPED_SECONDS = 400, 60, 15
 SAMPLE_SECONDS = 0.5
+# The Writer throttles above this use of its WAL. A quiet tenant is measured for this many throttled seconds.
+THROTTLED_WAL, THROTTLED_SECONDS = 0.7, 5
 
 # The names of figures.
 RATE, CPU, SYNCS, REFUSED = "rate", "CPU time per record", "syncs per append and replica", "refusals"
@@ -152,16 +155,42 @@ def over_http(system):
 
 
 def two_tenants(system):
-    """A quiet tenant appends alone, and then beside a loud one. Each has its own process and streams."""
+    """A quiet tenant appends alone, and then beside a loud one. Each has its own identity, process and streams."""
+    quiet = system.second_tenant()
     alone = one_append(system)["p99"]
     with ThreadPoolExecutor() as pool:
         # These are 260 MB in flight, four times the budget of the Writer.
         loud = pool.submit(append, system, producers=32, streams=8, records=1000, in_flight=8,
                            seconds=RATE_SECONDS + 2 * OVERLOAD_MARGIN_SECONDS)
         time.sleep(OVERLOAD_MARGIN_SECONDS)
-        beside = append(system, seconds=RATE_SECONDS)["latency_ms"]["p99"]
+        beside = append(system, quiet, seconds=RATE_SECONDS)["latency_ms"]["p99"]
         return {"p99 beside the loud one": beside, "p99 alone": alone,
                 "rate of the loud one": loud.result()["rate"]["records_per_second"]}
+
+
+def throttled_tenants(system):
+    """A quiet tenant appends alone, and then in the seconds in which a loud one is throttled."""
+    def is_throttled():
+        metrics = system.metrics()
+        return metrics["wal_used_bytes"] > THROTTLED_WAL * metrics["wal_max_bytes"]
+
+    quiet, alone, medians_ms = system.second_tenant(), one_append(system)["p50"], []
+    command = system.command("append", producers=4, records=1000, record_bytes=RECORD_BYTES, in_flight=2,
+                             seconds=WORKLOAD_TIMEOUT)
+    with subprocess.Popen(command, cwd=system.directory, stdout=subprocess.DEVNULL) as load:
+        try:
+            while len(medians_ms) < THROTTLED_SECONDS:
+                if load.poll() is not None:
+                    raise RuntimeError(f"{' '.join(command)} was not throttled: {load.returncode}")
+                if not is_throttled():
+                    time.sleep(SAMPLE_SECONDS)
+                    continue
+                median_ms = append(system, quiet, seconds=1)["latency_ms"]["p50"]
+                if is_throttled():
+                    medians_ms.append(median_ms)
+        finally:
+            load.kill()
+    return {"p50 beside the throttled one": statistics.median(medians_ms), "p50 alone": alone}
 
 
 def watch_load(system, streams, records, megabytes_per_second, seconds):
@@ -262,6 +291,9 @@ GROUPS = {
         active_streams(10_000, megabytes_per_second=50, wal="6 GiB", seconds=200),
         interleaved(records=10, in_flight=64, appends=20_000),
         interleaved(records=1, in_flight=256, appends=100_000),
+        Row("A quiet tenant while a loud one is throttled",
+            (pyramid_with("--memory-bytes-max=1GiB", "--wal-bytes-max=512MiB", s3_slowdown=SLOWDOWN),), throttled_tenants,
+            {"p50 beside the throttled one": "ms", "p50 alone": "ms"}),
     ],
 }
 # The limits take too long to be part of every run.

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import resource
+import shutil
 import signal
 import socket
 import subprocess
@@ -209,6 +210,16 @@ class Pyramid(System):
         """Runs `pyramid stream` and returns its output."""
         command = [self.tools.pyramid, "stream", *map(str, arguments)]
         return subprocess.run(command, cwd=self.directory, stdout=subprocess.PIPE, check=True).stdout
+
+    def second_tenant(self):
+        """Returns the flag with which a workload uses an identity of another namespace."""
+        tls, data = self.directory / "second-tenant", self.directory / ".pyramid"
+        if not tls.exists():
+            shutil.copytree(data / "tls/operator", tls / "operator")
+            identity = f"spiffe://{(data / 'trust-domain').read_text().strip()}/ns/second/sa/bench"
+            command = [self.tools.pyramid, "certificate", "issue", f"--identity={identity}", f"--out={tls / 'user'}"]
+            subprocess.run(command, cwd=self.directory, stdout=subprocess.DEVNULL, check=True)
+        return f"--tls={tls}"
 
     def info(self):
         return json.loads((self.directory / ".pyramid/dev.json").read_text())
