@@ -21,6 +21,7 @@ use sha2::{Digest, Sha256};
 use super::data::State;
 use super::outcome::{AppendRefusal, ControlOutcome, ControlRefusal, ProducerSession};
 use super::size::{PRODUCER_BYTES, TOMBSTONE_BYTES};
+use super::tenant::Tenant;
 use crate::entry::{self, Op};
 
 /// The number of random bits in a producer or stream id. The 12 bits above them hold the Writer's epoch.
@@ -288,15 +289,17 @@ pub struct IdleProducers {
 }
 
 impl State {
-    /// Returns up to `len_max` producers to evict from the streams whose names start with `prefix`.
-    /// This visits all producers of those streams, so call it on a clone of State.
+    /// Returns up to `len_max` producers to evict, of one tenant, or of all.
+    /// This visits all producers, so call it on a clone of State.
     #[must_use]
-    pub fn idle_producers(&self, prefix: &str, len_max: usize) -> IdleProducers {
+    pub fn idle_producers(&self, owner: Option<&Tenant>, len_max: usize) -> IdleProducers {
         let mut next_idle_ms = self.running_ms.saturating_add(PRODUCER_IDLE_MS);
         // The root is the most recently used one, which is the first to leave a full heap.
         let mut oldest = BinaryHeap::new();
-        for stream in self.streams_by_name(prefix, None) {
-            for (id, producer) in stream.producers.iter() {
+        let is_owned =
+            |it: &Producer| owner.is_none_or(|own| *own == Tenant::of_producer(&it.identity));
+        for stream in self.streams() {
+            for (id, producer) in stream.producers.iter().filter(|&(_, it)| is_owned(it)) {
                 oldest.push((producer.idle_from_ms(), stream.id.get(), id));
                 if oldest.len() > len_max
                     && let Some((idle_from_ms, ..)) = oldest.pop()

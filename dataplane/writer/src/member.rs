@@ -205,7 +205,13 @@ impl Member {
         if usage.refuses_appends() && EntryClass::of(&command) == EntryClass::AddsData {
             return Err(self.wal_full(usage));
         }
-        self.evict_idle_producers("", |state| {
+        if let Some(tenant) = self.view.read(|state, _| state.growth_tenant(&command)) {
+            self.evict_idle_producers(Some(&tenant), |state| {
+                self.memory.tenant_needs_eviction(state, &tenant, state.growth_bytes(&command))
+            })
+            .await?;
+        }
+        self.evict_idle_producers(None, |state| {
             self.memory.shares.needs_eviction(state.memory_bytes(), state.growth_bytes(&command))
         })
         .await?;

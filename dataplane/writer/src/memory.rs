@@ -148,6 +148,18 @@ impl Memory {
         let capacity = amount(self.shares.state * STATE_COMMANDS_PERCENT / 100);
         self.quotas.of(tenant).share(capacity, state.tenant_bytes(tenant), state.memory_bytes())
     }
+
+    /// Works like [`MemoryShares::needs_eviction`] for the share of one tenant.
+    pub(crate) fn tenant_needs_eviction(
+        &self,
+        state: &State,
+        tenant: &Tenant,
+        growth_bytes: usize,
+    ) -> bool {
+        let Share { used, limit } = self.metadata_share(state, tenant);
+        let after = used.saturating_add(growth_bytes) as u64;
+        growth_bytes > 0 && after > limit as u64 * STATE_EVICTION_PERCENT / STATE_COMMANDS_PERCENT
+    }
 }
 
 /// The conservative limit that is assumed if the machine's memory is unknown.

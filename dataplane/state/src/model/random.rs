@@ -296,7 +296,7 @@ impl TestCase {
             self.compare_stream(stream);
         }
         let idle: Vec<_> = model.idle_producers().into_iter().take(3).collect();
-        assert_eq!(state.idle_producers("", 3).producers, idle);
+        assert_eq!(state.idle_producers(None, 3).producers, idle);
         let mut deleting: Vec<_> =
             state.all_deleting().map(|(id, item)| (id.get(), *item)).collect();
         deleting.sort_by_key(|(id, _)| *id);

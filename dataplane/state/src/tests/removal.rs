@@ -7,7 +7,8 @@ use pyramid_protocol::pb::stored::v1::{self as stored, ProducerRef};
 use crate::fixture::{ORDERS, TestLog, create, from_producer, init_producer, op, set_closed};
 use crate::size::{PRODUCER_BYTES, STREAM_BYTES, TOMBSTONE_BYTES};
 use crate::{
-    AppendOutcome, AppendRefusal, ControlOutcome, ControlRefusal, IdleProducers, State, id_in_epoch,
+    AppendOutcome, AppendRefusal, ControlOutcome, ControlRefusal, IdleProducers, State, Tenant,
+    id_in_epoch,
 };
 
 fn refs(producers: &[(u64, u64)]) -> Vec<ProducerRef> {
@@ -169,14 +170,18 @@ fn idle_producers_are_found_across_streams_oldest_first() {
     }
     log.running_ms = PRODUCER_IDLE_MS + 30;
     log.appended(op(ORDERS, 1));
-    for (prefix, len_max, found, next_ms) in [
-        ("", 9, &[(12, 3), (ORDERS, 2), (12, 1)][..], 31),
-        ("", 2, &[(12, 3), (ORDERS, 2)][..], 30),
-        ("shop/", 9, &[(12, 3), (12, 1)][..], 31),
-        ("bank/", 9, &[][..], log.running_ms),
+    for (owner, len_max, found, next_ms) in [
+        (None, 9, &[(12, 3), (ORDERS, 2), (12, 1)][..], 31),
+        (None, 2, &[(12, 3), (ORDERS, 2)][..], 30),
+        (Some(Tenant::local()), 9, &[(12, 3), (ORDERS, 2), (12, 1)][..], 31),
+        (Some(Tenant::named("shop")), 9, &[][..], log.running_ms),
     ] {
         let expected =
             IdleProducers { producers: refs(found), next_idle_ms: next_ms + PRODUCER_IDLE_MS };
-        assert_eq!(log.state.idle_producers(prefix, len_max), expected, "{prefix:?} {len_max}");
+        assert_eq!(
+            log.state.idle_producers(owner.as_ref(), len_max),
+            expected,
+            "{owner:?} {len_max}"
+        );
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use pyramid_protocol::pb::stored::v1::RemoveProducers;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::Refusal;
-use pyramid_state::{IdleProducers, State};
+use pyramid_state::{IdleProducers, State, Tenant};
 use tokio::sync::Mutex;
 
 use super::Member;
@@ -20,16 +20,16 @@ const EVICTED_PRODUCERS_MAX: usize = 64;
 /// Runs one eviction at a time, and prevents searches that cannot find anything.
 #[derive(Debug, Default)]
 pub(crate) struct Eviction {
-    /// The running time at which the next producer can become idle, by prefix of stream names.
-    next_idle_ms: Mutex<BTreeMap<String, u64>>,
+    /// The running time at which the next producer can become idle, by tenant and for all.
+    next_idle_ms: Mutex<BTreeMap<Option<Tenant>, u64>>,
 }
 
 impl Member {
-    /// Evicts the longest idle producers of the streams whose names start with `prefix`, until
+    /// Evicts the longest idle producers of one tenant, or of all, until
     /// `is_needed` is false or none has been idle for a day.
     pub(super) async fn evict_idle_producers(
         &self,
-        prefix: &str,
+        owner: Option<&Tenant>,
         is_needed: impl Fn(&State) -> bool,
     ) -> Result<(), Refusal> {
         while self.view.read(|state, _| is_needed(state)) {
@@ -37,20 +37,20 @@ impl Member {
             // The search must not hold the lock that blocks apply.
             let state = self.view.read(|state, _| state.clone());
             exhausted.retain(|_, next_idle_ms| *next_idle_ms > state.running_ms());
-            if exhausted.contains_key(prefix) || !is_needed(&state) {
+            if exhausted.contains_key(&owner.cloned()) || !is_needed(&state) {
                 break;
             }
             let IdleProducers { producers, next_idle_ms } =
-                state.idle_producers(prefix, EVICTED_PRODUCERS_MAX);
+                state.idle_producers(owner, EVICTED_PRODUCERS_MAX);
             drop(state);
             if !producers.is_empty() {
                 let command = RemoveProducers { producers, only_idle: true };
                 let result = self.appender.command(Command::RemoveProducers(command)).await;
                 let (_, applied) = result.map_err(|failure| self.refusal(failure))?;
                 applied.command_result().map_err(|refused| control_refusal(&refused))?;
-                tracing::debug!(prefix, outcome = ?applied.control, "evicted idle producers");
+                tracing::debug!(?owner, outcome = ?applied.control, "evicted idle producers");
             }
-            exhausted.insert(prefix.to_owned(), next_idle_ms);
+            exhausted.insert(owner.cloned(), next_idle_ms);
         }
         Ok(())
     }

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use pyramid_protocol::limits::PRODUCER_IDLE_MS;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use pyramid_writer::memory::MemoryShares;
 use pyramid_writer::pool::Pool;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, advance, sleep};
 
 use crate::authorization::{AttachedPusher, TENANT_A, TENANT_B, permissions, subscription_of};
 use crate::harness::{
-    BINARY_SEGMENT_FLAGS, OPERATOR, Session, TenantConnector, Writer, append, offsets, read,
-    refusal, values,
+    BINARY_SEGMENT_FLAGS, OPERATOR, Session, TenantConnector, Writer, append, eventually, offsets,
+    read, refusal, values,
 };
 use crate::machine::Machine;
 use crate::ops::{scrape, wait_for_metric};
@@ -270,6 +271,27 @@ async fn revocation_frees_idle_sessions() {
         assert_eq!((closed.reason(), closed.effect()), (Reason::SessionBroken, Effect::NoEffect));
     }
     kept.append(of_len(1)).await.unwrap();
+    shared.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_tenant_evicts_only_its_own_idle_producers() {
+    let shared = SharedWriter::start(&["--quota=share=20"], |memory| memory.state = 100_000).await;
+    let init = async |identity: &str, number: u32| {
+        let mut calls = shared.tenants.tenant(identity).calls;
+        calls
+            .init_producer(producer(LOUD_STREAM, number))
+            .await
+            .map(|it| it.into_inner().known)
+            .ok()
+    };
+    assert_eq!(init(TENANT_B, 1).await, Some(false));
+    assert!(shared.exhaust(Pool::Metadata).await.1.is_some());
+    advance(Duration::from_millis(PRODUCER_IDLE_MS)).await;
+    // This entry records that the day has passed.
+    eventually("a takeover", async || init(TENANT_A, 1).await).await;
+    assert_eq!(init(TENANT_A, 100).await, Some(false));
+    assert_eq!((init(TENANT_A, 2).await, init(TENANT_B, 1).await), (None, Some(true)));
     shared.writer.stop().await;
 }
 
