@@ -49,6 +49,13 @@ async fn wrong_handlers_fail_the_conformance_test() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn example_proxy_forwards_only_appends_with_a_token() {
+    if network::isolate().await.unwrap() {
+        run_python("test_proxy", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn console_works_in_a_browser() {
     if network::isolate().await.unwrap() {
         run_python("test_console", "").await;

@@ -3,7 +3,10 @@
 use std::fs;
 
 use http::Request;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Namespace, Pod, ServiceAccount};
+use kube::Api;
+use kube::api::{Patch, PatchParams, PostParams};
+use serde_json::{Value, json};
 
 use crate::test_env::{TestEnv, install_crds};
 
@@ -13,7 +16,11 @@ const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples");
 fn resource(kind: &str) -> Option<(&'static str, &'static str)> {
     match kind {
         "ConfigMap" => Some(("api/v1", "configmaps")),
+        "Deployment" => Some(("apis/apps/v1", "deployments")),
+        "Ingress" => Some(("apis/networking.k8s.io/v1", "ingresses")),
         "NetworkPolicy" => Some(("apis/networking.k8s.io/v1", "networkpolicies")),
+        "Service" => Some(("api/v1", "services")),
+        "ServiceAccount" => Some(("api/v1", "serviceaccounts")),
         "Writer" => Some(("apis/pyramid.dev/v1alpha1", "writers")),
         "ExternalSecret" | "Kustomization" => None,
         _ => panic!("add the kind {kind} to this test"),
@@ -24,7 +31,7 @@ fn resource(kind: &str) -> Option<(&'static str, &'static str)> {
 async fn example_manifests_are_accepted() {
     let env = TestEnv::new("examples").await;
     install_crds(&env.client).await;
-    let directories = ["default-deny", "external-secrets", "gitops"];
+    let directories = ["default-deny", "external-secrets", "gitops", "outside-producers"];
     let files =
         directories.iter().flat_map(|name| fs::read_dir(format!("{EXAMPLES}/{name}")).unwrap());
     let files = files.map(|entry| entry.unwrap().path());
@@ -43,5 +50,33 @@ async fn example_manifests_are_accepted() {
             accepted += 1;
         }
     }
-    assert_eq!(accepted, 4);
+    assert_eq!(accepted, 9);
+}
+
+#[tokio::test]
+async fn pod_of_the_example_proxy_is_restricted() {
+    let env = TestEnv::new("example-proxy").await;
+    let enforce =
+        json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}});
+    Api::<Namespace>::all(env.client.clone())
+        .patch(&env.namespace, &PatchParams::default(), &Patch::Merge(enforce))
+        .await
+        .unwrap();
+    let manifest = fs::read_to_string(format!("{EXAMPLES}/outside-producers/proxy.yaml")).unwrap();
+    let objects: Vec<Value> =
+        manifest.split("\n---\n").map(|it| serde_saphyr::from_str(it).unwrap()).collect();
+    let find = |kind: &str| objects.iter().find(|it| it["kind"] == kind).unwrap();
+    env.create::<ServiceAccount>(find("ServiceAccount").clone()).await;
+
+    // No webhook runs here, so the Pod has no annotation. The cluster suite checks that an injected
+    // pusher is restricted too.
+    let spec = &find("Deployment")["spec"]["template"]["spec"];
+    let mut pod = json!({"metadata": {"name": "proxy"}, "spec": spec});
+    let (pods, dry_run) = (env.api::<Pod>(), PostParams { dry_run: true, field_manager: None });
+    let create =
+        async |pod: Value| pods.create(&dry_run, &serde_json::from_value(pod).unwrap()).await;
+    create(pod.clone()).await.unwrap();
+    pod["spec"]["securityContext"]["runAsUser"] = json!(0);
+    let error = create(pod).await.unwrap_err().to_string();
+    assert!(error.contains("violates PodSecurity"), "{error}");
 }
