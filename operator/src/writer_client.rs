@@ -621,10 +621,13 @@ pub(crate) enum AdminError {
     /// No response arrived, although the call may have taken effect. Retry later.
     #[error("no response from {address}: {message}")]
     Unreachable { address: String, message: String },
-    /// The Writer is starting, has no leader, is overloaded, or has fenced this operator, which is
+    /// The Writer is starting, has no leader, has a full log, or has fenced this operator, which is
     /// then about to notice that it lost the lease. Retry later.
     #[error("the Writer is temporarily unavailable: {message}")]
     Unavailable { message: String, retry_after: Duration },
+    /// The object's namespace has used up its share of the Writer, which works for all others.
+    #[error("{message}")]
+    ShareExhausted { message: String },
     /// The stream, subscription or object does not exist.
     #[error("{message}")]
     NotFound { message: String },
@@ -667,13 +670,13 @@ impl AdminError {
         match reason {
             Reason::NotLeader
             | Reason::Unavailable
-            | Reason::ResourceExhausted
             | Reason::WalFull
             | Reason::Fenced
             | Reason::Dropped => {
                 let retry_after = Duration::from_millis(refusal.retry_after_ms.into());
                 Self::Unavailable { message, retry_after }
             }
+            Reason::ResourceExhausted => Self::ShareExhausted { message },
             Reason::NotFound => Self::NotFound { message },
             Reason::AlreadyExists | Reason::StreamRecreated | Reason::StaleRevision => {
                 Self::Conflict { message }

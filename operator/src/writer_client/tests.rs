@@ -604,6 +604,8 @@ fn only_retryable_refusals_are_transient() {
     for reason in [Reason::Foreign, Reason::Invalid, Reason::Internal, Reason::Unimplemented] {
         assert!(!error(reason).is_transient(), "{reason:?}");
     }
+    let message = String::new();
+    assert_eq!(error(Reason::ResourceExhausted), AdminError::ShareExhausted { message });
 }
 
 #[tokio::test(start_paused = true)]

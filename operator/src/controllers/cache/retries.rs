@@ -32,7 +32,9 @@ pub(crate) enum FailureClass {
 
 impl FailureClass {
     pub(crate) fn from_writer_error(error: &AdminError) -> Self {
-        if error.is_transient() { Self::Transient } else { Self::Permanent }
+        // No watch event reports that a share has room again.
+        let may_pass = error.is_transient() || matches!(error, AdminError::ShareExhausted { .. });
+        if may_pass { Self::Transient } else { Self::Permanent }
     }
 
     pub(crate) fn from_api_error(error: &kube::Error) -> Self {
@@ -160,6 +162,7 @@ mod tests {
                 AdminError::Unavailable { message: b, retry_after: Duration::ZERO },
                 FailureClass::Transient,
             ),
+            (AdminError::ShareExhausted { message: c.clone() }, FailureClass::Transient),
             (AdminError::Conflict { message: c.clone() }, FailureClass::Permanent),
             (AdminError::Denied { message: c }, FailureClass::Permanent),
             (AdminError::Invalid { message: d.clone() }, FailureClass::Permanent),

@@ -319,6 +319,16 @@ fn missing_default_writer_message_has_advice() {
 }
 
 #[test]
+fn stream_of_a_full_tenant_names_the_limit() {
+    let text = "tenant shop has used up its share of the Writer's pool metadata";
+    let full = DeclarationLookup::Failed(AdminError::ShareExhausted { message: text.into() });
+    let decision = Fixture::new(full).decide(&stream("", BOUND_SPEC, ""));
+    assert_eq!(decision.step, StreamAction::Retry);
+    assert_eq!(summary(&decision)[0], ("Ready", "False", "RejectedByWriter"));
+    assert_eq!(decision.desired[0].message, text);
+}
+
+#[test]
 fn rejection_stalls_and_timeout_is_unknown() {
     let bound = stream("", BOUND_SPEC, "");
     let no_response = Fixture::new(failed_lookup()).decide(&bound);
