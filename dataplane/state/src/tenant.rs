@@ -42,6 +42,13 @@ impl Tenant {
         namespace(name).map_or_else(Self::local, Self::named)
     }
 
+    /// Returns the tenant of the identities that an entry of a permission list covers.
+    #[must_use]
+    pub fn of_grantee(grantee: &str) -> Self {
+        // A wildcard stands for any service account of one namespace.
+        Self::of_producer(&grantee.replace('*', "x"))
+    }
+
     /// Returns the owner of a producer that is stored under this identity.
     pub(crate) fn of_producer(identity: &str) -> Self {
         Self::of_identity(identity.parse::<SpiffeId>().ok().as_ref())
@@ -128,6 +135,7 @@ mod tests {
         assert_eq!(identities.map(Tenant::of_producer), expected.map(Tenant::named));
         assert_eq!(["a/s", "s"].map(Tenant::of_object), ["a", LOCAL].map(Tenant::named));
         assert!(!Tenant::of_object("local/s").is_local());
+        assert_eq!(Tenant::of_grantee("spiffe://td/ns/a/sa/*"), Tenant::named("a"));
     }
 
     #[test]

@@ -232,10 +232,18 @@ impl Member {
         self.memory.metadata_share(state, &tenant).check(Pool::Metadata, &tenant, growth_bytes)
     }
 
-    /// Returns whether the WAL refuses the appends of all tenants that send any.
+    /// Returns whether the WAL refuses every tenant that may append. A tenant that is alone never
+    /// fills it completely.
     pub(crate) fn is_wal_full(&self) -> bool {
         let usage = self.usage();
-        usage.refuses_appends() || self.admission.refuses_all_writers(usage)
+        let refused = self.admission.refused_by_wal(usage);
+        if usage.refuses_appends() || refused.is_empty() {
+            return usage.refuses_appends();
+        }
+        let state = self.view.read(|state, _| state.clone());
+        let open = state.streams().filter(|stream| !stream.closed);
+        let mut appenders = open.flat_map(|stream| &stream.permissions.appenders).peekable();
+        appenders.peek().is_some() && appenders.all(|it| refused.contains(&Tenant::of_grantee(it)))
     }
 
     /// Returns for each pool the [`REPORTED_TENANTS_MAX`] tenants that are closest to their limits.

@@ -5,7 +5,7 @@
 //! sessions stop reading, so that its producers wait instead of failing. Only if it has too many
 //! sessions even for that, its appends are refused with a retryable error.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
@@ -141,11 +141,11 @@ impl Admission {
         Ok(share.map_or(usage.free_bytes(), |share| (share.limit - share.used) as u64))
     }
 
-    /// Returns whether all tenants that write to a filling WAL have used up their shares of it.
-    pub(crate) fn refuses_all_writers(&self, usage: WalUsage) -> bool {
-        let shares = self.shares(usage);
-        let mut of_wal = shares.iter().filter(|(pool, ..)| *pool == Pool::Wal).peekable();
-        of_wal.peek().is_some() && of_wal.all(|(.., share)| !share.fits(0))
+    /// Returns the tenants that have used up their shares of a filling WAL.
+    pub(crate) fn refused_by_wal(&self, usage: WalUsage) -> BTreeSet<Tenant> {
+        let shares = self.shares(usage).into_iter();
+        let full = shares.filter(|(pool, _, share)| *pool == Pool::Wal && !share.fits(0));
+        full.map(|(_, tenant, _)| tenant).collect()
     }
 
     /// Returns the shares of all tenants that use one of these pools.
@@ -339,9 +339,8 @@ mod tests {
         };
         assert_eq!(charge("loud", 1_000, 740), Some(120));
         assert_eq!([860, 861].map(|used| charge("loud", 1_000, used)), [Some(0), None]);
-        assert!(admission.refuses_all_writers(usage(861)));
         assert_eq!(charge("quiet", 1, 861), Some(29));
-        assert!(!admission.refuses_all_writers(usage(861)));
+        assert_eq!(admission.refused_by_wal(usage(861)), BTreeSet::from([Tenant::named("loud")]));
         assert!(charge("loud", 0, 800).is_some(), "a purge must free the share");
         assert_eq!(charge("loud", 0, 700), Some(200));
         assert_eq!(admission.shares(usage(700)), []);

@@ -275,6 +275,22 @@ async fn revocation_frees_idle_sessions() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn writer_is_ready_while_any_tenant_can_append() {
+    let mut shared = SharedWriter::with_small(Pool::Wal).await;
+    assert_eq!(shared.exhaust(Pool::Wal).await.1.unwrap().reason(), Reason::WalFull);
+    // B has sent nothing so far.
+    assert_eq!(shared.writer.get_info().await.append_refusal, "");
+    wait_for_metric(&shared.writer, "wal_full", 0.0).await;
+
+    let only_a = permissions(&["spiffe://td/ns/a/sa/*"], &[], &[]);
+    shared.writer.put_permissions(LOUD_STREAM, only_a).await;
+    let reason = shared.writer.get_info().await.append_refusal;
+    assert!(reason.starts_with("the write-ahead log is full"), "{reason}");
+    wait_for_metric(&shared.writer, "wal_full", 1.0).await;
+    shared.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn full_tenant_evicts_only_its_own_idle_producers() {
     let shared = SharedWriter::start(&["--quota=share=20"], |memory| memory.state = 100_000).await;
     let init = async |identity: &str, number: u32| {
