@@ -210,7 +210,7 @@ pub(super) async fn init_producer(
             "a producer name must be 1 to {NAME_BYTES_MAX} bytes long"
         )));
     }
-    member.admission.charge_wal(&caller.tenant(), COMMAND_WAL_BYTES, member.usage())?;
+    charge_command(member, caller)?;
     for _ in 0..ID_ATTEMPTS_MAX {
         let command = Command::InitProducer(stored::InitProducer {
             stream_id: stream.id.get(),
@@ -293,6 +293,7 @@ pub(super) async fn trim(
     let name = parse_name(&request.stream)?;
     member.ensure_leader().await?;
     let stream = resolve(member, caller, Permission::Manage, &name, request.stream_id)?;
+    charge_command(member, caller)?;
     let command = Command::Trim(stored::Trim {
         stream_id: stream.id.get(),
         first_offset: request.first_offset,
@@ -326,6 +327,7 @@ pub(super) async fn accept_loss(
     let name = parse_name(&request.stream)?;
     member.ensure_leader().await?;
     let stream = resolve(member, caller, Permission::Manage, &name, request.stream_id)?;
+    charge_command(member, caller)?;
     let command = Command::AcceptLoss(stored::AcceptLoss {
         stream_id: stream.id.get(),
         lost_records: request.lost_records,
@@ -343,6 +345,12 @@ pub(super) async fn accept_loss(
         );
     }
     Ok(pb::AcceptLossResponse { lost_records })
+}
+
+/// Charges the caller's share of a filling WAL for a command that it could repeat without end.
+fn charge_command(member: &Member, caller: &Caller) -> Result<(), Refusal> {
+    member.admission.charge_wal(&caller.tenant(), COMMAND_WAL_BYTES, member.usage())?;
+    Ok(())
 }
 
 pub(crate) fn unexpected_outcome(outcome: &ControlOutcome) -> Refusal {

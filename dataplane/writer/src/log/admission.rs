@@ -27,6 +27,11 @@ const RATE_BURST: Duration = Duration::from_secs(1);
 /// would then not know whether it was written.
 const RATE_WAIT_MAX: Duration = Duration::from_secs(20);
 
+/// A tenant owns at most this multiple of its charged bytes of the WAL's growth. That covers the live
+/// index and the entries that ship its records. The rest has other causes, such as a change of the
+/// replicas that form the majority.
+const WAL_COST_FACTOR_MAX: usize = 64;
+
 /// Tracks the appends of all tenants.
 #[derive(Debug)]
 pub struct Admission {
@@ -237,7 +242,9 @@ impl AdmissionState {
 
 impl WalGrowth {
     fn share(&self, tenant: &Tenant, quota: Quota) -> Share {
-        let used = scale(self.grown_bytes, self.written.get(tenant), self.written.total());
+        let written = self.written.get(tenant);
+        let used = scale(self.grown_bytes, written, self.written.total());
+        let used = used.min(written.saturating_mul(WAL_COST_FACTOR_MAX));
         quota.share(self.grown_bytes + self.free_bytes, used, self.grown_bytes)
     }
 }
@@ -263,9 +270,13 @@ fn scale(value: usize, part: usize, whole: usize) -> usize {
 }
 
 impl Permit {
-    /// Calls [`Admission::charge_wal`] for this append.
-    pub(super) fn charge_wal(&self, usage: WalUsage) -> Result<u64, ShareExhausted> {
-        self.admission.charge_wal(&self.tenant, self.bytes, usage)
+    /// Calls [`Admission::charge_wal`] for this append, and for `padding_bytes` more.
+    pub(super) fn charge_wal(
+        &self,
+        padding_bytes: usize,
+        usage: WalUsage,
+    ) -> Result<u64, ShareExhausted> {
+        self.admission.charge_wal(&self.tenant, self.bytes + padding_bytes, usage)
     }
 }
 
@@ -329,6 +340,15 @@ mod tests {
         assert_eq!(admit(&admission, "other").unwrap().not_before, None);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(fill(&admission, "slow").len(), 1, "a refused append must cost nothing");
+    }
+
+    #[test]
+    fn quiet_tenant_is_not_refused_for_growth_that_it_did_not_cause() {
+        let (admission, quiet) = (Admission::new(0, Arc::default()), Tenant::named("quiet"));
+        admission.charge_wal(&quiet, 1, usage(701)).unwrap();
+        // It owns 64 bytes, which is three quarters of 86.
+        let is_admitted = [878, 879].map(|used| admission.admit(&quiet, 0, usage(used)).is_ok());
+        assert_eq!(is_admitted, [true, false]);
     }
 
     #[test]

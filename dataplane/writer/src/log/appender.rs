@@ -624,7 +624,7 @@ impl Appender {
                         reply.send(Err(AppenderFailure::LogFull));
                     }
                     (CapacityCheck::Fits, AppenderRequest::Append(append, reply)) => {
-                        if !self.backlog.charge(&reply.permit, usage) {
+                        if !self.backlog.charge(&reply.permit, appends.is_empty(), usage) {
                             reply.send(Err(AppenderFailure::LogFull));
                             continue;
                         }

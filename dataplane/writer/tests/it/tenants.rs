@@ -291,6 +291,18 @@ async fn writer_is_ready_while_any_tenant_can_append() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn repeated_trims_cannot_fill_the_wal() {
+    let mut shared = SharedWriter::with_small(Pool::Wal).await;
+    shared.writer.put_permissions(LOUD_STREAM, permissions(&[TENANT_A], &[], &[TENANT_A])).await;
+    assert!(shared.exhaust(Pool::Wal).await.1.is_some());
+    let request = pb::TrimRequest { stream: LOUD_STREAM.to_owned(), ..Default::default() };
+    let mut calls = shared.tenants.tenant(TENANT_A).calls;
+    let refused = refusal(calls.trim(request).await.unwrap_err());
+    assert_eq!((refused.reason(), refused.retry), (Reason::WalFull, true));
+    shared.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn full_tenant_evicts_only_its_own_idle_producers() {
     let shared = SharedWriter::start(&["--quota=share=20"], |memory| memory.state = 100_000).await;
     let init = async |identity: &str, number: u32| {

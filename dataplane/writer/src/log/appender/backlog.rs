@@ -14,8 +14,9 @@ use pyramid_wal::WalUsage;
 use tokio::time::Instant;
 
 use super::fair_queue::FairQueue;
-use super::{AppendReply, AppenderRequest, UNFLUSHED_APPENDS_MAX};
+use super::{AppendReply, AppenderRequest, PADDING_BYTES, UNFLUSHED_APPENDS_MAX};
 use crate::log::admission::{Permit, duration_at};
+use crate::pool::amount;
 
 /// Throttled appends get the rate that would use up the free space in this many seconds, so they
 /// slow down as it shrinks. The space must last long, because the log is not freed chunk by chunk:
@@ -187,12 +188,14 @@ impl Backlog {
     }
 
     /// Charges an append that enters the log to its tenant. Returns `false` if it must be refused,
-    /// because the tenant has used up its share of the log.
-    pub(super) fn charge(&mut self, permit: &Permit, usage: WalUsage) -> bool {
+    /// because the tenant has used up its share of the log. The first append of an entry pays for the
+    /// padding, which is most of the cost of small appends that arrive one by one.
+    pub(super) fn charge(&mut self, permit: &Permit, is_first: bool, usage: WalUsage) -> bool {
         if !is_throttled(usage) {
             return true;
         }
-        let Ok(free_bytes) = permit.charge_wal(usage) else { return false };
+        let padding_bytes = if is_first { amount(PADDING_BYTES) } else { 0 };
+        let Ok(free_bytes) = permit.charge_wal(padding_bytes, usage) else { return false };
         self.throttle.charge(&permit.tenant, permit.bytes, rate(free_bytes), Instant::now());
         true
     }
@@ -254,7 +257,11 @@ fn rate(free_bytes: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::Arc;
+
     use super::*;
+    use crate::log::admission::Admission;
 
     /// Returns the usage of a log of 10,000 MiB.
     fn usage(permille: u64) -> WalUsage {
@@ -271,6 +278,18 @@ mod tests {
         let usages = [700, 702, 800, 900, 901].map(usage);
         let rates = usages.map(|usage| is_throttled(usage).then(|| rate(usage.free_bytes())));
         assert_eq!(rates, [None, Some(99 << 20), Some(50 << 20), Some(THROTTLED_RATE_MIN), None]);
+    }
+
+    #[test]
+    fn tenant_with_an_entry_per_append_pays_for_the_padding() {
+        let (admission, mut backlog) = (Admission::new(1 << 20, Arc::default()), Backlog::new());
+        let usage =
+            |permille: u64| WalUsage { max_bytes: 100_000, used_bytes: permille * 100, ..usage(0) };
+        for (tenant, bytes, is_first) in [("single", 1, true), ("batched", 1_000, false)] {
+            let permit = admission.admit(&Tenant::named(tenant), bytes, usage(701)).unwrap();
+            assert!(backlog.charge(&permit, is_first, usage(701)));
+        }
+        assert_eq!(admission.refused_by_wal(usage(880)), BTreeSet::from([Tenant::named("single")]));
     }
 
     #[test]
