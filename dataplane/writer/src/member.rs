@@ -9,6 +9,7 @@ mod membership;
 pub(crate) mod parking;
 pub mod permissions;
 pub(crate) mod refusals;
+pub(crate) mod revocation;
 pub(crate) mod stats;
 pub(crate) mod stream_ids;
 

@@ -1,10 +1,11 @@
 //! [`ClientMemory`] accounts for the connections of each tenant, and for the memory of their calls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_runtime::net::{
     AcceptedConnection, Peer, SERVER_CONNECTION_WINDOW_BYTES, SERVER_STREAM_WINDOW_BYTES,
@@ -63,6 +64,7 @@ struct ClientUsage {
 #[derive(Debug)]
 struct ConnectionUsage {
     used: Ledger<Pool>,
+    identity: Option<SpiffeId>,
     is_authorized: bool,
     closed: CancellationToken,
     stall_slots: Arc<Semaphore>,
@@ -72,6 +74,7 @@ struct ConnectionUsage {
 #[derive(Clone, Debug)]
 pub struct MemoryAccount {
     memory: Arc<ClientMemory>,
+    identity: Option<SpiffeId>,
     tenant: Tenant,
     quota: Quota,
     address: Arc<str>,
@@ -162,7 +165,26 @@ impl ClientMemory {
                 (peer.address.as_str().into(), CancellationToken::new(), stall_slots)
             }
         };
-        MemoryAccount { memory: Arc::clone(self), tenant, quota, address, closed, stall_slots }
+        let (memory, identity) = (Arc::clone(self), peer.identity.clone());
+        MemoryAccount { memory, identity, tenant, quota, address, closed, stall_slots }
+    }
+
+    /// Returns the identities of the connections on which a call was authorized.
+    pub(crate) fn authorized(&self) -> BTreeSet<SpiffeId> {
+        let state = self.state.lock();
+        let connections = state.tenants.values().flat_map(BTreeMap::values);
+        connections.filter(|it| it.is_authorized).filter_map(|it| it.identity.clone()).collect()
+    }
+
+    /// Closes the connections of an identity.
+    pub(crate) fn close_all(&self, identity: &SpiffeId) {
+        let (tenant, mut state) = (Tenant::of_identity(Some(identity)), self.state.lock());
+        let connections = state.tenants.get(&tenant).into_iter().flatten();
+        let own = connections.filter(|(_, it)| it.identity.as_ref() == Some(identity));
+        let addresses: Vec<_> = own.map(|(address, _)| Arc::clone(address)).collect();
+        for address in &addresses {
+            state.close(&tenant, address);
+        }
     }
 }
 
@@ -291,6 +313,7 @@ impl ClientUsage {
         let connection = connections.entry(Arc::clone(&account.address));
         let connection = connection.or_insert_with(|| ConnectionUsage {
             used: Ledger::default(),
+            identity: account.identity.clone(),
             is_authorized: false,
             closed: account.closed.clone(),
             stall_slots: account.stall_slots(),
@@ -395,9 +418,10 @@ impl ClientUsage {
         Some((tenant.clone(), Arc::clone(address)))
     }
 
-    fn evict(&mut self, tenant: &Tenant, address: &str, exhausted: Pool) {
-        let Some(connections) = self.tenants.get_mut(tenant) else { return };
-        let Some(connection) = connections.remove(address) else { return };
+    /// Closes a connection, and releases all that it uses.
+    fn close(&mut self, tenant: &Tenant, address: &str) -> Option<ConnectionUsage> {
+        let connections = self.tenants.get_mut(tenant)?;
+        let connection = connections.remove(address)?;
         if connections.is_empty() {
             self.tenants.remove(tenant);
         }
@@ -405,6 +429,11 @@ impl ClientUsage {
             self.pools.entry(*pool).or_default().remove(tenant, used);
         }
         connection.closed.cancel();
+        Some(connection)
+    }
+
+    fn evict(&mut self, tenant: &Tenant, address: &str, exhausted: Pool) {
+        let Some(connection) = self.close(tenant, address) else { return };
         if self.may_log() {
             tracing::warn!(
                 %tenant,

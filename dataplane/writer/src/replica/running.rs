@@ -30,7 +30,7 @@ use crate::member::attachments::Attachments;
 use crate::member::eviction::Eviction;
 use crate::member::lag::recorder;
 use crate::member::stream_ids::StreamIds;
-use crate::member::{Member, free_bytes};
+use crate::member::{Member, free_bytes, revocation};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::objects::checkpoint::{self, CheckpointInfo};
@@ -361,6 +361,7 @@ impl RunningMember {
         self.tasks.spawn(Arc::clone(&member).sample_free_disk(*threads));
         self.spawn(leader::run(shipper.clone(), Arc::clone(&member.metrics), tasks));
         self.spawn(member.attachments.clone().follow_leadership(appender.clone()));
+        self.spawn(revocation::run(Arc::clone(&member)));
         if tasks.contains(&Task::PositionRecorder) {
             self.spawn(recorder::run(Arc::clone(&member)));
         }

@@ -275,6 +275,34 @@ async fn revocation_frees_idle_sessions() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn revocation_frees_watches_and_stalled_reads() {
+    let mut shared = SharedWriter::start(&[], |_| {}).await;
+    let mut kept = shared.session(TENANT_B).await;
+    for _ in 0..24 {
+        kept.append(of_len(250_000)).await.unwrap();
+    }
+    let mut calls = shared.tenants.tenant(TENANT_A).calls;
+    let request = pb::WatchRequest { streams: vec![LOUD_STREAM.to_owned()] };
+    let mut watch = calls.watch(request).await.unwrap().into_inner();
+    watch.message().await.unwrap();
+    let _stalled = calls.read(read(LOUD_STREAM, 0)).await.unwrap();
+    sleep(Duration::from_secs(30)).await;
+
+    shared
+        .writer
+        .put_permissions(LOUD_STREAM, permissions(&["spiffe://td/ns/b/sa/*"], &[], &[]))
+        .await;
+    for (seconds, expected) in [(9, [2.0, 1.0]), (2, [0.0, 1.0])] {
+        sleep(Duration::from_secs(seconds)).await;
+        let series = scrape(&shared.writer).await;
+        let open = |call: &str| series[&format!(r#"open_calls{{call="{call}"}}"#)];
+        assert_eq!([open("watch") + open("read"), open("append")], expected, "{seconds}");
+    }
+    kept.append(of_len(1)).await.unwrap();
+    shared.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn writer_is_ready_while_any_tenant_can_append() {
     let mut shared = SharedWriter::with_small(Pool::Wal).await;
     assert_eq!(shared.exhaust(Pool::Wal).await.1.unwrap().reason(), Reason::WalFull);
