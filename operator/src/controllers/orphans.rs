@@ -4,6 +4,9 @@
 //! An orphaned stream is closed and keeps its records, unless the Writer's owner lists it in the
 //! purge annotation. An orphaned subscription holds no data and is deleted. The cache may be stale,
 //! so the API server is always queried first.
+//!
+//! A closed stream keeps its producers until its namespace is deleted, because the Stream may be
+//! applied again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -11,11 +14,11 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use k8s_openapi::api::core::v1::ObjectReference;
-use kube::Resource;
+use k8s_openapi::api::core::v1::{Namespace, ObjectReference};
 use kube::api::DynamicObject;
 use kube::runtime::events::EventType;
 use kube::runtime::reflector::ObjectRef;
+use kube::{Api, Resource};
 use parking_lot::Mutex;
 use pyramid_crds::stream::WriterRef;
 use pyramid_crds::{Stream, Subscription};
@@ -237,12 +240,13 @@ async fn clean_up_if_orphaned(
             (done, "StreamPurged", note)
         }
         ObjectKind::Stream => {
-            if declared.is_closed() {
+            // After a recovery in a new cluster, the namespace may not have been created yet.
+            let for_good =
+                declared_by != RECOVERED_UID && is_deleted(cache, &name.namespace).await?;
+            if declared.is_closed() && !for_good {
                 return Ok(());
             }
             let id = declared.stream_id;
-            // After a recovery in a new cluster, the Stream may not have been applied yet.
-            let for_good = declared_by != RECOVERED_UID;
             let done = replica.set_closed(writer.cluster_id, &full_name, id, true, for_good).await;
             let note = format!(
                 "Closed stream {full_name} because its Stream was deleted; the records are \
@@ -263,6 +267,8 @@ async fn clean_up_if_orphaned(
         Err(error) => return Err(Error::Writer(error)),
     }
     match name.kind {
+        // Only its producers were left to remove.
+        ObjectKind::Stream if declared.is_closed() && !is_purged => return Ok(()),
         ObjectKind::Stream => {
             if is_purged {
                 cache.declarations.record_removal(writer, name);
@@ -274,7 +280,26 @@ async fn clean_up_if_orphaned(
         }
         ObjectKind::Subscription => cache.declarations.record_removal(writer, name),
     }
-    tracing::info!(writer = %writer.name, name = full_name, reason, "cleaned up orphan");
+    report_cleanup(cache, writer, name, reason, note).await;
+    Ok(())
+}
+
+/// Returns whether a namespace is gone or terminating.
+async fn is_deleted(cache: &Cache, namespace: &str) -> Result<bool, Error> {
+    let api = Api::<Namespace>::all(cache.context.client.clone());
+    let found = api.get_metadata_opt(namespace).await;
+    let found = found.map_err(Error::kube("read the Stream's namespace"))?;
+    Ok(found.is_none_or(|it| it.metadata.deletion_timestamp.is_some()))
+}
+
+async fn report_cleanup(
+    cache: &Cache,
+    writer: &WriterTarget,
+    name: &ObjectKey,
+    reason: &str,
+    note: String,
+) {
+    tracing::info!(writer = %writer.name, %name, reason, "cleaned up orphan");
     if let Some(guarded) = cache.writer(&writer.name)
         && let Ok(object) = &guarded.0
     {
@@ -284,7 +309,6 @@ async fn clean_up_if_orphaned(
             .publish_event(&object.object_ref(&()), deleted, EventType::Normal, reason, note)
             .await;
     }
-    Ok(())
 }
 
 /// Returns a reference to the deleted object. Events about later objects with the same name are
@@ -378,7 +402,7 @@ impl RetryQueue {
 #[cfg(test)]
 mod tests {
     use std::future::{pending, ready};
-    use std::io;
+    use std::{io, iter};
 
     use http::{Request, Response};
     use kube::client::Body;
@@ -494,14 +518,55 @@ mod tests {
         cache
     }
 
+    /// Responds like an API server without Streams, whose namespaces have this metadata.
+    fn respond(request: &Request<Body>, namespace: Option<Value>) -> http::Result<Response<Body>> {
+        let is_namespace = request.uri().path().starts_with("/api/v1/namespaces/");
+        let (code, body): (u16, _) = match namespace.filter(|_| is_namespace) {
+            Some(metadata) => (200, json!({"metadata": metadata})),
+            None => (404, json!({"status": "Failure", "reason": "NotFound", "code": 404})),
+        };
+        Response::builder().status(code).body(Body::from(body.to_string().into_bytes()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn closed_stream_keeps_its_producers_until_its_namespace_goes() {
+        let terminating = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
+        for (namespace, is_removed) in
+            [(Some(json!({})), false), (Some(terminating), true), (None, true)]
+        {
+            let service = tower::service_fn(move |request: Request<Body>| {
+                ready(respond(&request, namespace.clone()))
+            });
+            let cache = cache_with_deleted_streams(kube::Client::new(service, "shop"));
+            let writers = cache.bootstrapped_writers();
+            let writer = writers.iter().find(|it| it.name.namespace == "bank").unwrap();
+            let result =
+                clean_up_if_orphaned(&cache, writer, &ObjectKey::stream("bank", "s0")).await;
+            // The removal is the only call to the Writer, and it times out.
+            let was_called = matches!(result, Err(Error::Writer(AdminError::Unreachable { .. })));
+            assert_eq!((was_called, result.is_ok()), (is_removed, !is_removed), "{result:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deleted_namespace_queues_its_closed_streams() {
+        let service = tower::service_fn(|request: Request<Body>| ready(respond(&request, None)));
+        let cache = cache_with_deleted_streams(kube::Client::new(service, "shop"));
+        let take_all = || iter::from_fn(|| cache.deleted.take().now_or_never()).flatten().count();
+        assert_eq!(take_all(), 200);
+        for (namespace, count) in [("shop", 0), ("bank", 100)] {
+            cache.on_namespace_deleted(namespace);
+            assert_eq!(take_all(), count, "{namespace}");
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn hanging_writer_does_not_delay_every_cleanup_turn() {
         let (sender, mut requested) = mpsc::channel(4_096);
         // Each cleanup starts by asking the API server for the object.
         let service = tower::service_fn(move |request: Request<Body>| {
             sender.try_send(request.uri().path().to_owned()).unwrap();
-            let status = json!({"status": "Failure", "reason": "NotFound", "code": 404});
-            ready(Response::builder().status(404).body(Body::from(status.to_string().into_bytes())))
+            ready(respond(&request, Some(json!({}))))
         });
         let cache = cache_with_deleted_streams(kube::Client::new(service, "shop"));
         let mut time_of_cleanups = async |namespace: &str, count: usize| {

@@ -302,8 +302,20 @@ impl Cache {
         match event {
             Event::Init | Event::InitApply(_) => {}
             Event::InitDone => self.enqueue_all(),
-            Event::Apply(namespace) | Event::Delete(namespace) => {
-                self.enqueue_all_in(&namespace.name_any());
+            Event::Apply(namespace) => self.enqueue_all_in(&namespace.name_any()),
+            Event::Delete(namespace) => self.on_namespace_deleted(&namespace.name_any()),
+        }
+    }
+
+    /// Also queues the streams that were closed before, because they have kept their producers.
+    pub(crate) fn on_namespace_deleted(&self, namespace: &str) {
+        self.enqueue_all_in(namespace);
+        for writer in self.bootstrapped_writers() {
+            let closed = self.declarations.names(&writer, |name, declared| {
+                name.namespace == namespace && declared.is_closed()
+            });
+            for name in closed {
+                self.deleted.add(name);
             }
         }
     }
