@@ -30,7 +30,6 @@ use std::sync::Arc;
 use pyramid_runtime::net;
 use pyramid_state::{State, Tenant};
 
-pub(crate) use self::clients::STALLED_SESSIONS_MAX;
 pub use self::clients::{ClientMemory, MemoryAccount, MemoryReservation};
 use crate::pool::{Quotas, Share, amount};
 

@@ -76,7 +76,7 @@ pub(super) fn items(
     request: pb::ReadRequest,
 ) -> impl Stream<Item = Result<pb::ReadResponse, Status>> {
     let (shutdown, metrics) = (member.shutdown.clone(), Arc::clone(&member.metrics));
-    let state = ReadState::Starting(member, caller, account, request);
+    let state = ReadState::Starting(member, caller, account, Box::new(request));
     stream::unfold((state, shutdown, metrics), |(state, shutdown, metrics)| async move {
         // Shutdown is reported explicitly, so that it is not mistaken for the end of the stream.
         let (item, state) = tokio::select! {
@@ -94,7 +94,7 @@ pub(super) fn items(
 }
 
 enum ReadState {
-    Starting(Arc<Member>, Caller, MemoryAccount, pb::ReadRequest),
+    Starting(Arc<Member>, Caller, MemoryAccount, Box<pb::ReadRequest>),
     Reading(Box<ReadSession>, Option<IdleChunks>),
     Finished,
 }
@@ -103,7 +103,7 @@ impl ReadState {
     async fn next(self) -> Option<(Item, Self)> {
         match self {
             Self::Starting(member, caller, account, request) => {
-                match start_read(member, caller, account, request).await {
+                match start_read(member, caller, account, *request).await {
                     Ok((start, reader)) => {
                         Some((Item::Start(start), Self::Reading(Box::new(reader), None)))
                     }

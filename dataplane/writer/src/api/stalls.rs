@@ -2,13 +2,11 @@
 //!
 //! A session stops reading while its appends wait for the log, or while its client does not consume
 //! responses. Its unread requests then occupy the window that all calls of the connection share.
-//! Only [`STALLED_SESSIONS_MAX`] sessions per connection may do that. A further one loses its
+//! Only `STALLED_SESSIONS_MAX` sessions per connection may do that. A further one loses its
 //! unread requests, and is closed with a retryable refusal after its outstanding responses.
 //!
 //! A window that covers all calls is no alternative: HTTP/2 buffers small frames in proportion to
 //! it, at a multiple of their size.
-//!
-//! [`STALLED_SESSIONS_MAX`]: crate::memory::STALLED_SESSIONS_MAX
 
 use std::mem::take;
 use std::pin::Pin;

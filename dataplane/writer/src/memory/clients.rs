@@ -32,7 +32,7 @@ const RECLAIM_FACTOR: usize = 8;
 
 /// The number of sessions per connection whose requests may stay unread. They leave a quarter of
 /// its receive window to the other calls.
-pub(crate) const STALLED_SESSIONS_MAX: usize =
+const STALLED_SESSIONS_MAX: usize =
     (SERVER_CONNECTION_WINDOW_BYTES / SERVER_STREAM_WINDOW_BYTES * 3 / 4) as usize;
 
 /// The minimum interval between log messages about closed connections.

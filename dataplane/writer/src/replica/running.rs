@@ -333,14 +333,20 @@ impl RunningMember {
             return Ok(running);
         }
         running.fence_keeper.spawn(monitor::keep_fence(Arc::clone(&running.member), data.fence));
-        let served = running.serve(parts, data.opened.last.is_none()).await;
-        if let Err(error) = served.and_then(|()| running.check_keys(config)) {
-            // The startup error takes precedence over any error from stopping.
-            drop(running.stop().await);
-            return Err(error);
-        }
+        let mut running = running.serve_or_stop(parts, data.opened.last.is_none()).await?;
         running.spawn_tasks(parts, data.checkpoints, installs);
         Ok(running)
+    }
+
+    /// Starts to serve and checks the keys. Stops the member if either fails.
+    async fn serve_or_stop(mut self, parts: &MemberParts, is_log_new: bool) -> Result<Self, Error> {
+        let served = self.serve(parts, is_log_new).await;
+        if let Err(error) = served.and_then(|()| self.check_keys(&parts.config)) {
+            // The startup error takes precedence over any error from stopping.
+            drop(self.stop().await);
+            return Err(error);
+        }
+        Ok(self)
     }
 
     /// Spawns the background tasks.

@@ -463,8 +463,8 @@ fn single_request_stream<T: Send + 'static>(
     (requests.take_until(closed), open)
 }
 
-/// Sends every kind of request about the stream or subscription with this name.
-async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallResponses {
+/// Sends every kind of read request about the stream with this name.
+async fn read_responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallResponses {
     let mut calls = tenant.calls.clone();
     let stream = || name.to_owned();
     let mut all = CallResponses::new();
@@ -491,6 +491,14 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
         let what = format!("Read {start:?} {epoch:?}");
         all.push((what, first_message_bytes(calls.read(request).await).await));
     }
+    all
+}
+
+/// Sends every kind of request about the stream or subscription with this name.
+async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallResponses {
+    let mut calls = tenant.calls.clone();
+    let stream = || name.to_owned();
+    let mut all = read_responses(tenant, name, stream_id).await;
     let watch = pb::WatchRequest { streams: vec![stream()] };
     all.push(("Watch".into(), first_message_bytes(calls.watch(watch).await).await));
     let get = pb::GetStreamRequest { stream: stream(), min_next_offset: None };

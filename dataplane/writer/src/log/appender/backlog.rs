@@ -14,7 +14,8 @@ use pyramid_wal::WalUsage;
 use tokio::time::Instant;
 
 use super::fair_queue::FairQueue;
-use super::{AppendReply, AppenderRequest, PADDING_BYTES, UNFLUSHED_APPENDS_MAX};
+use super::gate::{PADDING_BYTES, UNFLUSHED_APPENDS_MAX};
+use super::{AppendReply, AppenderRequest};
 use crate::log::admission::{Permit, duration_at};
 use crate::pool::amount;
 
