@@ -458,6 +458,66 @@ spec:
                     pod.serviceAccountAnnotations cannot be combined with pod.serviceAccountName;
                     annotate that service account yourself
                   rule: "!has(self.serviceAccountName) || !has(self.serviceAccountAnnotations)"
+              quotas:
+                description: >-
+                  Limits what each namespace may use. Without quotas, there is no rate, and a
+                  namespace may use 75% of what the others leave of each shared pool. A change
+                  restarts the replicas, one at a time.
+                properties:
+                  default:
+                    description: The limits of each namespace.
+                    properties:
+                      bytesPerSecond:
+                        description: >-
+                          The size of the records that all Pods of the namespace may append per second,
+                          as a whole number with the unit Ki, Mi or Gi. Faster producers wait. Defaults to
+                          no limit.
+                        maxLength: 8
+                        minLength: 3
+                        pattern: ^[1-9][0-9]*[KMG]i$
+                        type: string
+                      sharePercent:
+                        description: "The percentage of each shared pool that the namespace may use: connections, calls, reads, responses, appends in flight, metadata, and the end of a filling log. Defaults to 75."
+                        format: int32
+                        maximum: 90
+                        minimum: 1
+                        type: integer
+                    type: object
+                  namespaces:
+                    description: The exceptions. A limit that an exception does not set has its default.
+                    items:
+                      description: The limits of one namespace.
+                      properties:
+                        bytesPerSecond:
+                          description: >-
+                            The size of the records that all Pods of the namespace may append per second,
+                            as a whole number with the unit Ki, Mi or Gi. Faster producers wait. Defaults to
+                            no limit.
+                          maxLength: 8
+                          minLength: 3
+                          pattern: ^[1-9][0-9]*[KMG]i$
+                          type: string
+                        name:
+                          description: The name of the namespace.
+                          maxLength: 63
+                          minLength: 1
+                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                          type: string
+                        sharePercent:
+                          description: "The percentage of each shared pool that the namespace may use: connections, calls, reads, responses, appends in flight, metadata, and the end of a filling log. Defaults to 75."
+                          format: int32
+                          maximum: 90
+                          minimum: 1
+                          type: integer
+                      required:
+                      - name
+                      type: object
+                    maxItems: 256
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
+                type: object
               replicas:
                 default: 1
                 description: "The number of replicas that store the log: 1, 3 or 5. With 3, appends continue while one replica is down, and with 5 while two are. It can be changed while the Writer serves."
@@ -1558,6 +1618,31 @@ spec:
                 description: The number of Streams bound to the Writer.
                 format: int32
                 type: integer
+              tenants:
+                description: >-
+                  The namespaces that use about half of their share of the connections, calls,
+                  reads or metadata, or more. Empty without a leader.
+                items:
+                  description: How much of its share of one pool a namespace uses.
+                  properties:
+                    name:
+                      description: The namespace.
+                      type: string
+                    pool:
+                      description: "The pool: connections, calls, reads or metadata."
+                      type: string
+                    usedPercent:
+                      description: The part of the share that is in use, to within 10 percentage points.
+                      format: int64
+                      type: integer
+                  required:
+                  - name
+                  - pool
+                  - usedPercent
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-type: atomic
               windowToken:
                 description: The value for the annotation pyramid.dev/end-window. It works once.
                 type: string
