@@ -269,7 +269,7 @@ fn dev_help_groups_its_flags() {
         "Object store options: --object-store --object-prefix --store-endpoint --s3-region \
          --store-ca --store-credentials",
         "Chunk, disk and memory options: --chunk-bytes --chunk-age-ms --archive-interval-ms \
-         --wal-bytes-max --segment-bytes --memory-bytes-max",
+         --wal-bytes-max --segment-bytes --memory-bytes-max --quota",
         "Deletion options: --url-lifetime-seconds --recovery-window-seconds --orphan-age-seconds",
         "Recovery options: --restore-cluster-file --read-only",
         "Log options: --log --log-format",
