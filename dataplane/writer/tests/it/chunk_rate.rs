@@ -275,3 +275,48 @@ async fn chunks_leave_a_saturated_link_to_the_archive() {
     wait_until("all chunks", async || chunk_count() > 1_000).await;
     writer.stop().await;
 }
+
+/// A store whose requests do not slow each other. A chunk takes 100 ms, and an archive object 9 s.
+#[derive(Debug)]
+struct SlowRequests(Arc<MemoryStore>);
+
+impl StoreLayer for SlowRequests {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.0
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
+        &self,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, Error> {
+        let is_put = request.operation == StoreOperation::Put;
+        let duration_ms = match request.key.rsplit_once('.') {
+            Some((_, "pyc")) if is_put => 100,
+            Some((_, "pya")) if is_put => 9_000,
+            _ => 0,
+        };
+        sleep(Duration::from_millis(duration_ms)).await;
+        forward().await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn four_chunks_ship_at_a_time_beside_a_slow_archive() {
+    let mut machine = Machine::new(&[Archiver, Shipper]);
+    let store = Arc::new(SlowRequests(Arc::clone(&machine.store)));
+    let config = machine.dir.config(&["--chunk-age-ms", "1000"]);
+    let mut writer = machine.start_with(config, |parts| parts.store = store).await;
+    writer.bootstrap(CLUSTER).await.unwrap();
+    let streams = create_streams(&mut writer, 300).await;
+    // The first archive upload is slow from before the first seal until after the second count.
+    sleep(Duration::from_secs(4)).await;
+    append_to_all(&mut writer, &streams).await;
+    sleep(Duration::from_secs(2)).await;
+    let before = chunk_bases(&machine.store).len();
+    sleep(Duration::from_secs(2)).await;
+    let stored = chunk_bases(&machine.store).len() - before;
+    // Each slot stores up to 20 chunks in that time.
+    assert!((61..=84).contains(&stored), "{stored} chunks");
+    machine.kill(writer).await;
+}

@@ -369,7 +369,7 @@ impl ChunkUploader {
         // which the recovery point depends.
         let is_archive_slow = !self.period.archive.slow_uploads.is_empty();
         let result = match &uploaded {
-            _ if is_archive_slow => UploadResult::Overloaded,
+            Ok(UploadResult::Stored) if is_archive_slow => UploadResult::StoredBesideSlowArchive,
             Ok(result) => *result,
             Err(error) if error.is_overload() => UploadResult::Overloaded,
             Err(_) => UploadResult::Other,

@@ -10,6 +10,10 @@ use crate::objects::chunk_memory::ChunkPermit;
 /// The number of successful uploads that do not raise the limit after it has fallen to one.
 const SERIAL_UPLOADS: usize = 8;
 
+/// The number of concurrent uploads beside a slow upload of the archive. It is above one, because the
+/// store may be slow for each request, so that fewer chunks would not help the archive.
+const UPLOADS_BESIDE_SLOW_ARCHIVE: usize = 4;
+
 /// Limits the chunks that are being read or built to one per core, in FIFO order.
 ///
 /// Additional builds would only wait for a thread with their records in memory. With this limit,
@@ -48,8 +52,9 @@ impl BuildPermit {
 pub(super) enum UploadResult {
     /// The chunk is in the object store.
     Stored,
-    /// The upload timed out, the object store did not complete it, or it competed with a slow upload
-    /// of the archive.
+    /// The chunk is in the object store, but may have taken bandwidth from a slow archive upload.
+    StoredBesideSlowArchive,
+    /// The upload timed out, or the object store did not complete it.
     Overloaded,
     /// The upload failed for another reason, or there was nothing to ship.
     Other,
@@ -60,7 +65,8 @@ pub(super) enum UploadResult {
 /// Uploads share the bandwidth. On a slow link, concurrent uploads can all time out and restart
 /// from their first byte. So each overload failure halves the limit, down to one, and each success
 /// raises it by one. A limit of one lasts for [`SERIAL_UPLOADS`], because on a link that carries only
-/// one upload, every other attempt would fail otherwise.
+/// one upload, every other attempt would fail otherwise. While the archive is slow, successes move the
+/// limit towards [`UPLOADS_BESIDE_SLOW_ARCHIVE`] instead.
 pub(crate) struct UploadSlots {
     permits: Semaphore,
     limit: Mutex<UploadLimit>,
@@ -110,9 +116,17 @@ impl UploadLimit {
     /// Records a finished upload. Returns how many permits to release in place of its own and of the
     /// `free` ones.
     fn record(&mut self, result: UploadResult, free: usize) -> usize {
+        let raised = (self.current + 1).min(self.max);
         match result {
-            UploadResult::Stored if self.serial_uploads > 0 => self.serial_uploads -= 1,
-            UploadResult::Stored => self.current = (self.current + 1).min(self.max),
+            UploadResult::Stored | UploadResult::StoredBesideSlowArchive
+                if self.serial_uploads > 0 =>
+            {
+                self.serial_uploads -= 1;
+            }
+            UploadResult::Stored => self.current = raised,
+            UploadResult::StoredBesideSlowArchive => {
+                self.current = (self.current / 2).max(UPLOADS_BESIDE_SLOW_ARCHIVE).min(raised);
+            }
             UploadResult::Overloaded => {
                 self.current = (self.current / 2).max(1);
                 self.serial_uploads = if self.current == 1 { SERIAL_UPLOADS } else { 0 };
@@ -177,6 +191,19 @@ mod tests {
             limit.current
         });
         assert_eq!(after, [1, 1, 1, 1, 1, 1, 1, 1, 2, 3]);
+    }
+
+    #[test]
+    fn slow_archive_moves_the_limit_to_four_from_both_sides() {
+        let record = |limit: &mut UploadLimit| {
+            limit.record(UploadResult::StoredBesideSlowArchive, 0);
+            limit.current
+        };
+        let mut limit = UploadLimit::new(64);
+        assert_eq!([(); 6].map(|()| record(&mut limit)), [32, 16, 8, 4, 4, 4]);
+        limit.record(UploadResult::Overloaded, 0);
+        limit.record(UploadResult::Overloaded, 0);
+        assert_eq!([(); 12].map(|()| record(&mut limit)), [1, 1, 1, 1, 1, 1, 1, 1, 2, 3, 4, 4]);
     }
 
     #[tokio::test(start_paused = true)]
