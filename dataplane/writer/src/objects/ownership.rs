@@ -81,6 +81,10 @@ pub(crate) const CHALLENGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// request that hung during an outage does not keep the holder from responding afterwards.
 const FILE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a read of `cluster.json` before a commit keeps the next one from starting. One that hangs
+/// holds up the other chunks for only this long.
+const COMMIT_CHECK_TURN: Duration = Duration::from_millis(200);
+
 /// How long a Writer with a full volume waits for its log before it responds to a challenge anyway.
 /// It is half the challenge timeout.
 const LOG_TIMEOUT: Duration = Duration::from_secs(10);
@@ -166,8 +170,10 @@ pub struct Ownership {
     last_checked_at: watch::Sender<Option<Instant>>,
     /// The number of reads that [`Self::check_before_commit`] has started.
     commit_checks: AtomicU64,
-    /// The number of the last such read that passed. It is locked during a read.
-    passed_commit_check: Mutex<u64>,
+    /// The highest number of such a read that has passed.
+    passed_commit_check: watch::Sender<u64>,
+    /// Locked during such a read, for at most [`COMMIT_CHECK_TURN`].
+    commit_check_turn: Mutex<()>,
 }
 
 /// The process that claims the objects.
@@ -479,7 +485,8 @@ impl Ownership {
             claimed: parking_lot::Mutex::default(),
             last_checked_at: watch::Sender::new(None),
             commit_checks: AtomicU64::new(0),
-            passed_commit_check: Mutex::new(0),
+            passed_commit_check: watch::Sender::new(0),
+            commit_check_turn: Mutex::new(()),
         }
     }
 
@@ -597,20 +604,35 @@ impl Ownership {
     /// Concurrent callers share a read, but only one that started after their call.
     pub(super) async fn check_before_commit(&self) -> Result<(), Error> {
         let started_before = self.commit_checks.load(Ordering::SeqCst);
-        let mut passed = self.passed_commit_check.lock().await;
-        if *passed > started_before {
-            return Ok(());
+        let mut passed = self.passed_commit_check.subscribe();
+        let shared = async { passed.wait_for(|number| *number > started_before).await.map(drop) };
+        tokio::select! {
+            biased;
+            Ok(()) = shared => Ok(()),
+            checked = self.run_commit_check() => checked,
         }
+    }
+
+    /// Waits for its turn, and reads `cluster.json` for all callers of [`Self::check_before_commit`].
+    async fn run_commit_check(&self) -> Result<(), Error> {
+        let turn = self.commit_check_turn.lock().await;
         let number = self.commit_checks.fetch_add(1, Ordering::SeqCst) + 1;
-        match self.parts.read_once().await {
-            // Run the full check, which reads twice, in case a bit was flipped in transit.
-            Ok(Some((file, _))) if Some(file.incarnation) != self.logged_incarnation() => {
-                self.check().await?;
+        let mut checking = pin!(async {
+            match self.parts.read_once().await {
+                // Run the full check, which reads twice, in case a bit was flipped in transit.
+                Ok(Some((file, _))) if Some(file.incarnation) != self.logged_incarnation() => {
+                    self.check().await?;
+                }
+                Ok(_) | Err(_) => {}
             }
-            Ok(_) | Err(_) => {}
+            self.passed_commit_check.send_modify(|passed| *passed = number.max(*passed));
+            Ok::<_, Error>(())
+        });
+        if let Ok(checked) = timeout(COMMIT_CHECK_TURN, checking.as_mut()).await {
+            return checked;
         }
-        *passed = number;
-        Ok(())
+        drop(turn);
+        checking.await
     }
 
     /// Ensures that the log is still writable. If it is not, the volume may be attached to another

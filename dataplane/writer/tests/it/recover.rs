@@ -1,6 +1,7 @@
 //! Tests of recovering a Writer from its bucket.
 
 mod archive;
+mod commit_check;
 mod duration;
 mod end;
 mod keys;
@@ -403,6 +404,16 @@ async fn running_writer_is_fenced_only_with_takeover() {
     assert_serves(&next, &["0", "1", "2", "3", "4"]).await;
 }
 
+/// Changes `cluster.json` as a recovery does.
+fn fence(store: &MemoryStore) {
+    let file = names().cluster_file();
+    let found = store.objects().into_iter().find(|(key, _)| *key == file).unwrap().1;
+    let text = String::from_utf8(found.to_vec()).unwrap().replace("\"epoch\":0", "\"epoch\":1");
+    let (before, after) = text.split_once("\"incarnation\":\"").unwrap();
+    let other = format!("{before}\"incarnation\":\"{}{}", "7".repeat(32), &after[32..]);
+    store.tamper(&file, Bytes::from(other));
+}
+
 /// The recovery may have listed the objects before the chunk was stored.
 #[tokio::test(start_paused = true)]
 async fn fenced_writer_commits_no_more_chunks() {
@@ -410,12 +421,7 @@ async fn fenced_writer_commits_no_more_chunks() {
     let mut writer = ship_past_snapshot(&machine).await;
     let shipped = writer.seal("a").await.shipped_offset;
     writer.append("a", &["late"]).await;
-    let file = names().cluster_file();
-    let found = machine.store.objects().into_iter().find(|(key, _)| *key == file).unwrap().1;
-    let text = String::from_utf8(found.to_vec()).unwrap().replace("\"epoch\":0", "\"epoch\":1");
-    let (before, after) = text.split_once("\"incarnation\":\"").unwrap();
-    let other = format!("{before}\"incarnation\":\"{}{}", "7".repeat(32), &after[32..]);
-    machine.store.tamper(&file, Bytes::from(other));
+    fence(&machine.store);
     writer.seal_only("a").await;
     let request = pb::GetStreamRequest { stream: "a".to_owned(), min_next_offset: None };
     while let Ok(info) = writer.calls.get_stream(request.clone()).await {
