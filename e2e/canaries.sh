@@ -41,6 +41,7 @@ tests_for() {
         ComparesKeysByName) echo defects::key_with_the_same_id ;;
         AppliesRuleBelowLevel) echo control::new_rule_applies ;;
         PurgesBeforeArchive) echo archive::snapshot_waits ;;
+        ArchivesPastGap) echo uploads::no_snapshot_and_no_purge ;;
         IgnoresUnreadablePage | DeletesSourcesEarly) echo object_store_has_exactly ;;
         DeletesWithinWindow) echo lagging_copies_and_earlier_times ;;
         ServesBeforeComparing | RestartsChallengeTimer)

@@ -78,6 +78,8 @@ pub enum Canary {
     RestartsChallengeTimer = 30,
     /// Trimmed chunks wait only for their readers, and not for the recovery window.
     DeletesWithinWindow = 31,
+    /// An archive object counts although an earlier one is still being uploaded.
+    ArchivesPastGap = 32,
 }
 
 impl Canary {

@@ -32,9 +32,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::stream::{FuturesOrdered, StreamExt as _};
-use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{ArchiveIndex, SetTime};
+use pyramid_protocol::{Canary, LogId};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Entropy, millis};
 use pyramid_state::view::{ChunkCommit, View};
@@ -280,6 +280,10 @@ impl<'a> Archiver<'a> {
         self.metrics.archive_objects.inc();
         self.metrics.archive_bytes.inc_by(len_bytes);
         self.check_owner(true).await?;
+        // The canary is a deliberate bug for `make canaries`: it ignores the earlier uploads.
+        if Canary::ArchivesPastGap.is_planted() {
+            self.period.archive.advance(next, &self.handle.view, &self.handle.parts.wal).await;
+        }
         Ok(next)
     }
 

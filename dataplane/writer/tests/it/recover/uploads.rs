@@ -9,7 +9,7 @@ use pyramid_runtime::{Entropy as _, SystemEntropy};
 use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_storage::{MemoryStore, ObjectStore};
 use pyramid_writer::recover::Loss;
-use pyramid_writer::task::Task::Archiver;
+use pyramid_writer::task::Task::{self, Archiver};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -17,11 +17,12 @@ use super::archive::{LONG_INTERVAL, set_drained};
 use super::end::{export, plan};
 use super::verify::{SAMPLE, verify};
 use super::{
-    RecoveryFaults, TAKE_OVER, archive, archived, open, recover, replacement_machine,
-    stream_summaries, with_copy_of_store,
+    RecoveryFaults, TAKE_OVER, TASKS, archive, archived, open, recover, replacement_machine,
+    snapshots, stream_summaries, with_copy_of_store,
 };
 use crate::harness::{CLUSTER, POLL_INTERVAL, Writer, wait_until};
 use crate::machine::Machine;
+use crate::ops::scrape;
 use crate::store::names;
 
 /// With this much memory, the first object of a round holds four [`record`]s, and each part one.
@@ -89,8 +90,17 @@ async fn wait_until_drained(writer: &Writer) {
 
 /// Returns a Writer with the archived, empty stream `a`. Its next round waits for a drain.
 async fn start(link: Link, memory_bytes: u64) -> (Machine, Writer, Arc<Link>) {
-    let (machine, link) = (Machine::with_store(&[Archiver], &link.store), Arc::new(link));
-    let mut config = machine.dir.config(&LONG_INTERVAL);
+    start_with(link, memory_bytes, &[Archiver], &[]).await
+}
+
+async fn start_with(
+    link: Link,
+    memory_bytes: u64,
+    tasks: &'static [Task],
+    flags: &[&str],
+) -> (Machine, Writer, Arc<Link>) {
+    let (machine, link) = (Machine::with_store(tasks, &link.store), Arc::new(link));
+    let mut config = machine.dir.config(&[&LONG_INTERVAL[..], flags].concat());
     config.chunks.archive_bytes_max = memory_bytes;
     let store = Arc::clone(&link);
     let mut writer = machine.start_with(config, |environment| environment.store = store).await;
@@ -128,7 +138,7 @@ async fn archive_takes_250_mb_per_second_on_a_slow_store() {
     let (latency, byte_time) = (Duration::from_millis(30), Duration::from_secs(1) / 900_000);
     let link = Link { latency, byte_time, ..Link::default() };
     let (_machine, mut writer, link) = start(link, (30 << 20) / 100).await;
-    // These 8 MB compress to about half, like the records of the benchmark.
+    // These 8 MB compress to about half.
     for _ in 0..800 {
         let value: String = (0..625).map(|_| format!("{:016x}", SystemEntropy.u64())).collect();
         writer.append("a", &[&value]).await;
@@ -172,6 +182,53 @@ async fn only_the_archive_before_a_gap_counts() {
     wait_until_drained(&writer).await;
     assert_eq!(writer.info("a").await.recovery_point_ms, 0);
     assert_eq!(writer.values("a", 0).await.len(), 40);
+    writer.stop().await;
+}
+
+/// Returns whether the log is purged up to `index`.
+async fn is_purged(writer: &Writer, index: u64) -> bool {
+    let index = f64::from(u32::try_from(index).unwrap());
+    scrape(writer).await.get("purged_index").is_some_and(|purged| *purged >= index)
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_snapshot_and_no_purge_passes_a_gap() {
+    let flags = ["--chunk-age-ms", "1000"];
+    let (machine, mut writer, link) =
+        start_with(Link::default(), MEMORY_BYTES, TASKS, &flags).await;
+    link.held.send_replace(vec![1]);
+    for number in 0..5 {
+        writer.append("a", &[&record(number)]).await;
+    }
+    let gap = writer.get_info().await.applied_index;
+    // The records are shipped, so a snapshot waits only for the archive.
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(writer.info("a").await.shipped_offset, 5);
+    let shipped_at = writer.get_info().await.applied_index;
+    for number in 5..10 {
+        writer.append("a", &[&record(number)]).await;
+    }
+    set_drained(&mut writer, true).await;
+    sleep(Duration::from_secs(5)).await;
+    let newest = names().parse_archive(&archive(&machine.store).pop().unwrap()).unwrap();
+    assert!(newest.last > shipped_at, "the objects after the gap are stored");
+    let published = snapshots(&machine.store);
+    assert!(published.iter().all(|(_, it)| it.index < gap), "{published:?}");
+    assert!(!is_purged(&writer, gap).await);
+
+    link.held.send_replace(Vec::new());
+    wait_until_drained(&writer).await;
+    set_drained(&mut writer, false).await;
+    wait_until("a snapshot after the gap", async || {
+        snapshots(&machine.store).iter().any(|(_, it)| it.index >= gap)
+    })
+    .await;
+    // A purge needs two checkpoints that know the snapshot, and each needs a change.
+    wait_until("the purge", async || {
+        writer.append("a", &["x"]).await;
+        is_purged(&writer, gap).await
+    })
+    .await;
     writer.stop().await;
 }
 
