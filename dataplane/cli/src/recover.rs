@@ -188,6 +188,9 @@ async fn export(
     }
     output.flush()?;
     let (report, time) = (recovery.report(), format_time(recovery.report().time_ms));
+    for left_out in &report.tail {
+        print_notice(&left_out.to_string());
+    }
     if let Some(stream) = report.streams.iter().find(|stream| stream.name == name) {
         stream.losses().for_each(|loss| print_notice(&loss.to_string()));
         let known = recovery.state().stream(stream.stream_id).into_iter().flat_map(|it| &it.losses);

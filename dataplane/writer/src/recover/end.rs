@@ -100,12 +100,16 @@ pub(super) async fn choose(
 }
 
 /// Keeps the losses that concern the stream `name`. An export is not urgent, so every object that has
-/// moved its end is a loss, however little it costs. A busy Writer always has unfinished uploads.
+/// moved its end is a loss, however little it costs. A busy Writer always has unfinished uploads,
+/// so one stays in the tail, with what it leaves out of the stream.
 fn narrow_to_export(name: &str, report: &mut RecoveryReport) {
     let is_cause =
         |it: &Loss| it.stream().is_none() && !matches!(it, Loss::UnfinishedUpload { .. });
-    let causes = std::mem::take(&mut report.tail).into_iter().filter(is_cause);
-    report.losses.retain(|it| it.stream().is_none_or(|stream| stream == name));
+    let concerns_stream = |it: &Loss| it.stream().is_none_or(|stream| stream == name);
+    let is_unfinished = report.has_unfinished_upload();
+    let causes: Vec<_> = report.tail.iter().filter(|it| is_cause(it)).cloned().collect();
+    report.tail.retain(|it| is_unfinished && !is_cause(it) && concerns_stream(it));
+    report.losses.retain(concerns_stream);
     report.losses.splice(..0, causes);
 }
 

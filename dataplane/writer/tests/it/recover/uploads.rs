@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pyramid_protocol::Offset;
 use pyramid_protocol::pb::v1::DrainState;
 use pyramid_runtime::{Entropy as _, SystemEntropy};
 use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_storage::{MemoryStore, ObjectStore};
-use pyramid_writer::recover::Loss;
+use pyramid_writer::recover::{Loss, Recovery};
 use pyramid_writer::task::Task::{self, Archiver};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -244,6 +245,22 @@ async fn unfinished_upload_is_no_missing_object() {
     let is_reported =
         matches!(report.tail[..], [Loss::UnfinishedUpload { .. }, Loss::LeftOut { .. }]);
     assert!(is_reported, "{report:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn export_reports_an_unfinished_upload() {
+    let (mut machine, writer) = with_gap().await;
+    machine.kill(writer).await;
+    let left_out = Loss::LeftOut { stream: "a".to_owned(), from: Offset::new(4) };
+    for (name, expected) in [("a", vec![left_out]), ("other", vec![])] {
+        let source = super::source(&machine, Arc::clone(&machine.store) as _);
+        let opening =
+            Recovery::open_stream(source, TAKE_OVER, Some(name), watch::Sender::default());
+        let report = Box::pin(opening).await.unwrap().report().clone();
+        assert!(matches!(report.tail[0], Loss::UnfinishedUpload { .. }), "{report:?}");
+        assert_eq!(report.tail[1..], expected);
+        assert_eq!(report.losses, []);
+    }
 }
 
 #[tokio::test(start_paused = true)]
