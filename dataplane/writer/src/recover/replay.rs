@@ -581,16 +581,18 @@ impl Replay {
     }
 }
 
-/// Returns whether an archive object that `listing` lacks now starts at this position. A listing takes
-/// time, so it may miss an unfinished upload and yet have a later object that confirms it.
+/// Returns whether an archive object that `listing` lacks now has the entry at this position. A listing
+/// takes time, so it may miss an unfinished upload and yet have a later object that confirms it.
 async fn has_arrived(
     scanner: &BucketScanner,
     listing: &BucketListing,
     (epoch, index): LogPosition,
 ) -> Result<bool, Error> {
     let range = (epoch, index)..(epoch, index.saturating_add(1));
-    let listed = log_listing::archive_in(&scanner.chunks, range).await.map_err(Error::Store)?;
-    Ok(listed.iter().any(|it| !listing.archive.contains(it)))
+    let listed = log_listing::archive_around(&scanner.chunks, range).await.map_err(Error::Store)?;
+    // The object of a retry or of the next leader can start before the gap.
+    let mut covering = listed.iter().filter(|it| it.name.epoch == epoch && it.name.last >= index);
+    Ok(covering.any(|it| !listing.archive.contains(it)))
 }
 
 /// What the last of some unused archive objects hold.

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use pyramid_protocol::Offset;
 use pyramid_protocol::pb::v1::DrainState;
 use pyramid_runtime::{Entropy as _, SystemEntropy};
+use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_storage::{MemoryStore, ObjectStore};
 use pyramid_writer::recover::{Loss, Recovery};
@@ -297,17 +299,28 @@ async fn gap_in_a_finished_round_is_a_missing_object() {
     let gap = Loss::ArchiveGap { entries: name.first..name.last + 1, next: newest.clone() };
     assert_eq!(verify(&machine, SAMPLE).await.findings[0].message, gap.to_string());
 
-    // The first four listings find the snapshots and the archive. The object arrives after them.
-    let store = RecoveryFaults {
-        store: Arc::clone(&lost.store),
-        calls_left: u64::MAX.into(),
-        unlisted: vec![middle.clone()],
-        stale_listings: 4_u32.into(),
-        ..RecoveryFaults::default()
-    };
-    let recovery = open(&lost, Arc::new(store), TAKE_OVER).await.unwrap();
+    // The first four listings find the snapshots and the archive. An object arrives after them, which
+    // fills the gap only if it has its first entry.
     let unfinished = Loss::UnfinishedUpload { entries: name.first..name.last + 1 };
-    assert_eq!(recovery.report().tail.first(), Some(&unfinished));
+    let before = name.first - 1;
+    for (first, last, expected) in [
+        (name.first, name.last, &unfinished),
+        (before, name.first, &unfinished),
+        (before, before, &gap),
+    ] {
+        let late = names().archive(&ArchiveName { first, last, ..name });
+        machine.store.tamper(&late, Bytes::new());
+        let store = RecoveryFaults {
+            store: Arc::clone(&machine.store),
+            calls_left: u64::MAX.into(),
+            unlisted: vec![late.clone()],
+            stale_listings: 4_u32.into(),
+            ..RecoveryFaults::default()
+        };
+        let recovery = open(&machine, Arc::new(store), TAKE_OVER).await.unwrap();
+        assert_eq!(recovery.report().tail.first(), Some(expected));
+        machine.store.lose(&late);
+    }
 }
 
 #[tokio::test(start_paused = true)]
