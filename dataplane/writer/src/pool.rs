@@ -139,6 +139,12 @@ impl Quota {
         Share { used, limit: dynamic.min(capacity.saturating_mul(percent) / 100) }
     }
 
+    /// Returns this quota with a share of at least `percent`, or the default if that is lower.
+    pub(crate) fn at_least(self, percent: usize) -> Self {
+        let share_percent = self.share_percent.map(|own| own.max(percent.min(SHARE_PERCENT)));
+        Self { share_percent, ..self }
+    }
+
     /// Returns this quota with a share that is higher by `percent` of the pool.
     pub(crate) fn raised_by(self, percent: usize) -> Self {
         let raised = self.share_percent.unwrap_or(SHARE_PERCENT) + percent;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::SpiffeId;
+use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_runtime::net::{
     AcceptedConnection, Peer, SERVER_CONNECTION_WINDOW_BYTES, SERVER_STREAM_WINDOW_BYTES,
@@ -27,8 +28,19 @@ const CONNECTION_BYTES: usize = 64 << 10;
 const CONNECTION_EXTRA_PERCENT: usize = 5;
 
 /// A tenant loses connections to one that is at its limit with less than this fraction of its usage.
-/// With default quotas, that takes at least three tenants.
-const RECLAIM_FACTOR: usize = 8;
+/// With default quotas, each of two tenants can therefore always get 30% of a pool.
+const RECLAIM_FACTOR: usize = 2;
+
+/// A tenant without an authorized connection keeps this fraction of a pool when others need it. Its
+/// new connections thus live until their first call.
+const UNAUTHORIZED_KEPT_DIVISOR: usize = 16;
+
+/// Such a tenant may take this fraction of a pool from authorized ones, which suffices for that call.
+const UNAUTHORIZED_RECLAIM_DIVISOR: usize = 64;
+
+/// No quota makes a share of memory smaller than this. It holds a connection, a session and the
+/// largest message.
+const SHARE_BYTES_MIN: usize = MESSAGE_BYTES_MAX + (1 << 20);
 
 /// The number of sessions per connection whose requests may stay unread. They leave a quarter of
 /// its receive window to the other calls.
@@ -43,8 +55,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 ///
 /// Usage is also counted per connection, because only a connection can always be closed: HTTP/2
 /// cannot terminate a call whose client is not consuming responses. Before a tenant is refused, it
-/// takes what it needs from its own connections that never made an authorized call, or from a tenant
-/// that uses over [`RECLAIM_FACTOR`] times as much.
+/// takes what it needs from its own connections that never made an authorized call, from a tenant
+/// that has only such connections, or from one that uses over [`RECLAIM_FACTOR`] times as much.
 #[derive(Debug)]
 pub struct ClientMemory {
     capacities: Ledger<Pool>,
@@ -115,10 +127,19 @@ impl ClientMemory {
         for (pool, tenants) in &state.pools {
             let (capacity, total) = (self.capacities.get(pool), tenants.total());
             shares.extend(tenants.iter().map(|(tenant, used)| {
-                (*pool, tenant.clone(), self.quotas.of(tenant).share(capacity, used, total))
+                let quota = self.quota_in(*pool, self.quotas.of(tenant));
+                (*pool, tenant.clone(), quota.share(capacity, used, total))
             }));
         }
         shares
+    }
+
+    /// Raises a quota that would leave less than [`SHARE_BYTES_MIN`] of a pool of memory.
+    fn quota_in(&self, pool: Pool, quota: Quota) -> Quota {
+        if pool == Pool::Connections {
+            return quota;
+        }
+        quota.at_least((SHARE_BYTES_MIN * 100).div_ceil(self.capacities.get(&pool).max(1)))
     }
 
     /// Charges a connection for as long as it is open, and closes it if it is evicted.
@@ -132,7 +153,8 @@ impl ClientMemory {
     ) -> Result<AcceptedConnection, ShareExhausted> {
         let mut account = self.account(accepted.peer());
         let reserved = account.reserve(Pool::Connections, 1).and_then(|slot| {
-            account.quota = account.quota.raised_by(CONNECTION_EXTRA_PERCENT);
+            account.quota =
+                self.quota_in(Pool::Calls, account.quota).raised_by(CONNECTION_EXTRA_PERCENT);
             Ok((slot, account.reserve(Pool::Calls, CONNECTION_BYTES)?))
         });
         let reservations = reserved.inspect_err(|error| {
@@ -249,7 +271,7 @@ impl MemoryAccount {
     }
 
     /// Records that a call on this connection was authorized, which protects the connection from
-    /// being evicted in favor of others of its tenant.
+    /// being evicted before those without one.
     pub(crate) fn mark_authorized(&self) {
         let mut state = self.memory.state.lock();
         if let Some(connections) = state.tenants.get_mut(&self.tenant)
@@ -261,7 +283,11 @@ impl MemoryAccount {
 
     /// Returns whether the tenant could use `amount` of a pool if it were alone.
     fn is_within_quota(&self, pool: Pool, amount: usize) -> bool {
-        self.quota.share(self.memory.capacities.get(&pool), 0, 0).fits(amount)
+        self.share(pool, 0, 0).fits(amount)
+    }
+
+    fn share(&self, pool: Pool, used: usize, total: usize) -> Share {
+        self.memory.quota_in(pool, self.quota).share(self.memory.capacities.get(&pool), used, total)
     }
 }
 
@@ -302,7 +328,7 @@ impl ClientUsage {
     fn share(&self, account: &MemoryAccount, pool: Pool) -> Share {
         let tenants = self.pools.get(&pool);
         let (used, total) = tenants.map_or((0, 0), |all| (all.get(&account.tenant), all.total()));
-        account.quota.share(account.memory.capacities.get(&pool), used, total)
+        account.share(pool, used, total)
     }
 
     fn add(&mut self, account: &MemoryAccount, pool: Pool, bytes: usize) {
@@ -379,19 +405,35 @@ impl ClientUsage {
         self.largest_connection(&account.tenant, pool, is_victim)
     }
 
-    /// Chooses the largest connection of the largest tenant, if that uses far more than the `wanted`
-    /// total of the account's tenant. Several tenants that each fill their share thus leave room too.
+    /// Chooses a connection of another tenant, so that the account's tenant can use `wanted` in total.
+    /// Tenants without an authorized connection go first, and then the largest one.
     fn foreign_victim(
         &self,
         account: &MemoryAccount,
         pool: Pool,
         wanted: usize,
     ) -> Option<(Tenant, Arc<str>)> {
-        let (tenant, used) = self.largest_tenant(pool)?;
-        if used <= wanted.saturating_mul(RECLAIM_FACTOR) || !account.is_within_quota(pool, wanted) {
+        if !account.is_within_quota(pool, wanted) {
             return None;
         }
+        let capacity = account.memory.capacities.get(&pool);
+        let is_authorized = self.is_authorized(&account.tenant);
+        let kept = wanted.saturating_mul(RECLAIM_FACTOR);
+        let kept_unauthorized =
+            if is_authorized { capacity / UNAUTHORIZED_KEPT_DIVISOR } else { kept };
+        let may_reclaim = is_authorized || wanted <= capacity / UNAUTHORIZED_RECLAIM_DIVISOR;
+        let tenants = self.pools.get(&pool)?.iter();
+        let (tenant, _) = tenants
+            .filter(|(tenant, used)| *used > kept_unauthorized && !self.is_authorized(tenant))
+            .max_by_key(|(_, used)| *used)
+            .or_else(|| {
+                self.largest_tenant(pool).filter(|(_, used)| may_reclaim && *used > kept)
+            })?;
         self.largest_connection(tenant, pool, |_| true)
+    }
+
+    fn is_authorized(&self, tenant: &Tenant) -> bool {
+        self.tenants.get(tenant).is_some_and(|all| all.values().any(|it| it.is_authorized))
     }
 
     /// Chooses the connection to close because the account's tenant has too many unsent responses.
@@ -487,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn tenant_evicts_only_its_own_unauthorized_connections() {
+    fn tenant_evicts_its_own_unauthorized_connections() {
         let memory = memory(1_000, Quotas::default());
         let accounts = [("a", 1), ("a", 2), ("a", 3), ("b", 4)];
         let accounts = accounts.map(|(namespace, port)| memory.account(&peer(namespace, port)));
@@ -502,35 +544,95 @@ mod tests {
         assert!(accounts[2].reserve(Pool::Reads, 1).is_err(), "it is evicted");
         accounts[0].mark_authorized();
         accounts[1].mark_authorized();
+        accounts[3].mark_authorized();
         assert!(accounts[0].reserve(Pool::Calls, 252).is_err());
         assert_eq!(closed(&accounts), [false, false, true, false]);
         drop(reservations);
         assert_eq!(used(&memory), [49, 0, 0], "evicted memory must be released only once");
     }
 
+    /// Reserves memory for a read that is then authorized.
+    fn authorized_read(account: &MemoryAccount, bytes: usize) -> MemoryReservation {
+        let reservation = account.reserve(Pool::Reads, bytes).unwrap();
+        account.mark_authorized();
+        reservation
+    }
+
     #[test]
-    fn many_full_tenants_leave_room_for_another() {
+    fn many_full_tenants_leave_room_for_a_first_call() {
         let memory = memory(6_400, Quotas::default());
         let accounts = ["a", "b", "c", "d"].map(|namespace| memory.account(&peer(namespace, 1)));
         let _full: Vec<_> = iter::zip(&accounts, [4_800, 1_200, 300])
-            .map(|(account, bytes)| account.reserve(Pool::Reads, bytes).unwrap())
+            .map(|(account, bytes)| authorized_read(account, bytes))
             .collect();
-        assert!(accounts[1].reserve(Pool::Reads, 1).is_err());
-        assert!(accounts[3].reserve(Pool::Reads, 600).is_err());
+        assert!(accounts[3].reserve(Pool::Reads, 101).is_err());
         assert_eq!(closed(&accounts), [false; 4]);
-        let _reclaimed = accounts[3].reserve(Pool::Reads, 599).unwrap();
+        let _reclaimed = accounts[3].reserve(Pool::Reads, 100).unwrap();
         assert_eq!(closed(&accounts), [true, false, false, false]);
+    }
+
+    #[test]
+    fn lasting_leak_leaves_thirty_percent_to_another_tenant() {
+        let memory = memory(1_000, Quotas::default());
+        let (shop, mut leaked) = (memory.account(&peer("shop", 1)), Vec::new());
+        let mut leak = |ports: std::ops::Range<u16>| {
+            for account in ports.map(|port| memory.account(&peer("leaky", port))) {
+                leaked.extend(account.reserve(Pool::Reads, 10));
+                account.mark_authorized();
+            }
+        };
+        leak(0..100);
+        let mut held = authorized_read(&shop, 1);
+        held.grow(300).unwrap();
+        leak(100..200);
+        assert!(held.grow(301).is_err());
+        assert_eq!(used(&memory), [0, 900, 0]);
+    }
+
+    #[test]
+    fn tenant_without_permissions_keeps_a_sixteenth() {
+        let memory = memory(1_600, Quotas::default());
+        let accounts = [("nobody", 1), ("nobody", 2), ("shop", 3)];
+        let accounts = accounts.map(|(namespace, port)| memory.account(&peer(namespace, port)));
+        let _held =
+            [(0, 101), (1, 100)].map(|(it, bytes)| accounts[it].reserve(Pool::Reads, bytes));
+        let mut held = authorized_read(&accounts[2], 1);
+        held.grow(1_125).unwrap();
+        assert!(held.grow(1_126).is_err());
+        assert_eq!(closed(&accounts), [true, false, false]);
+    }
+
+    #[test]
+    fn tenants_without_permissions_evict_each_other() {
+        let memory = memory(6_400, Quotas::default());
+        let accounts = ["big", "b", "c", "d"].map(|namespace| memory.account(&peer(namespace, 1)));
+        let _big = authorized_read(&accounts[0], 4_800);
+        let _held = [(1, 1_200), (2, 300), (3, 100)]
+            .map(|(it, bytes)| accounts[it].reserve(Pool::Reads, bytes).unwrap());
+        assert_eq!(closed(&accounts), [false, true, false, false]);
     }
 
     #[test]
     fn tenant_at_its_quota_evicts_no_other() {
         let quota = Quota { rate: None, share_percent: Some(1) };
-        let memory = memory(1_000, Quotas::from_iter([(Some(Tenant::named("b")), quota)]));
+        let memory = memory(1_000 << 20, Quotas::from_iter([(Some(Tenant::named("b")), quota)]));
         let accounts = ["a", "b"].map(|namespace| memory.account(&peer(namespace, 1)));
-        let _large = (accounts[0].reserve(Pool::Reads, 500), accounts[0].track_response(500));
-        assert_eq!([10, 11].map(|it| accounts[1].reserve(Pool::Reads, it).is_ok()), [true, false]);
-        drop(accounts[1].track_response(11));
+        let (large, limit) = (500 << 20, 10 << 20);
+        let _large = (accounts[0].reserve(Pool::Reads, large), accounts[0].track_response(large));
+        let fits = [limit, limit + 1].map(|it| accounts[1].reserve(Pool::Reads, it).is_ok());
+        assert_eq!(fits, [true, false]);
+        drop(accounts[1].track_response(limit + 1));
         assert_eq!(closed(&accounts), [false, true]);
+    }
+
+    #[test]
+    fn smallest_quota_holds_the_largest_message() {
+        let quota = Quota { rate: None, share_percent: Some(1) };
+        let memory = memory(10 * SHARE_BYTES_MIN as u64, Quotas::from_iter([(None, quota)]));
+        let account = memory.account(&peer("a", 1));
+        let _response = account.track_response(SHARE_BYTES_MIN);
+        let _request = account.reserve(Pool::Calls, SHARE_BYTES_MIN).unwrap();
+        assert!(account.reserve(Pool::Calls, 1).is_err());
     }
 
     #[test]
