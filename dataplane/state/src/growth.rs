@@ -57,6 +57,27 @@ impl State {
         }
     }
 
+    /// Returns whether a command removes an entry from a list of permissions.
+    #[must_use]
+    pub fn revokes(&self, command: &Command) -> bool {
+        let drops = |old: &[String], new: &[String]| old.iter().any(|it| !new.contains(it));
+        if let Command::PutStream(PutStream { stream_id, permissions: Some(new), .. }) = command
+            && let Ok(stream) = self.existing_stream(*stream_id)
+        {
+            let old = &stream.permissions;
+            drops(&old.appenders, &new.appenders)
+                || drops(&old.readers, &new.readers)
+                || drops(&old.managers, &new.managers)
+        } else if let Command::PutSubscription(put) = command
+            && let Some(new) = &put.subscription
+            && let Some(old) = self.subscription(&new.name)
+        {
+            drops(&old.service_accounts, &new.service_accounts)
+        } else {
+            false
+        }
+    }
+
     /// Returns the estimated memory of the references to chunks and pages, in bytes.
     #[must_use]
     pub fn index_bytes(&self) -> usize {

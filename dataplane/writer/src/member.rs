@@ -26,6 +26,7 @@ use pyramid_state::view::View;
 use pyramid_state::{ControlOutcome, State, Tenant};
 use pyramid_wal::disk::Disk;
 use pyramid_wal::{Wal, WalIdentity, WalUsage};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -133,11 +134,17 @@ impl Member {
     ///
     /// Returns the refusal of the state machine or the appender.
     pub async fn command(&self, command: Command) -> Result<ControlOutcome, Refusal> {
-        let outcome = self.outcome(command).await?;
-        if let ControlOutcome::Refused(refused) = &outcome {
-            return Err(control_refusal(refused));
-        }
-        Ok(outcome)
+        accepted(self.outcome(command).await?)
+    }
+
+    /// Works like [`Member::command`] for a client. It waits while its tenant has too many commands.
+    pub(crate) async fn command_of(
+        &self,
+        tenant: &Tenant,
+        command: Command,
+    ) -> Result<ControlOutcome, Refusal> {
+        let slot = self.admission.command_slot(tenant).await;
+        accepted(self.outcome_in_slot(command, slot).await?)
     }
 
     /// Returns the most recent sample of the volume's free space, or 0 if the file system does not
@@ -197,11 +204,15 @@ impl Member {
     ///
     /// Returns the refusal of the appender, or refuses a command that needs log space or memory
     /// while there is none.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the state machine returns no outcome for the command.
     pub async fn outcome(&self, command: Command) -> Result<ControlOutcome, Refusal> {
+        self.outcome_in_slot(command, None).await
+    }
+
+    async fn outcome_in_slot(
+        &self,
+        command: Command,
+        slot: Option<OwnedSemaphorePermit>,
+    ) -> Result<ControlOutcome, Refusal> {
         let usage = self.usage();
         if usage.refuses_appends() && EntryClass::of(&command) == EntryClass::AddsData {
             return Err(self.wal_full(usage));
@@ -218,7 +229,7 @@ impl Member {
         .await?;
         // Concurrent commands pass the same check, so they may exceed the limit by their own size.
         self.view.read(|state, _| self.check_metadata(state, &command))?;
-        let result = self.appender.command(command).await;
+        let result = self.appender.command_in_slot(command, slot).await;
         let (_, applied) = result.map_err(|failure| self.refusal(failure))?;
         Ok(applied.control.clone().expect("a CONTROL entry always has an outcome"))
     }
@@ -230,6 +241,9 @@ impl Member {
         let Some(tenant) = state.growth_tenant(command).filter(|_| growth_bytes > 0) else {
             return Ok(());
         };
+        if state.revokes(command) && self.memory.fits_revocation(state, &tenant, growth_bytes) {
+            return Ok(());
+        }
         self.memory.metadata_share(state, &tenant).check(Pool::Metadata, &tenant, growth_bytes)
     }
 
@@ -263,6 +277,13 @@ impl Member {
         let pools = shares.chunk_by(|one, other| one.0 == other.0);
         pools.flat_map(|pool| pool.iter().take(REPORTED_TENANTS_MAX)).cloned().collect()
     }
+}
+
+fn accepted(outcome: ControlOutcome) -> Result<ControlOutcome, Refusal> {
+    if let ControlOutcome::Refused(refused) = &outcome {
+        return Err(control_refusal(refused));
+    }
+    Ok(outcome)
 }
 
 /// Returns the free space of the volume, or 0 if the file system does not report it. This blocks.

@@ -58,6 +58,9 @@ const STATE_EVICTION_PERCENT: u64 = 75;
 /// to chunks and index pages.
 const STATE_COMMANDS_PERCENT: u64 = 90;
 
+/// A command that revokes a permission may exceed a tenant's share of State by this percentage.
+const REVOCATION_EXTRA_PERCENT: usize = 5;
+
 /// References to chunks may fill this percentage of the share for State before they move into pages.
 const STATE_CHUNKS_PERCENT: u64 = 5;
 
@@ -146,6 +149,21 @@ impl Memory {
     pub(crate) fn metadata_share(&self, state: &State, tenant: &Tenant) -> Share {
         let capacity = amount(self.shares.state * STATE_COMMANDS_PERCENT / 100);
         self.quotas.of(tenant).share(capacity, state.tenant_bytes(tenant), state.memory_bytes())
+    }
+
+    /// Returns whether a command that revokes a permission may add `growth_bytes`. The tenant may
+    /// use a little more than if it were alone, so that it cannot prevent a revocation.
+    pub(crate) fn fits_revocation(
+        &self,
+        state: &State,
+        tenant: &Tenant,
+        growth_bytes: usize,
+    ) -> bool {
+        let capacity = amount(self.shares.state * STATE_COMMANDS_PERCENT / 100);
+        let quota = self.quotas.of(tenant).raised_by(REVOCATION_EXTRA_PERCENT);
+        let used = state.tenant_bytes(tenant);
+        quota.share(capacity, used, used).fits(growth_bytes)
+            && state.memory_bytes() + growth_bytes <= amount(self.shares.state)
     }
 
     /// Works like [`MemoryShares::needs_eviction`] for the share of one tenant.

@@ -220,7 +220,7 @@ pub(super) async fn init_producer(
             allow_restart: request.allow_restart,
             new_id: id_in_epoch(member.view.read(|state, _| state.epoch()), member.entropy.u64()),
         });
-        match member.command(command).await {
+        match member.command_of(&caller.tenant(), command).await {
             Ok(ControlOutcome::ProducerReady(ready)) => {
                 return Ok(pb::InitProducerResponse {
                     id: ready.id,
@@ -253,7 +253,7 @@ pub(super) async fn remove_producers(
         return Ok(pb::RemoveProducersResponse { removed: 0 });
     }
     let command = stored::RemoveProducers { producers, only_idle: false };
-    let outcome = member.command(Command::RemoveProducers(command)).await?;
+    let outcome = member.command_of(&caller.tenant(), Command::RemoveProducers(command)).await?;
     let ControlOutcome::ProducersRemoved { count } = outcome else {
         return Err(unexpected_outcome(&outcome));
     };
@@ -298,7 +298,7 @@ pub(super) async fn trim(
         stream_id: stream.id.get(),
         first_offset: request.first_offset,
     });
-    let outcome = member.command(command).await?;
+    let outcome = member.command_of(&caller.tenant(), command).await?;
     let ControlOutcome::Trimmed { first } = outcome else {
         return Err(unexpected_outcome(&outcome));
     };
@@ -332,7 +332,7 @@ pub(super) async fn accept_loss(
         stream_id: stream.id.get(),
         lost_records: request.lost_records,
     });
-    let outcome = member.command(command).await?;
+    let outcome = member.command_of(&caller.tenant(), command).await?;
     let ControlOutcome::LossesRecorded { lost_records } = outcome else {
         return Err(unexpected_outcome(&outcome));
     };

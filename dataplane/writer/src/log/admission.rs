@@ -7,12 +7,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_state::{Ledger, Tenant};
 use pyramid_wal::WalUsage;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::pool::{Pool, Quota, Quotas, Share, ShareExhausted, amount};
@@ -32,7 +33,11 @@ const RATE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// replicas that form the majority.
 const WAL_COST_FACTOR_MAX: usize = 64;
 
-/// Tracks the appends of all tenants.
+/// The number of commands that a tenant may have in the appender. Further ones wait in their calls, so
+/// they neither delay the commands of others nor pass the check of the metadata.
+const TENANT_COMMANDS_MAX: usize = 64;
+
+/// Tracks the appends and commands of all tenants.
 #[derive(Debug)]
 pub struct Admission {
     bytes_max: usize,
@@ -45,6 +50,7 @@ struct AdmissionState {
     in_flight: Ledger,
     /// When each tenant with a rate may send its next append.
     rate_clocks: BTreeMap<Tenant, Instant>,
+    command_slots: BTreeMap<Tenant, Weak<Semaphore>>,
     /// This is `None` while the WAL is not under pressure.
     wal: Option<WalGrowth>,
 }
@@ -126,6 +132,12 @@ impl Admission {
         Ok(Permit { admission, tenant: tenant.clone(), bytes, not_before, exceeds_share })
     }
 
+    /// Waits for one of the tenant's [`TENANT_COMMANDS_MAX`] slots. The result is never `None`.
+    pub(crate) async fn command_slot(&self, tenant: &Tenant) -> Option<OwnedSemaphorePermit> {
+        let slots = self.state.lock().command_slots_of(tenant);
+        slots.acquire_owned().await.ok()
+    }
+
     /// Charges a tenant for `bytes` that enter the WAL now, and returns how many more it may add
     /// before it is refused.
     ///
@@ -181,6 +193,16 @@ impl Admission {
 }
 
 impl AdmissionState {
+    fn command_slots_of(&mut self, tenant: &Tenant) -> Arc<Semaphore> {
+        if let Some(slots) = self.command_slots.get(tenant).and_then(Weak::upgrade) {
+            return slots;
+        }
+        self.command_slots.retain(|_, slots| slots.strong_count() > 0);
+        let slots = Arc::new(Semaphore::new(TENANT_COMMANDS_MAX));
+        self.command_slots.insert(tenant.clone(), Arc::downgrade(&slots));
+        slots
+    }
+
     /// Returns when the tenant's rate allows its next append, and charges it for that append.
     fn schedule(
         &mut self,

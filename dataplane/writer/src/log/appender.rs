@@ -37,7 +37,7 @@ use pyramid_state::entry::{self, Append, Entry, Stamp};
 use pyramid_state::view::View;
 use pyramid_state::{AppendOutcome, ApplyResult, Tenant};
 use pyramid_wal::{self as wal, WalUsage};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -176,12 +176,14 @@ struct CommandReply {
     sender: oneshot::Sender<CommandResult>,
     /// Whether the caller keeps waiting for a proposed command when the lease lapses.
     outlasts_lease: bool,
+    /// The command's place among those of its tenant.
+    _slot: Option<OwnedSemaphorePermit>,
 }
 
 impl CommandReply {
     /// Returns the reply for a command whose result is not needed.
     fn ignored() -> Self {
-        Self { sender: oneshot::channel().0, outlasts_lease: false }
+        Self { sender: oneshot::channel().0, outlasts_lease: false, _slot: None }
     }
 
     fn send(self, result: CommandResult) {
@@ -229,7 +231,17 @@ impl AppenderHandle {
     ///
     /// Fails if the command has no outcome from the state machine.
     pub async fn command(&self, command: Command) -> CommandResult {
-        self.submit(command, false).await
+        self.command_in_slot(command, None).await
+    }
+
+    /// Works like [`Self::command`], and holds `slot` until the command has a result, even if the
+    /// caller stops waiting.
+    pub(crate) async fn command_in_slot(
+        &self,
+        command: Command,
+        slot: Option<OwnedSemaphorePermit>,
+    ) -> CommandResult {
+        self.submit(command, false, slot).await
     }
 
     /// Runs a command of the leader's own tasks, and waits for its result even while the lease has
@@ -238,7 +250,7 @@ impl AppenderHandle {
         let term = self.led_term().ok_or(AppenderFailure::NotLeader)?;
         loop {
             self.wait_for_lease(&term).await?;
-            match self.submit(command.clone(), true).await {
+            match self.submit(command.clone(), true, None).await {
                 Err(AppenderFailure::NotLeader | AppenderFailure::Dropped) => {
                     sleep(REPROPOSE_DELAY).await;
                 }
@@ -247,9 +259,14 @@ impl AppenderHandle {
         }
     }
 
-    async fn submit(&self, command: Command, outlasts_lease: bool) -> CommandResult {
+    async fn submit(
+        &self,
+        command: Command,
+        outlasts_lease: bool,
+        slot: Option<OwnedSemaphorePermit>,
+    ) -> CommandResult {
         let (sender, result) = oneshot::channel();
-        let reply = CommandReply { sender, outlasts_lease };
+        let reply = CommandReply { sender, outlasts_lease, _slot: slot };
         let queued = self.commands.send(AppenderRequest::Command(command, reply)).await;
         queued.map_err(|_| AppenderFailure::NotLeader)?;
         result.await.unwrap_or(Err(AppenderFailure::Unknown))

@@ -4,12 +4,13 @@ use std::any::Any;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use pyramid_protocol::limits::PRODUCER_IDLE_MS;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use pyramid_writer::memory::MemoryShares;
 use pyramid_writer::pool::Pool;
-use tokio::time::{Instant, advance, sleep};
+use tokio::time::{Instant, advance, sleep, timeout};
 
 use crate::authorization::{AttachedPusher, TENANT_A, TENANT_B, permissions, subscription_of};
 use crate::harness::{
@@ -427,4 +428,36 @@ async fn metrics_name_only_the_ten_fullest_tenants() {
     let named: Vec<_> = series.keys().filter_map(|it| it.strip_prefix(prefix)?.get(..3)).collect();
     assert_eq!(named, (1..11).map(|n| format!("t{n:02}")).collect::<Vec<_>>());
     writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn tenant_queues_at_most_64_commands_even_if_it_cancels() {
+    let shared = SharedWriter::start(&[], |_| {}).await;
+    let calls = shared.tenants.tenant(TENANT_A).calls;
+    let init = async |number: u32| {
+        let mut calls = calls.clone();
+        calls.init_producer(producer(LOUD_STREAM, number)).await.unwrap().into_inner().known
+    };
+    shared.machine.disk.set_stalled(true);
+    for numbers in [0..70, 70..140] {
+        timeout(Duration::from_millis(100), join_all(numbers.map(&init))).await.unwrap_err();
+        sleep(Duration::from_millis(10)).await;
+    }
+    shared.machine.disk.set_stalled(false);
+    let known = join_all((0..140).map(&init)).await;
+    assert_eq!(known.into_iter().filter(|known| *known).count(), 64);
+    shared.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_metadata_share_does_not_prevent_a_revocation() {
+    let mut shared = SharedWriter::with_small(Pool::Metadata).await;
+    assert!(shared.exhaust(Pool::Metadata).await.1.is_some());
+    // The list grows by more than a producer, which did not fit.
+    let accounts: Vec<_> = (10..40).map(|n| format!("spiffe://td/ns/a/sa/other-{n}")).collect();
+    let accounts: Vec<_> = accounts.iter().map(String::as_str).collect();
+    shared.writer.put_permissions(LOUD_STREAM, permissions(&accounts, &[TENANT_A], &[])).await;
+    let refused = shared.session(TENANT_A).await.append(of_len(1)).await.unwrap_err();
+    assert_eq!(refused.reason(), Reason::Denied);
+    shared.writer.stop().await;
 }
