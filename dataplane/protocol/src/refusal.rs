@@ -22,6 +22,7 @@ impl Refusal {
             effect: Effect::NoEffect.into(),
             retry: may_succeed_later(reason),
             retry_after_ms: 0,
+            resend_wait_ms: 0,
             message: message.into(),
             detail: None,
         }

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU64;
+use std::time::Duration;
 
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_state::Tenant;
@@ -25,6 +26,13 @@ pub(crate) const SHARE_PERCENT_MAX: usize = 90;
 
 /// A tenant is slowed down above this fraction of its share, long before it is refused.
 const CONGESTED_DIVISOR: usize = 3;
+
+/// The longest time that an append waits for its tenant's rate. Clients time out after 30 s, and
+/// would then not know whether it was written.
+pub(crate) const RATE_WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// The time that a client should allow for an append: [`RATE_WAIT_MAX`], and a second to write it.
+const RATE_RESEND_WAIT_MS: u32 = 21_000;
 
 /// A resource that all tenants of a Writer share. The unit is bytes, except for connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,23 +83,25 @@ impl Pool {
         }
     }
 
+    /// Returns the end of a refusal's message.
     fn advice(self) -> &'static str {
         match self {
-            Self::Connections => "close unneeded connections",
+            Self::Connections => "; close unneeded connections",
             Self::Calls | Self::Reads | Self::Responses => {
-                "retry, close unneeded calls, or give the Writer more memory"
+                "; close unneeded calls and retry, or ask the Writer's administrator for a larger \
+                 share or more memory"
             }
-            Self::InFlight => "retry, or use fewer sessions",
+            Self::InFlight => "; retry, or use fewer sessions",
             Self::Metadata => {
-                "so new streams, producers, subscriptions and permissions are refused; delete \
-                 streams or producers, or raise --memory-bytes-max (on Kubernetes, the Writer's \
-                 memory limit)"
+                ", so new streams, producers, subscriptions and permissions are refused; delete \
+                 streams or producers, or ask the Writer's administrator for a larger share or \
+                 more memory"
             }
             Self::Wal => {
-                "retry when more records are shipped; check the Writer's log for upload errors, or \
-                 raise --wal-bytes-max and restart"
+                "; retry when more records are shipped; check the Writer's log for upload errors, \
+                 or raise --wal-bytes-max and restart"
             }
-            Self::Rate => "send less, or ask for a higher quota",
+            Self::Rate => "; send less, or ask for a higher quota",
         }
     }
 
@@ -157,9 +167,15 @@ impl Quota {
 pub struct Quotas(BTreeMap<Option<Tenant>, Quota>);
 
 impl FromIterator<(Option<Tenant>, Quota)> for Quotas {
-    /// The quota without a tenant is the default.
+    /// The quota without a tenant is the default. Several quotas of one tenant are merged.
     fn from_iter<I: IntoIterator<Item = (Option<Tenant>, Quota)>>(quotas: I) -> Self {
-        Self(quotas.into_iter().collect())
+        let mut merged = BTreeMap::<_, Quota>::new();
+        for (tenant, Quota { rate, share_percent }) in quotas {
+            let quota = merged.entry(tenant).or_default();
+            quota.rate = rate.or(quota.rate);
+            quota.share_percent = share_percent.or(quota.share_percent);
+        }
+        Self(merged)
     }
 }
 
@@ -214,30 +230,35 @@ impl Share {
         if self.fits(amount) {
             return Ok(());
         }
-        Err(ShareExhausted { pool, tenant: tenant.clone(), used: self.used })
+        Err(ShareExhausted { pool, tenant: tenant.clone(), amount: self.used })
     }
 }
 
-/// A tenant has used up its share of a pool. The limit is omitted, because it would reveal how much
-/// the other tenants use.
+/// A tenant has used up its share of a pool. This names no other tenant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "tenant {tenant} has used up its share of the Writer's pool {pool} at {used} {}; {}",
-    self.unit(),
-    self.pool.advice()
-)]
+#[error("tenant {tenant} {}{}", self.problem(), self.pool.advice())]
 pub struct ShareExhausted {
     /// The pool.
     pub pool: Pool,
     /// The owner of the share.
     pub tenant: Tenant,
-    /// The amount that the tenant uses.
-    pub used: usize,
+    /// The amount that the tenant uses. For [`Pool::Rate`], it is the quota in bytes per second.
+    pub amount: usize,
 }
 
 impl ShareExhausted {
-    fn unit(&self) -> &'static str {
-        if self.pool == Pool::Connections { "connections" } else { "bytes" }
+    fn problem(&self) -> String {
+        let Self { pool, amount, .. } = *self;
+        let amount = match amount {
+            _ if pool == Pool::Connections => format!("{amount} connections"),
+            0..10_240 => format!("{amount} bytes"),
+            10_240..10_485_760 => format!("{} KiB", amount >> 10),
+            _ => format!("{} MiB", amount >> 20),
+        };
+        if pool == Pool::Rate {
+            return format!("is over its quota of {amount}/s");
+        }
+        format!("has used up its share of the Writer's pool {pool} (it holds {amount})")
     }
 }
 
@@ -245,7 +266,9 @@ impl From<ShareExhausted> for Refusal {
     fn from(exhausted: ShareExhausted) -> Self {
         let pool = exhausted.pool;
         let reason = if pool == Pool::Wal { Reason::WalFull } else { Reason::ResourceExhausted };
-        Self::new(reason, exhausted.to_string()).with_retry_after_ms(pool.retry_after_ms())
+        let resend_wait_ms = if pool == Pool::Rate { RATE_RESEND_WAIT_MS } else { 0 };
+        Self { resend_wait_ms, ..Self::new(reason, exhausted.to_string()) }
+            .with_retry_after_ms(pool.retry_after_ms())
     }
 }
 
@@ -300,9 +323,25 @@ mod tests {
     fn refusal_names_the_pool_and_only_the_tenants_usage() {
         let exhausted =
             Share { used: 7, limit: 9 }.check(Pool::InFlight, &Tenant::named("shop"), 3);
-        let text = "tenant shop has used up its share of the Writer's pool in_flight at 7 bytes; \
+        let text = "tenant shop has used up its share of the Writer's pool in_flight (it holds 7 bytes); \
                     retry, or use fewer sessions";
         let expected = Refusal::new(Reason::ResourceExhausted, text).with_retry_after_ms(50);
         assert_eq!(Refusal::from(exhausted.unwrap_err()), expected);
+    }
+
+    #[test]
+    fn quotas_of_one_tenant_are_merged() {
+        let quotas = Quotas::from_iter([(None, quota(5, None)), (None, quota(0, Some(80)))]);
+        assert_eq!(quotas.of(&Tenant::named("shop")), quota(5, Some(80)));
+    }
+
+    #[test]
+    fn rate_refusal_names_the_quota_and_the_wait_of_a_resend() {
+        let tenant = Tenant::named("tiny");
+        let refusal = Refusal::from(ShareExhausted { pool: Pool::Rate, tenant, amount: 10 << 10 });
+        let text =
+            "tenant tiny is over its quota of 10 KiB/s; send less, or ask for a higher quota";
+        assert_eq!(refusal.message, text);
+        assert!(Duration::from_millis(refusal.resend_wait_ms.into()) > RATE_WAIT_MAX);
     }
 }

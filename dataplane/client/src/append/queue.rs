@@ -1,8 +1,9 @@
 //! The ordered queue of unacknowledged appends. It decides which appends fail and which are resent
 //! when a connection ends, and performs no I/O.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::fmt;
+use std::time::Duration;
 
 use pyramid_protocol::limits::PRODUCER_BATCHES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
@@ -79,6 +80,9 @@ pub(crate) struct AppendQueue {
     broken_streams: HashSet<String>,
     /// A lower bound on the deadlines of `entries`, set by the latest successful append.
     deadline_min: Option<Instant>,
+    /// The value of `deadline_min` at the latest success of each stream. It also covers refused
+    /// appends, so that a stream that is slowed down does not time out while it makes progress.
+    stream_deadlines: HashMap<String, Instant>,
 }
 
 impl AppendQueue {
@@ -137,15 +141,24 @@ impl AppendQueue {
         if self.sent == 0 {
             return false;
         }
-        let Some(entry) = self.entries.pop_front() else { return false };
+        let Some(mut entry) = self.entries.pop_front() else { return false };
         self.sent -= 1;
         self.sent_with_producer -= usize::from(entry.request.producer.is_some());
         match result {
-            Ok(appended) => entry.complete(Ok(appended)),
+            Ok(appended) => {
+                if self.is_empty() {
+                    self.stream_deadlines.clear();
+                } else if let Some(until) = self.deadline_min {
+                    self.stream_deadlines.insert(std::mem::take(&mut entry.request.stream), until);
+                }
+                entry.complete(Ok(appended));
+            }
             Err(refusal) if self.is_retryable(&entry, &refusal) => {
                 self.retrying_streams.insert(entry.request.stream.clone());
                 let maybe_written = refusal.effect() != Effect::NoEffect;
+                let extended = self.stream_deadlines.get(&entry.request.stream).copied();
                 self.resend.push_back(UnackedAppend {
+                    deadline: effective_deadline(entry.deadline, extended),
                     may_be_written: entry.may_be_written || maybe_written,
                     ..entry
                 });
@@ -187,6 +200,7 @@ impl AppendQueue {
         let refused = resend.len();
         let entries = resend.into_iter().chain(std::mem::take(&mut self.entries));
         let mut kept = VecDeque::new();
+        let answered_at = now + Duration::from_millis(cause.resend_wait_ms.into());
         for (index, mut entry) in entries.enumerate() {
             let extended = self.deadline_min.filter(|_| index >= refused);
             let interrupted = (refused..taken).contains(&index);
@@ -202,7 +216,7 @@ impl AppendQueue {
                      the stream to see whether it was written"
                 );
                 entry.complete(Err(Refusal::unknown(Reason::Unavailable, message)));
-            } else if effective_deadline(entry.deadline, extended) <= now {
+            } else if effective_deadline(entry.deadline, extended) <= answered_at {
                 self.broken_streams.insert(stream.clone());
                 let message = format!("append timed out: {}", cause.message);
                 entry.complete(Err(Refusal::new(cause.reason(), message)));
@@ -234,7 +248,6 @@ fn session_broken() -> Refusal {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::time::Duration;
 
     use tokio::sync::{Semaphore, oneshot};
 
@@ -414,5 +427,28 @@ mod tests {
         queue.handle_disconnect(0, first + Duration::from_secs(1), &wal_full());
         assert_eq!(failures(&mut callers), [Some((Reason::WalFull, Effect::NoEffect)), None]);
         assert_eq!(queue.deadline(), Some(extended));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn append_is_not_resent_without_time_for_its_response() {
+        let (mut queue, mut callers) = queue_of(&["a"]);
+        let slowed = |resend_wait_ms| Refusal { resend_wait_ms, ..wal_full() };
+        queue.handle_disconnect(0, Instant::now(), &slowed(8_999));
+        assert_eq!(failures(&mut callers), [None]);
+        queue.handle_disconnect(0, Instant::now(), &slowed(9_000));
+        assert_eq!(failures(&mut callers), [Some((Reason::WalFull, Effect::NoEffect))]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn success_extends_refused_appends_of_its_own_stream() {
+        let (mut queue, mut callers) = queue_of(&["a", "a", "b"]);
+        send_all(&mut queue);
+        let first = queue.deadline().unwrap();
+        queue.extend_deadlines(first + Duration::from_secs(5));
+        assert!(queue.handle_response(Ok(pb::Appended::default())));
+        refuse(&mut queue, Reason::WalFull);
+        refuse(&mut queue, Reason::WalFull);
+        queue.handle_disconnect(0, first, &wal_full());
+        assert_eq!(failures(&mut callers), [None, None, Some((Reason::WalFull, Effect::NoEffect))]);
     }
 }

@@ -14,7 +14,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, Records, StreamId};
 use pyramid_state::entry::{Append, Expectation, Producer};
 use pyramid_state::{AppendOutcome, AppendRefusal, Stream as StoredStream, Tenant, is_ended};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
@@ -55,7 +55,7 @@ const UNAUTHORIZED_TIMEOUT: Duration = Duration::from_secs(5);
 /// One `Append` call. It reads requests and yields responses in request order, without a task of
 /// its own. It stops reading at [`SESSION_BYTES_MAX`] or [`SESSION_APPENDS_MAX`] in flight, or at
 /// [`CONGESTED_SESSION_BYTES_MAX`], and HTTP/2 flow control then blocks the producer. While the tenant
-/// exceeds its rate, it takes one append at a time.
+/// exceeds its rate, it takes one append at a time, unless too many sessions of its connection do so.
 ///
 /// After a refusal, no later append of the session is written to the same stream. Appends are only
 /// pipelined if the refusal of one implies the refusal of its successors. Otherwise (see
@@ -91,6 +91,8 @@ pub(super) struct Session {
     queued: VecDeque<QueuedAppend>,
     in_flight_bytes: usize,
     held_bytes: usize,
+    /// It is set while the session does not read because of its tenant's rate.
+    pacing_slot: Option<OwnedSemaphorePermit>,
     streams: HashMap<String, StreamState>,
     /// The name hashes of the streams for which an append was refused before it reached the
     /// appender.
@@ -193,6 +195,7 @@ impl Session {
             queued: VecDeque::new(),
             in_flight_bytes: 0,
             held_bytes: 0,
+            pacing_slot: None,
             streams: HashMap::new(),
             broken_streams: HashSet::new(),
             hasher: RandomState::new(),
@@ -213,6 +216,7 @@ impl Session {
                 }
                 return Some(Ok(result));
             }
+            self.update_pacing();
             let can_read = self.can_read();
             if self.responses.is_empty() && !can_read {
                 return self.final_status.take().map(Err);
@@ -240,6 +244,16 @@ impl Session {
         }
     }
 
+    /// Takes or frees the slot that lets the session wait for its tenant's rate. Without one it reads
+    /// on, because it would be [closed as stalled](super::stalls), and the rate's queue bounds it.
+    fn update_pacing(&mut self) {
+        if self.queued.is_empty() || !self.member.admission.is_rate_limited(&self.tenant) {
+            self.pacing_slot = None;
+        } else if self.pacing_slot.is_none() {
+            self.pacing_slot = self.account.pacing_slot();
+        }
+    }
+
     /// Returns whether the session may take another request.
     fn can_read(&self) -> bool {
         let (admission, tenant) = (&self.member.admission, &self.tenant);
@@ -248,8 +262,10 @@ impl Session {
             && self.responses.len() < SESSION_APPENDS_MAX
             && self.in_flight_bytes < SESSION_BYTES_MAX
             && self.held_bytes < SESSION_HELD_BYTES_MAX
-            && (charged_bytes < CONGESTED_SESSION_BYTES_MAX || !admission.is_congested(tenant))
-            && (self.queued.is_empty() || !admission.is_rate_limited(tenant))
+            && self.pacing_slot.is_none()
+            && (charged_bytes < CONGESTED_SESSION_BYTES_MAX
+                || !admission.is_congested(tenant)
+                || admission.is_rate_limited(tenant))
     }
 
     /// Frees the memory of a session that has named streams, and may append to none of them.

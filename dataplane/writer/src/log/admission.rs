@@ -16,17 +16,13 @@ use pyramid_wal::WalUsage;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::pool::{Pool, Quota, Quotas, Share, ShareExhausted, amount};
+use crate::pool::{Pool, Quota, Quotas, RATE_WAIT_MAX, Share, ShareExhausted, amount};
 
 /// The memory that an append needs in addition to its records.
 pub(crate) const APPEND_OVERHEAD_BYTES: usize = 512;
 
 /// A tenant with a rate may save up this much of it, and then send it at once.
 const RATE_BURST: Duration = Duration::from_secs(1);
-
-/// The longest time that an append waits for its tenant's rate. Clients time out after 30 s, and
-/// would then not know whether it was written.
-const RATE_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// A tenant owns at most this multiple of its charged bytes of the WAL's growth. That covers the live
 /// index and the entries that ship its records. The rest has other causes, such as a change of the
@@ -217,7 +213,10 @@ impl AdmissionState {
         }
         let ready = self.rate_clocks.entry(tenant.clone()).or_insert(earliest);
         let start = earliest.max(*ready);
-        rate_share(rate, start.saturating_duration_since(now)).check(Pool::Rate, tenant, 0)?;
+        if !rate_share(rate, start.saturating_duration_since(now)).fits(0) {
+            let (tenant, amount) = (tenant.clone(), amount(rate.get()));
+            return Err(ShareExhausted { pool: Pool::Rate, tenant, amount });
+        }
         *ready = start + duration_at(rate.get(), bytes);
         Ok(start)
     }

@@ -12,7 +12,7 @@ use pyramid_runtime::net::{
     AcceptedConnection, Peer, SERVER_CONNECTION_WINDOW_BYTES, SERVER_STREAM_WINDOW_BYTES,
 };
 use pyramid_state::{Ledger, Tenant};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
@@ -79,7 +79,16 @@ struct ConnectionUsage {
     identity: Option<SpiffeId>,
     is_authorized: bool,
     closed: CancellationToken,
-    stall_slots: Arc<Semaphore>,
+    slots: SessionSlots,
+}
+
+/// The [`STALLED_SESSIONS_MAX`] places of a connection for sessions that do not read.
+#[derive(Clone, Debug)]
+struct SessionSlots {
+    /// The places of sessions that have unread requests.
+    stalled: Arc<Semaphore>,
+    /// The places of sessions that wait for their tenant's rate, and so may become stalled.
+    paced: Arc<Semaphore>,
 }
 
 /// The memory account of one connection. Clones share the account.
@@ -92,7 +101,7 @@ pub struct MemoryAccount {
     address: Arc<str>,
     /// The token that is cancelled when the connection is evicted.
     closed: CancellationToken,
-    stall_slots: Arc<Semaphore>,
+    slots: SessionSlots,
 }
 
 /// A reservation in a pool, which is released on drop.
@@ -178,17 +187,18 @@ impl ClientMemory {
         let state = self.state.lock();
         let connections = state.tenants.get(&tenant);
         let known = connections.and_then(|all| all.get_key_value(peer.address.as_str()));
-        let (address, closed, stall_slots) = match known {
-            Some((address, ConnectionUsage { closed, stall_slots, .. })) => {
-                (Arc::clone(address), closed.clone(), Arc::clone(stall_slots))
+        let (address, closed, slots) = match known {
+            Some((address, ConnectionUsage { closed, slots, .. })) => {
+                (Arc::clone(address), closed.clone(), slots.clone())
             }
             None => {
-                let stall_slots = Arc::new(Semaphore::new(STALLED_SESSIONS_MAX));
-                (peer.address.as_str().into(), CancellationToken::new(), stall_slots)
+                let new = || Arc::new(Semaphore::new(STALLED_SESSIONS_MAX));
+                let slots = SessionSlots { stalled: new(), paced: new() };
+                (peer.address.as_str().into(), CancellationToken::new(), slots)
             }
         };
         let (memory, identity) = (Arc::clone(self), peer.identity.clone());
-        MemoryAccount { memory, identity, tenant, quota, address, closed, stall_slots }
+        MemoryAccount { memory, identity, tenant, quota, address, closed, slots }
     }
 
     /// Returns the identities of the connections on which a call was authorized.
@@ -260,7 +270,12 @@ impl MemoryAccount {
 
     /// Returns the connection's [`STALLED_SESSIONS_MAX`] slots for stalled sessions.
     pub(crate) fn stall_slots(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.stall_slots)
+        Arc::clone(&self.slots.stalled)
+    }
+
+    /// Returns a slot for a session that stops reading because of its tenant's rate, if one is free.
+    pub(crate) fn pacing_slot(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.slots.paced).try_acquire_owned().ok()
     }
 
     /// Returns the bytes of responses that the client has not consumed.
@@ -342,7 +357,7 @@ impl ClientUsage {
             identity: account.identity.clone(),
             is_authorized: false,
             closed: account.closed.clone(),
-            stall_slots: account.stall_slots(),
+            slots: account.slots.clone(),
         });
         connection.used.add(&pool, bytes);
         self.pools.entry(pool).or_default().add(&account.tenant, bytes);
@@ -380,7 +395,7 @@ impl ClientUsage {
                 return Err(ShareExhausted {
                     pool,
                     tenant: account.tenant.clone(),
-                    used: share.used,
+                    amount: share.used,
                 });
             };
             self.evict(&tenant, &address, pool);
@@ -538,7 +553,7 @@ mod tests {
             .collect();
         let refused = accounts[0].reserve(Pool::Calls, 50).unwrap_err();
         let tenant = Tenant::named("a");
-        assert_eq!(refused, ShareExhausted { pool: Pool::Calls, tenant, used: 600 });
+        assert_eq!(refused, ShareExhausted { pool: Pool::Calls, tenant, amount: 600 });
         let _more = accounts[0].reserve(Pool::Calls, 49).unwrap();
         assert_eq!(closed(&accounts), [false, false, true, false]);
         assert!(accounts[2].reserve(Pool::Reads, 1).is_err(), "it is evicted");

@@ -201,7 +201,11 @@ async fn tenant_that_exhausts_a_pool_stops_no_other() {
         let mut shared = SharedWriter::with_small(pool).await;
         let (held, refused) = shared.exhaust(pool).await;
         if let Some(refused) = refused {
-            let text = format!("tenant a has used up its share of the Writer's pool {pool} at");
+            let text = if pool == Pool::Rate {
+                "tenant a is over its quota of 10 KiB/s".to_owned()
+            } else {
+                format!("tenant a has used up its share of the Writer's pool {pool} (it holds")
+            };
             assert!(refused.message.starts_with(&text), "{pool}: {refused:?}");
             assert_eq!((refused.effect(), refused.retry), (Effect::NoEffect, true), "{pool}");
         }
@@ -459,5 +463,26 @@ async fn full_metadata_share_does_not_prevent_a_revocation() {
     shared.writer.put_permissions(LOUD_STREAM, permissions(&accounts, &[TENANT_A], &[])).await;
     let refused = shared.session(TENANT_A).await.append(of_len(1)).await.unwrap_err();
     assert_eq!(refused.reason(), Reason::Denied);
+    shared.writer.stop().await;
+}
+
+/// The connection has twice as many sessions as may stall, and their appends take 9 s.
+#[tokio::test(start_paused = true)]
+async fn rate_refuses_no_session_of_a_busy_connection() {
+    let shared = SharedWriter::start(&["--quota=rate=1MiB"], |_| {}).await;
+    let (mut calls, mut sessions) = (shared.tenants.tenant(TENANT_A).calls, Vec::new());
+    for _ in 0..24 {
+        sessions.push(Session::open(&mut calls).await);
+    }
+    for session in &mut sessions {
+        for _ in 0..4 {
+            session.send(of_len(100_000)).await;
+        }
+    }
+    for session in &mut sessions {
+        for _ in 0..4 {
+            session.response().await.unwrap();
+        }
+    }
     shared.writer.stop().await;
 }
