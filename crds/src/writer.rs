@@ -630,8 +630,8 @@ pub struct WriterStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "atomic"))]
     pub keys: Vec<KeyStatus>,
-    /// The namespaces that use about half of their share of the connections, calls, reads or
-    /// metadata, or more. Empty without a leader.
+    /// The namespaces that use about half of their share of the connections, calls, reads,
+    /// metadata or WAL, or more. Empty without a leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "atomic"))]
     pub tenants: Vec<TenantStatus>,

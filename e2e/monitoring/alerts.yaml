@@ -91,6 +91,12 @@ tests:
       - {series: 'pyramid_writer_wal_full{namespace="a",pod="good"}', values: 0x20}
       - {series: 'pyramid_writer_wal_full{namespace="a",pod="bad"}', values: 1x20}
       - {series: 'pyramid_writer_wal_full{namespace="a",pod="follower"}', values: 1x20}
+      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="good",tenant="shop",pool="wal"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="good",tenant="shop",pool="wal"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="good",tenant="shop",pool="calls"}', values: 101x20}
+      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="good",tenant="shop",pool="calls"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="one-tenant",tenant="shop",pool="wal"}', values: 101x20}
+      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="one-tenant",tenant="shop",pool="wal"}', values: 100x20}
       - {series: 'pyramid_writer_role{namespace="a",pod="bad",role="follower"}', values: 0x20}
       - {series: 'pyramid_writer_role{namespace="a",pod="follower",role="follower"}', values: 1x20}
     alert_rule_test:
@@ -98,6 +104,7 @@ tests:
       - alertname: PyramidWriterRefusesAppends
         eval_time: 1m
         exp_alerts:
+          - exp_labels: {severity: critical, namespace: a, pod: one-tenant}
           - exp_labels: {severity: critical, namespace: a, pod: bad}
   - interval: 1m
     input_series:

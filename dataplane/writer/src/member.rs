@@ -44,7 +44,7 @@ use crate::objects::handle::ShipperHandle;
 use crate::pool::{Pool, Share, ShareExhausted};
 
 /// The number of tenants per pool that are reported.
-const REPORTED_TENANTS_MAX: usize = 10;
+pub(crate) const REPORTED_TENANTS_MAX: usize = 10;
 
 /// How often the free space of the volume is sampled.
 const FREE_DISK_INTERVAL: Duration = Duration::from_secs(10);

@@ -78,13 +78,14 @@ spec:
         - alert: PyramidWriterRefusesAppends
           # A full follower refuses no appends, and PyramidReplicaLost reports it.
           expr: >-
-            max by (namespace, pod) (pyramid_writer_wal_full) == 1
+            (max by (namespace, pod) (pyramid_writer_wal_full) == 1
+            or max by (namespace, pod) (pyramid_writer_tenant_used{pool="wal"} > pyramid_writer_tenant_limit))
             unless on (namespace, pod) pyramid_writer_role{role="follower"} == 1
           for: 1m
           labels:
             severity: critical
           annotations:
-            summary: The write-ahead log or its volume is full; appends are refused.
+            summary: The write-ahead log or its volume is full, for all tenants or for one; appends are refused.
             runbook_url: {{ $runbooks }}#pyramidwriterrefusesappends
         - alert: PyramidWriterLogFilling
           expr: pyramid_writer_wal_used_bytes > 0.7 * pyramid_writer_wal_max_bytes

@@ -18,6 +18,13 @@ const RECOVERY_POINT_SECONDS_MAX = 660;
 const LIST_AGE_MS_MAX = 30000;
 /** The percentage of its share from which a tenant is a problem. */
 const SHARE_PERCENT_MAX = 90;
+const POOL_ADVICE = {
+  rate: "Its appends exceed its rate quota and are refused. Have it send less, or raise its quota.",
+  metadata: "It cannot create streams, producers or subscriptions. Delete some, or raise its share or the Writer's memory.",
+  wal: "Its appends are refused until more records are shipped. Check the object store, or have it send less.",
+  in_flight: "Its appends are refused. Have it use fewer sessions, or raise its share or the Writer's memory.",
+};
+const CALLS_ADVICE = "Its new connections and calls are refused. Have it close unneeded ones, or raise its share or the Writer's memory.";
 
 const fullName = (it) => (it.namespace ? `${it.namespace}/${it.name}` : it.name);
 const isFailing = (row) => /^(HALTED|RETRYING)/.test(row.state);
@@ -81,7 +88,7 @@ function overview(_, signal) {
       writer.warnings?.map(([title, text]) => card("warn", title, h("p", text))),
       archiveSeconds > RECOVERY_POINT_SECONDS_MAX && card("warn", "The archive is behind", h("p", `A loss of all volumes would lose the last ${duration(archiveSeconds)}. Check the Writer's log.`)),
       shares.filter((it) => it.used_percent >= SHARE_PERCENT_MAX).map((it) =>
-        card("warn", `Tenant ${it.tenant} is at its limit`, h("p", `It uses ${it.used_percent}% of its share of the pool ${it.pool}. At 100%, it is refused.`))),
+        card("warn", `Tenant ${it.tenant} is at its limit`, h("p", `It uses ${it.used_percent}% of its share of the pool ${it.pool}. At 100%:`), h("p", POOL_ADVICE[it.pool] ?? CALLS_ADVICE))),
       all.filter(problem).slice(0, CARDS_MAX).map((it) =>
         card(severity(it) > 1 ? "bad" : "warn", [link(it.name, "subscriptions", { name: it.name }), ` ${problem(it)}`], advice(it))),
       streams.notes?.length && card("warn", "Some streams are not shown", streams.notes.map((it) => h("p", it))),

@@ -5,6 +5,7 @@
 //! sessions stop reading, so that its producers wait instead of failing. Only if it has too many
 //! sessions even for that, its appends are refused with a retryable error.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::sync::{Arc, Weak};
@@ -33,6 +34,9 @@ const WAL_COST_FACTOR_MAX: usize = 64;
 /// they neither delay the commands of others nor pass the check of the metadata.
 const TENANT_COMMANDS_MAX: usize = 64;
 
+/// The period over which the appended bytes of each tenant are averaged.
+const THROUGHPUT_SECONDS: u64 = 10;
+
 /// Tracks the appends and commands of all tenants.
 #[derive(Debug)]
 pub struct Admission {
@@ -46,9 +50,32 @@ struct AdmissionState {
     in_flight: Ledger,
     /// When each tenant with a rate may send its next append.
     rate_clocks: BTreeMap<Tenant, Instant>,
+    throughput: Throughput,
     command_slots: BTreeMap<Tenant, Weak<Semaphore>>,
     /// This is `None` while the WAL is not under pressure.
     wal: Option<WalGrowth>,
+}
+
+/// The bytes that each tenant has appended in the current period, and in the one before.
+#[derive(Debug, Default)]
+struct Throughput {
+    ends_at: Option<Instant>,
+    current: Ledger,
+    previous: Ledger,
+}
+
+impl Throughput {
+    fn advance(&mut self) {
+        let (now, period) = (Instant::now(), Duration::from_secs(THROUGHPUT_SECONDS));
+        match self.ends_at {
+            Some(end) if now < end => {}
+            Some(end) if now < end + period => {
+                self.previous = std::mem::take(&mut self.current);
+                self.ends_at = Some(end + period);
+            }
+            Some(_) | None => *self = Self { ends_at: Some(now + period), ..Self::default() },
+        }
+    }
 }
 
 /// The growth of the WAL since it came under pressure, and the tenants that caused it.
@@ -124,6 +151,8 @@ impl Admission {
         let not_before = quota.rate.map(|rate| state.schedule(tenant, rate, records_bytes));
         let not_before = not_before.transpose()?;
         state.in_flight.add(tenant, bytes);
+        state.throughput.advance();
+        state.throughput.current.add(tenant, records_bytes);
         let (admission, exceeds_share) = (Arc::clone(self), !share.fits(bytes));
         Ok(Permit { admission, tenant: tenant.clone(), bytes, not_before, exceeds_share })
     }
@@ -152,6 +181,17 @@ impl Admission {
             wal.written.add(tenant, bytes);
         }
         Ok(share.map_or(usage.free_bytes(), |share| (share.limit - share.used) as u64))
+    }
+
+    /// Returns the bytes per second that each tenant has appended recently, the highest first.
+    pub(crate) fn throughput(&self) -> Vec<(Tenant, u64)> {
+        let mut state = self.state.lock();
+        state.throughput.advance();
+        let bytes = state.throughput.previous.iter();
+        let mut rates: Vec<_> =
+            bytes.map(|(tenant, it)| (tenant.clone(), it as u64 / THROUGHPUT_SECONDS)).collect();
+        rates.sort_by_key(|(_, rate)| Reverse(*rate));
+        rates
     }
 
     /// Returns the tenants that have used up their shares of a filling WAL.
@@ -385,5 +425,18 @@ mod tests {
         assert!(charge("loud", 0, 800).is_some(), "a purge must free the share");
         assert_eq!(charge("loud", 0, 700), Some(200));
         assert_eq!(admission.shares(usage(700)), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn throughput_covers_the_last_full_period() {
+        let admission = Admission::new(0, Arc::default());
+        for tenant in ["a", "b", "b"] {
+            admit(&admission, tenant).unwrap();
+        }
+        let rates = vec![(Tenant::named("b"), 200), (Tenant::named("a"), 100)];
+        for (seconds, expected) in [(9, vec![]), (1, rates.clone()), (9, rates), (1, vec![])] {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            assert_eq!(admission.throughput(), expected);
+        }
     }
 }

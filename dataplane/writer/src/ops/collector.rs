@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::log::raft::{Consensus, PeerStatus, Role};
 use crate::member::lag::LagSnapshot;
-use crate::member::{Member, MemberPhase};
+use crate::member::{Member, MemberPhase, REPORTED_TENANTS_MAX};
 use crate::objects::overdue::OverdueDeletions;
 use crate::ops::health::HealthSampler;
 use crate::pool::Pool;
@@ -288,6 +288,15 @@ fn write_tenants(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
         let shares = shares.iter();
         shares.map(|(pool, tenant, it)| ([("pool", pool.name()), ("tenant", tenant.as_str())], it))
     };
+    let rates = member.map(|member| member.admission.throughput()).unwrap_or_default();
+    let fastest = rates.iter().take(REPORTED_TENANTS_MAX);
+    scrape.gauges(
+        "tenant_append_rate",
+        None,
+        "Bytes per second that a tenant appended over 10 s, by tenant; limited to the 10 fastest \
+         tenants",
+        fastest.map(|(tenant, rate)| ([("tenant", tenant.as_str())], *rate)),
+    )?;
     scrape.gauges(
         "tenant_used",
         None,

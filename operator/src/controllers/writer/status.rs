@@ -42,7 +42,7 @@ const ESTIMATE_DRIFT_MAX: SignedDuration = SignedDuration::from_mins(5);
 const TENANTS_MAX: usize = 16;
 const TENANT_NAME_BYTES_MAX: usize = 63;
 /// The pools that the status reports. The usage of the others differs in every response.
-const STEADY_POOLS: [&str; 4] = ["connections", "calls", "reads", "metadata"];
+const STEADY_POOLS: [&str; 5] = ["connections", "calls", "reads", "metadata", "wal"];
 /// The usage from which a share is listed, and how far it must move before the status follows it.
 const TENANT_PERCENT_MIN: i64 = 50;
 const TENANT_PERCENT_DRIFT: i64 = 10;

@@ -338,6 +338,8 @@ fn tenant_is_listed_from_half_its_share_and_changes_in_steps() {
         listed.iter().map(|it| it.used_percent).sum::<i64>()
     });
     assert_eq!(percents, [0, 50, 50, 50, 60, 100, 0]);
+    let wal = pb::TenantShare { pool: "wal".to_owned(), used_percent: 100, ..Default::default() };
+    assert_eq!(tenants(&[wal], &[]).len(), 1);
 }
 
 #[test]
