@@ -170,7 +170,8 @@ impl AttachCall {
                             return Ok(None);
                         }
                         // The pusher may still be pushing, so its leases must expire.
-                        Ok(Err(_)) | Err(_) => return Ok(None),
+                        Ok(Err(status)) => return exhaustion(&status).map_or(Ok(None), Err),
+                        Err(_) => return Ok(None),
                     }
                 }
             }
@@ -226,6 +227,11 @@ impl AttachCall {
             }
         }
     }
+}
+
+/// Returns the refusal if a request could not be read because of a limit that the pusher should report.
+fn exhaustion(status: &Status) -> Option<Refusal> {
+    Refusal::from_trailer(status).filter(|it| it.reason() == pb::Reason::ResourceExhausted)
 }
 
 /// Waits for a configuration change that may affect the assignment. Returns `false` if there will

@@ -50,7 +50,10 @@ impl SharedWriter {
             Pool::Calls => Self::start(&[], |memory| memory.calls = 8 << 20).await,
             Pool::Reads => Self::start(&[], |memory| memory.reads = 1 << 20).await,
             Pool::Responses => Self::start(&[], |memory| memory.responses = 2 << 20).await,
-            Pool::InFlight => Self::start(&[], |memory| memory.in_flight = 2_000_000).await,
+            // The rate keeps the appends in flight for seconds.
+            Pool::InFlight => {
+                Self::start(&["--quota=tenant=a,rate=100KiB"], |it| it.in_flight = 2_000_000).await
+            }
             Pool::Metadata => Self::start(&[], |memory| memory.state = 100_000).await,
             Pool::Wal => Self::start(&["--wal-bytes-max=30000000"], |_| {}).await,
             Pool::Rate => Self::start(&["--quota=tenant=a,rate=10KiB"], |_| {}).await,
@@ -123,6 +126,7 @@ impl SharedWriter {
     }
 
     /// Starts reads that exceed the client's window, until the Writer has closed their connection.
+    /// Then fills half of the pool on a new one.
     async fn stall_reads(&self) -> impl Any + use<> {
         let mut session = self.session(TENANT_A).await;
         for _ in 0..24 {
@@ -136,7 +140,20 @@ impl SharedWriter {
         while let Ok(item) = reads[0].message().await {
             assert!(item.is_some(), "the connection must be closed");
         }
+        let mut calls = self.tenants.tenant(TENANT_A).calls;
+        let unsent = r#"tenant_used{pool="responses",tenant="a"}"#;
+        while scrape(&self.writer).await.get(unsent).is_none_or(|bytes| *bytes < 1_000_000.0) {
+            assert!(reads.len() < 30, "the responses must stay unsent");
+            reads.push(calls.read(read(LOUD_STREAM, 0)).await.unwrap().into_inner());
+            sleep(Duration::from_millis(100)).await;
+        }
         reads
+    }
+
+    /// B has three appends in flight at once. Only the first is admitted regardless of its share.
+    async fn append_concurrently_as_quiet_tenant(&self) {
+        let append = async || self.session(TENANT_B).await.append(of_len(100_000)).await.unwrap();
+        join_all([append(), append(), append()]).await;
     }
 
     /// Sends one append in each of many sessions to a slow disk, and waits for the first refusal.
@@ -162,7 +179,7 @@ impl SharedWriter {
 
     /// The operator declares a stream and a subscription, and B produces and consumes. All use new
     /// connections, and none retries.
-    async fn use_as_quiet_tenant(&mut self) {
+    async fn use_as_quiet_tenant(&mut self, value: &str) {
         self.writer.admin = self.tenants.tenant(OPERATOR).admin;
         self.writer.put_permissions("b/quiet", permissions(&[TENANT_B], &[], &[])).await;
         let subscription = subscription_of("b/app", &["b/quiet"], &[TENANT_B]);
@@ -171,7 +188,7 @@ impl SharedWriter {
         let mut quiet = self.tenants.tenant(TENANT_B);
         let started = quiet.calls.init_producer(producer("b/quiet", 1)).await.unwrap().into_inner();
         let producer = Some(pb::Producer { id: started.id, epoch: started.epoch, sequence: 0 });
-        let request = pb::AppendRequest { producer, ..append("b/quiet", &["tea"]) };
+        let request = pb::AppendRequest { producer, ..append("b/quiet", &[value]) };
         let mut session = Session::open(&mut quiet.calls).await;
         assert_eq!(offsets(session.append(request).await), (0, 1));
 
@@ -182,7 +199,7 @@ impl SharedWriter {
         while let Some(response) = items.message().await.unwrap() {
             records.extend(values(&response.item.unwrap()));
         }
-        assert_eq!(records, [(0, "tea".to_owned())]);
+        assert_eq!(records, [(0, value.to_owned())]);
     }
 }
 
@@ -215,8 +232,17 @@ async fn tenant_that_exhausts_a_pool_stops_no_other() {
             assert_eq!((&*fullest.tenant, &*fullest.pool), ("a", pool.name()));
             assert!(fullest.used_percent >= 90, "{fullest:?}");
         }
+        if pool == Pool::Reads {
+            let limit = r#"tenant_limit{pool="reads",tenant="a"}"#;
+            wait_for_metric(&shared.writer, limit, f64::from(768 << 10)).await;
+        }
         let started = Instant::now();
-        shared.use_as_quiet_tenant().await;
+        if pool == Pool::InFlight {
+            shared.append_concurrently_as_quiet_tenant().await;
+        }
+        // This response exceeds what A has left to B.
+        let len = if pool == Pool::Responses { 900_000 } else { 3 };
+        shared.use_as_quiet_tenant(&"x".repeat(len)).await;
         assert!(started.elapsed() < Duration::from_secs(3), "{pool}: {:?}", started.elapsed());
         drop(held);
         shared.writer.stop().await;
@@ -483,6 +509,54 @@ async fn rate_refuses_no_session_of_a_busy_connection() {
         for _ in 0..4 {
             session.response().await.unwrap();
         }
+    }
+    shared.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn pushers_and_their_leases_use_the_share_of_their_tenant() {
+    let mut shared = SharedWriter::with_small(Pool::Calls).await;
+    let names: Vec<_> = (0..100).map(|number| format!("a/s{number:02}")).collect();
+    shared.writer.put_streams(&names).await;
+    let streams: Vec<_> = names.iter().map(String::as_str).collect();
+    shared.writer.put_subscription(subscription_of("a/app", &streams, &[TENANT_A])).await.unwrap();
+
+    let (mut loud, mut pushers) = (shared.tenants.tenant(TENANT_A), Vec::new());
+    let refused = loop {
+        let mut pusher = AttachedPusher::open(&mut loud, "a/app").await;
+        match pusher.receive().await {
+            Ok(assigned) => assert_eq!(assigned, names),
+            Err(refused) => break refused,
+        }
+        pushers.push(pusher);
+    };
+    // Each needs 280 KiB for its call, and 25 KiB for its leases. Without those, 21 would fit.
+    assert_eq!(pushers.len(), 19);
+    let text = "tenant a has used up its share of the Writer's pool calls";
+    assert!(refused.message.starts_with(text), "{refused:?}");
+    shared.use_as_quiet_tenant("tea").await;
+    drop(pushers);
+    shared.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_append_stays_behind_large_ones_of_its_session() {
+    let shared = SharedWriter::start(&[], |_| {}).await;
+    let (mut loud, mut quiet) = (shared.session(TENANT_A).await, shared.session(TENANT_B).await);
+    for session in [&mut loud, &mut quiet] {
+        session.append(of_len(1)).await.unwrap();
+    }
+    shared.machine.disk.set_stalled(true);
+    for len in [600_000, 600_000, 1, 600_000, 600_000, 1] {
+        loud.send(of_len(len)).await;
+    }
+    sleep(Duration::from_millis(100)).await;
+    quiet.send(of_len(1)).await;
+    sleep(Duration::from_millis(100)).await;
+    shared.machine.disk.set_stalled(false);
+    assert_eq!(offsets(quiet.response().await), (3, 4), "small appends must be able to pass");
+    for offset in [2, 4, 5, 6, 7, 8] {
+        assert_eq!(offsets(loud.response().await).0, offset);
     }
     shared.writer.stop().await;
 }
