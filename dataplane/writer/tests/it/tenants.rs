@@ -464,17 +464,17 @@ async fn metrics_name_only_the_ten_fullest_tenants() {
 async fn tenant_queues_at_most_64_commands_even_if_it_cancels() {
     let shared = SharedWriter::start(&[], |_| {}).await;
     let calls = shared.tenants.tenant(TENANT_A).calls;
-    let init = async |number: u32| {
-        let mut calls = calls.clone();
-        calls.init_producer(producer(LOUD_STREAM, number)).await.unwrap().into_inner().known
+    let init = |number: u32| {
+        let (mut calls, request) = (calls.clone(), producer(LOUD_STREAM, number));
+        async move { calls.init_producer(request).await.unwrap().into_inner().known }
     };
     shared.machine.disk.set_stalled(true);
     for numbers in [0..70, 70..140] {
-        timeout(Duration::from_millis(100), join_all(numbers.map(&init))).await.unwrap_err();
+        timeout(Duration::from_millis(100), join_all(numbers.map(init))).await.unwrap_err();
         sleep(Duration::from_millis(10)).await;
     }
     shared.machine.disk.set_stalled(false);
-    let known = join_all((0..140).map(&init)).await;
+    let known = join_all((0..140).map(init)).await;
     assert_eq!(known.into_iter().filter(|known| *known).count(), 64);
     shared.writer.stop().await;
 }
