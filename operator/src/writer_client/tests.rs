@@ -496,6 +496,7 @@ fn page_with_longest_names_fits_the_limit() {
         lost_records: u64::MAX,
         first_lost_offset: u64::MAX,
         accepted_lost_records: u64::MAX,
+        producer_count: u64::MAX,
     };
     let object = pb::ConfiguredObject {
         kind: "subscription".to_owned(),

@@ -1,5 +1,6 @@
 //! Implements `pyramid stream rm-producer`.
 
+use anyhow::bail;
 use clap::builder::NonEmptyStringValueParser;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
@@ -16,7 +17,11 @@ Examples:
   pyramid stream rm-producer orders --all --yes
 
 The records stay. A removed producer that appends or resumes is refused with UNKNOWN_PRODUCER. The
-Writer itself evicts producers that have been idle for a day, once it needs their memory.")]
+Writer itself evicts producers that have been idle for a day, once it needs their memory.
+`pyramid stream info` shows the number of producers.
+
+Outside Kubernetes, this needs the operator's certificate. On Kubernetes, it needs a service account
+in the Stream's `managers`, which is empty by default.")]
 pub(super) struct RemoveArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -47,7 +52,8 @@ pub(super) async fn remove(
 ) -> anyhow::Result<()> {
     let RemoveArgs { stream, producer, all, owner, yes } = args;
     let backend = backend.resolve()?;
-    let (name, identity) = (producer.unwrap_or_default(), owner.unwrap_or_default());
+    let name = producer.clone().unwrap_or_default();
+    let identity = owner.clone().unwrap_or_default();
     if !yes {
         let which = if all { "all producers".to_owned() } else { format!("producer {name}") };
         confirm(&format!("Remove {which} of {stream}, which then cannot resume?")).await?;
@@ -64,6 +70,11 @@ pub(super) async fn remove(
             response.map_err(|error| explain(&full_name, access, error))?.removed
         }
     };
+    if removed == 0 && (producer.is_some() || owner.is_some()) {
+        let name = producer.map(|name| format!(" {name:?}")).unwrap_or_default();
+        let owner = owner.map(|owner| format!(" of {owner}")).unwrap_or_default();
+        bail!("{stream} has no producer{name}{owner}; nothing was removed");
+    }
     let text = format!("removed {} from {stream}", pluralize(removed, "producer"));
     output.print(&text, &json!({ "stream": stream.as_str(), "removed": removed }))
 }

@@ -317,10 +317,17 @@ fn repeated_append_with_a_removed_producer_fails() {
         append(name).ok();
     }
     assert_eq!(remove("day-1"), "removed 1 producer from orders\n");
-    assert_eq!(remove("day-1"), "removed 0 producers from orders\n");
+    let error = dev.run(["stream", "rm-producer", "orders", "day-1", "--yes"]).expect_failure(1);
+    assert!(error.contains("orders has no producer \"day-1\"; nothing was removed"), "{error}");
+    let of_other = ["stream", "rm-producer", "orders", "--all", "--owner", "app", "--yes"];
+    let error = dev.run(of_other).expect_failure(1);
+    assert!(error.contains("orders has no producer of app; nothing was removed"), "{error}");
+    let info = dev.run(["stream", "info", "orders"]).ok();
+    assert!(info.contains("\nproducers     2\n"), "{info}");
     let error = append("day-1").expect_failure(1);
     assert!(error.contains("the Writer has removed this producer"), "{error}");
     assert_eq!(remove("--all"), "removed 2 producers from orders\n");
+    assert_eq!(remove("--all"), "removed 0 producers from orders\n");
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\ntea\ntea\n");
 }
 

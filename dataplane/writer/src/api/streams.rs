@@ -55,6 +55,7 @@ pub(crate) fn stream_info(
         lost_records: stream.lost_records(),
         first_lost_offset: stream.unaccepted_losses().next().map_or(0, |loss| loss.start),
         accepted_lost_records: accepted.map(|it| it.next_offset - it.base_offset).sum(),
+        producer_count: stream.producers.len() as u64,
     }
 }
 
