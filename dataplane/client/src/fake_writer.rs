@@ -175,6 +175,7 @@ pub struct FakeStream {
     /// The offsets that are known to be lost. They must start where a chunk does.
     pub lost: Range<u64>,
     pub producers: HashMap<u64, FakeProducer>,
+    pub has_forgotten_producers: bool,
     digest: [u8; chunk::DIGEST_LEN],
     key: StreamKey,
 }
@@ -315,6 +316,7 @@ impl FakeWriter {
                 safe_offsets: vec![],
                 lost: 0..0,
                 producers: HashMap::new(),
+                has_forgotten_producers: false,
                 digest: chunk::DIGEST_START,
                 key,
             };

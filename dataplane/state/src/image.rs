@@ -352,6 +352,7 @@ impl Stream {
             index_revision: self.index_revision,
             losses: self.losses.clone(),
             producer_tombstones: self.producers.tombstones.iter().copied().collect(),
+            has_forgotten_producers: self.producers.has_forgotten,
             ..Default::default()
         };
         let pages = self.pages.iter().map(|page| message::encoded_len(PAGES_FIELD, page));
@@ -389,6 +390,7 @@ impl Stream {
             index_revision: 0,
             losses: Vec::new(),
             producer_tombstones: Vec::new(),
+            has_forgotten_producers: false,
             created_epoch: self.created_epoch,
             created_index: self.created_index,
             replaced_key_r: self.replaced_key_r,
@@ -440,7 +442,11 @@ impl Stream {
             index_revision: image.index_revision,
             garbage: image.garbage,
             open_seals: image.open_seals,
-            producers: Arc::new(producers(image.producers, image.producer_tombstones)?),
+            producers: Arc::new(producers(
+                image.producers,
+                image.producer_tombstones,
+                image.has_forgotten_producers,
+            )?),
             last_digest,
             safe_offsets: image.safe_offsets,
             losses: image.losses,
@@ -475,11 +481,16 @@ fn check_open_seals(stream: &Stream) -> Result<()> {
     })
 }
 
-fn producers(images: Vec<stored::ProducerState>, tombstones: Vec<u64>) -> Result<Producers> {
+fn producers(
+    images: Vec<stored::ProducerState>,
+    tombstones: Vec<u64>,
+    has_forgotten: bool,
+) -> Result<Producers> {
     check(images.len() <= PRODUCERS_PER_STREAM_MAX, || "too many producers".into())?;
     check(images.is_sorted_by(|a, b| a.id < b.id), || "producers are not sorted".into())?;
     check(tombstones.len() <= PRODUCER_TOMBSTONES_MAX, || "too many tombstones".into())?;
-    let mut producers = Producers { tombstones: tombstones.into(), ..Producers::default() };
+    let mut producers =
+        Producers { tombstones: tombstones.into(), has_forgotten, ..Producers::default() };
     let mut names = BTreeSet::new();
     for image in images {
         let id = image.id;

@@ -51,6 +51,7 @@ pub struct Producers {
     pub(super) by_id: BTreeMap<u64, Arc<Producer>>,
     /// The [`tombstone`] of each recently removed name, oldest first.
     pub(super) tombstones: VecDeque<u64>,
+    pub(super) has_forgotten: bool,
 }
 
 /// One producer of one stream.
@@ -113,6 +114,12 @@ impl Producers {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
+    }
+
+    /// Returns whether a name with neither a producer nor a tombstone may have written records.
+    #[must_use]
+    pub fn has_forgotten(&self) -> bool {
+        self.has_forgotten
     }
 
     /// Returns the estimated memory of the producers and tombstones, in bytes.
@@ -267,6 +274,7 @@ impl Producers {
         let Some(producer) = self.by_id.remove(&id) else { return };
         if self.tombstones.len() == PRODUCER_TOMBSTONES_MAX {
             self.tombstones.pop_front();
+            self.has_forgotten = true;
         }
         self.tombstones.push_back(tombstone(&producer.identity, &producer.name));
     }

@@ -497,6 +497,7 @@ fn page_with_longest_names_fits_the_limit() {
         first_lost_offset: u64::MAX,
         accepted_lost_records: u64::MAX,
         producer_count: u64::MAX,
+        has_forgotten_producers: true,
     };
     let object = pb::ConfiguredObject {
         kind: "subscription".to_owned(),

@@ -54,6 +54,7 @@ anything is appended. Standard input is appended up to the first invalid line.
 
 With --jsonl, blank lines are skipped and CRLF line endings are stripped. Without it, a blank
 line is a record, and the carriage return becomes part of the record.")]
+#[expect(clippy::struct_excessive_bools, reason = "each one is a flag")]
 pub(super) struct Args {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -87,6 +88,11 @@ pub(super) struct Args {
     /// Producer name for exactly-once appends. A repeated run resumes where the last one stopped.
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     producer: Option<String>,
+
+    /// Confirm that the producer name has never written to this stream. This is needed only once the
+    /// stream has forgotten removed names. Do not use it in a command that is repeated.
+    #[arg(long, requires = "producer")]
+    first_run: bool,
 }
 
 pub(super) async fn run(
@@ -94,7 +100,7 @@ pub(super) async fn run(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let Args { name, records, file, jsonl, import, binary, headers, producer } = args;
+    let Args { name, records, file, jsonl, import, binary, headers, producer, first_run } = args;
     let headers = RecordHeaders::new(headers)?;
     let file = file.filter(|file| file != Path::new("-"));
     let (target, name) = backend.resolve_stream(name).await?;
@@ -114,7 +120,8 @@ pub(super) async fn run(
     let rules = LineRules::new(format.unwrap_or(LineFormat::Text), headers.value_len_max());
     let rules = LineRules { needs_newline: producer.is_some(), ..rules };
     let input = LineStream::open(source, rules).await?;
-    let (appender, written) = Appender::open(&client, &name, producer.as_deref(), access).await?;
+    let (appender, written) =
+        Appender::open(&client, &name, producer.as_deref(), first_run, access).await?;
     let mut batches = LineBatcher::new(input, headers, written);
     let start = Instant::now();
     let mut totals = AppendTotals::default();
@@ -323,6 +330,7 @@ impl Appender {
         client: &Client,
         name: &StreamName,
         producer: Option<&str>,
+        is_first_run: bool,
         access: AccessMethod,
     ) -> anyhow::Result<(Self, PriorProgress)> {
         let options =
@@ -344,6 +352,14 @@ impl Appender {
             );
         }
         let producer = producer.map_err(|error| explain(name, access, error))?;
+        // A refused run leaves an empty producer, so it proves nothing that the name is known.
+        if producer.next_sequence() == 0 && !is_first_run {
+            ensure!(
+                !get_stream(client, name, access).await?.has_forgotten_producers,
+                "this stream has forgotten old producer names, and this may be one of them; \
+                 nothing was appended; if the name is new, pass --first-run"
+            );
+        }
         let written =
             PriorProgress { records: producer.next_sequence(), crc32c: producer.written_crc32c() };
         Ok((Self::ExactlyOnce(producer), written))
@@ -598,7 +614,38 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use pyramid_client::connection::Options;
+    use pyramid_client::fake_network::FakeConnect;
+    use pyramid_client::fake_writer::FakeWriter;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn name_that_may_be_forgotten_needs_a_confirmation() {
+        let writer = FakeWriter::with_streams(&["a"]).await;
+        let options =
+            Options { connect: Arc::new(FakeConnect), ..Options::tcp(writer.addresses()) };
+        let client = Client::new(options).unwrap();
+        let stream: StreamName = "a".parse().unwrap();
+        let open = |name: &'static str, is_first_run: bool| {
+            Appender::open(&client, &stream, Some(name), is_first_run, AccessMethod::Direct)
+        };
+        open("old", false).await.unwrap();
+        writer.change(|state| {
+            let stream = state.streams.get_mut("a").unwrap();
+            stream.producers.values_mut().next().unwrap().next_sequence = 2;
+            stream.has_forgotten_producers = true;
+        });
+        assert_eq!(open("old", false).await.unwrap().1.records, 2);
+        // The second run finds the producer that the first one has created.
+        for _ in 0..2 {
+            let error = open("other", false).await.err().unwrap().to_string();
+            assert!(error.ends_with("pass --first-run"), "{error}");
+        }
+        assert_eq!(open("other", true).await.unwrap().1.records, 0);
+    }
 
     async fn collect_batches(
         lines: Vec<String>,

@@ -42,6 +42,7 @@ fn info(name: &str, stream: &FakeStream) -> pb::StreamInfo {
         first_offset: stream.first,
         next_offset: stream.next(),
         shipped_offset: stream.shipped_offset(),
+        has_forgotten_producers: stream.has_forgotten_producers,
         ..pb::StreamInfo::default()
     }
 }

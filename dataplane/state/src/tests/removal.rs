@@ -120,7 +120,9 @@ fn stream_remembers_a_limited_number_of_removed_names() {
         add_and_remove(&mut log, id);
     }
     assert_unknown(&mut log, init_producer(ORDERS, "1", 9_000, None));
+    assert!(!log.orders().producers.has_forgotten());
     add_and_remove(&mut log, 5_000);
+    assert!(log.orders().producers.has_forgotten());
     assert_eq!(log.state.memory_bytes(), STREAM_BYTES + PRODUCER_TOMBSTONES_MAX * TOMBSTONE_BYTES);
     assert_unknown(&mut log, init_producer(ORDERS, "2", 9_000, None));
     assert_unknown(&mut log, init_producer(ORDERS, "1", 9_000, Some(1)));
@@ -130,6 +132,13 @@ fn stream_remembers_a_limited_number_of_removed_names() {
     assert!(State::from_image(image.clone()).is_ok());
     image.streams[0].producer_tombstones.push(1);
     assert!(State::from_image(image).unwrap_err().what.ends_with("too many tombstones"));
+
+    // A restart makes room among the tombstones, but the forgotten name does not come back.
+    start(&mut log, init("local", 9_001, None, false));
+    log.command(remove(&[(ORDERS, 9_001)], false));
+    start(&mut log, init("local", 9_002, None, true));
+    log.state = State::decode(&log.state.encode()).unwrap();
+    assert!(log.orders().producers.has_forgotten());
 }
 
 #[test]

@@ -56,6 +56,7 @@ pub(crate) fn stream_info(
         first_lost_offset: stream.unaccepted_losses().next().map_or(0, |loss| loss.start),
         accepted_lost_records: accepted.map(|it| it.next_offset - it.base_offset).sum(),
         producer_count: stream.producers.len() as u64,
+        has_forgotten_producers: stream.producers.has_forgotten(),
     }
 }
 

@@ -158,6 +158,8 @@ fn build_stream(key: &FoundKey, links: Vec<ChainLink>, entropy: &dyn Entropy) ->
     }
     let settings = object.settings.unwrap_or_default();
     stored::Stream {
+        // Chunks do not show which producer wrote them.
+        has_forgotten_producers: true,
         id: object.stream_id.get(),
         name: object.name.clone(),
         object: Some(stored::ObjectRef { uid: UNKNOWN_UID.to_owned(), ..Default::default() }),
