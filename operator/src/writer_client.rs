@@ -610,7 +610,7 @@ impl fmt::Debug for ReplicaClient {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 /// A failed call to a Writer. The variants are grouped by how the caller should react.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

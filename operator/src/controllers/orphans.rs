@@ -196,7 +196,8 @@ pub(super) fn streams_to_purge(cache: &Cache, writer: &WriterTarget) -> Vec<Obje
     cache.declarations.names(writer, is_listed)
 }
 
-/// Returns the Writer's declarations that have no matching object in the cache.
+/// Returns the Writer's declarations that have no matching object in the cache, and that need a
+/// cleanup. A closed stream needs one if it has kept its producers beyond its namespace.
 pub(super) fn orphan_candidates(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
     let is_unexplained = |name: &ObjectKey, declared: &Declaration| match name.kind {
         ObjectKind::Stream => {
@@ -204,7 +205,12 @@ pub(super) fn orphan_candidates(cache: &Cache, writer: &WriterTarget) -> Vec<Obj
             let bound = found.map(|guarded| WriterName::from_stream(guarded.0.as_ref().ok()?));
             // A Stream that is undecodable or unbound still counts as existing.
             let is_here = bound.is_some_and(|bound| bound.is_none_or(|other| other == writer.name));
-            !is_here && !declared.is_closed()
+            let has_leftovers = || {
+                declared.info.is_some_and(|info| info.has_producers)
+                    && declared.object.uid != RECOVERED_UID
+                    && cache.namespace_uid(&name.namespace).is_empty()
+            };
+            !is_here && (!declared.is_closed() || has_leftovers())
         }
         ObjectKind::Subscription => cache.subscription(&name.namespace, &name.name).is_none(),
     };
@@ -406,6 +412,7 @@ mod tests {
 
     use http::{Request, Response};
     use kube::client::Body;
+    use pyramid_protocol::pb::v1 as pb;
     use pyramid_runtime::net::{BoxIo, Connect};
     use serde_json::json;
     use tokio::sync::mpsc;
@@ -414,9 +421,11 @@ mod tests {
     use super::*;
     use crate::context::Context;
     use crate::controllers::cache::ReflectorStores;
+    use crate::controllers::cache::declarations::{DesiredState, StreamStats};
     use crate::controllers::fixture::{declare, store, writer_object};
     use crate::settings::Settings;
     use crate::writer_client::WriterPool;
+    use crate::writer_client::tests::Fixture;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -498,14 +507,19 @@ mod tests {
     /// Returns a cache with 100 deleted Streams in each of the Writers shop/w and bank/w. Calls to
     /// a Writer hang, but the streams of bank/w are already closed and need none.
     fn cache_with_deleted_streams(client: kube::Client) -> Cache {
+        cache_with_writers(client, WriterPool::plain(Arc::new(HangingConnector)))
+    }
+
+    /// Works like [`cache_with_deleted_streams`], but calls `writers`. Only the namespace shop is
+    /// cached.
+    fn cache_with_writers(client: kube::Client, writers: WriterPool) -> Cache {
         let stores = ReflectorStores {
             streams: store(Vec::new()),
             subscriptions: store(Vec::new()),
             writers: store(vec![writer_object("shop"), writer_object("bank")]),
-            namespaces: store(Vec::new()),
+            namespaces: store(vec![json!({"metadata": {"name": "shop", "uid": "u"}})]),
             bootstraps: store(Vec::new()),
         };
-        let writers = WriterPool::plain(Arc::new(HangingConnector));
         let context = Context { writers, ..Context::for_tests(client, Settings::for_tests()) };
         let cache = Cache::new(Arc::new(context), stores, Arc::default());
         for writer in cache.bootstrapped_writers() {
@@ -531,21 +545,47 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn closed_stream_keeps_its_producers_until_its_namespace_goes() {
         let terminating = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
-        for (namespace, is_removed) in
-            [(Some(json!({})), false), (Some(terminating), true), (None, true)]
-        {
+        // The streams of shop are open, and those of bank are closed.
+        for (name, namespace, expected) in [
+            ("shop", Some(json!({})), vec![false]),
+            ("shop", Some(terminating.clone()), vec![true]),
+            ("bank", Some(json!({})), vec![]),
+            ("bank", Some(terminating), vec![true]),
+            ("bank", None, vec![true]),
+        ] {
             let service = tower::service_fn(move |request: Request<Body>| {
                 ready(respond(&request, namespace.clone()))
             });
-            let cache = cache_with_deleted_streams(kube::Client::new(service, "shop"));
+            let admin = Fixture::new();
+            let cache =
+                cache_with_writers(kube::Client::new(service, "shop"), admin.writers.clone());
             let writers = cache.bootstrapped_writers();
-            let writer = writers.iter().find(|it| it.name.namespace == "bank").unwrap();
-            let result =
-                clean_up_if_orphaned(&cache, writer, &ObjectKey::stream("bank", "s0")).await;
-            // The removal is the only call to the Writer, and it times out.
-            let was_called = matches!(result, Err(Error::Writer(AdminError::Unreachable { .. })));
-            assert_eq!((was_called, result.is_ok()), (is_removed, !is_removed), "{result:?}");
+            let writer = writers.iter().find(|it| it.name.namespace == name).unwrap();
+            let result = clean_up_if_orphaned(&cache, writer, &ObjectKey::stream(name, "s0")).await;
+            assert_eq!(admin.closed_for_good(), expected, "{name}: {result:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn missed_deletion_of_a_namespace_is_made_up_for() {
+        let service = tower::service_fn(|request: Request<Body>| ready(respond(&request, None)));
+        let cache = cache_with_deleted_streams(kube::Client::new(service, "shop"));
+        let writers = cache.bootstrapped_writers();
+        let writer = writers.iter().find(|it| it.name.namespace == "bank").unwrap();
+        for (namespace, name, uid, producer_count) in [
+            ("gone", "leftover", "u", 1),
+            ("gone", "freed", "u", 0),
+            ("gone", "recovered", RECOVERED_UID, 1),
+            ("shop", "retained", "u", 1),
+        ] {
+            let object = Some(pb::ObjectRef { uid: uid.to_owned(), ..pb::ObjectRef::default() });
+            let wanted =
+                DesiredState::stream(&pb::PutStream { object, ..pb::PutStream::default() });
+            let info = pb::StreamInfo { closed: true, producer_count, ..pb::StreamInfo::default() };
+            let declared = wanted.to_declaration(1, Some(StreamStats::from(&info)));
+            cache.declarations.put(writer, &ObjectKey::stream(namespace, name), wanted, declared);
+        }
+        assert_eq!(orphan_candidates(&cache, writer), [ObjectKey::stream("gone", "leftover")]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -29,6 +29,8 @@ struct AdminScript {
     stats: VecDeque<pb::ListSubscriptionStatsResponse>,
     /// The operator term of each `GetInfo` request.
     terms: Vec<Option<OperatorTerm>>,
+    /// The `for_good` of each `SetClosed` request.
+    for_good: Vec<bool>,
     /// Makes `GetInfo` hang.
     is_unresponsive: bool,
     /// Makes listings return another page every second, forever.
@@ -131,8 +133,9 @@ impl Admin for FakeAdmin {
         &self,
         request: Request<pb::SetClosedRequest>,
     ) -> Result<Response<pb::SetClosedResponse>, Status> {
-        if matches!(request.into_inner(), pb::SetClosedRequest { closed: true, for_good: true, .. })
-        {
+        let pb::SetClosedRequest { closed, for_good, .. } = request.into_inner();
+        self.script().for_good.push(for_good);
+        if closed && for_good {
             return Ok(Response::new(pb::SetClosedResponse {}));
         }
         Err(Refusal::new(Reason::StreamRecreated, "wrong stream id").into())
@@ -282,15 +285,15 @@ impl Connect for PipeConnector {
     }
 }
 
-struct Fixture {
+pub(crate) struct Fixture {
     fake: FakeAdmin,
     pipes: Arc<PipeConnector>,
-    writers: WriterPool,
+    pub(crate) writers: WriterPool,
     _server: JoinSet<()>,
 }
 
 impl Fixture {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let fake = FakeAdmin::default();
         let (sender, receiver) = mpsc::channel(8);
         let service = AdminServer::new(fake.clone());
@@ -310,6 +313,11 @@ impl Fixture {
 
     fn replica(&self) -> ReplicaClient {
         self.writers.replica("shop", "billing", 0).unwrap()
+    }
+
+    /// Returns the `for_good` of each `SetClosed` request so far.
+    pub(crate) fn closed_for_good(&self) -> Vec<bool> {
+        self.fake.script().for_good.clone()
     }
 
     fn connection_count(&self) -> usize {

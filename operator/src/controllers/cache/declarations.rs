@@ -116,6 +116,7 @@ pub(crate) struct Declaration {
 pub(crate) struct StreamStats {
     /// Whether the stream is closed for appends.
     pub(crate) closed: bool,
+    pub(crate) has_producers: bool,
     pub(crate) first_offset: u64,
     pub(crate) next_offset: u64,
     /// The total size of the chunks and of the records that have not been shipped yet.
@@ -128,6 +129,7 @@ impl From<&pb::StreamInfo> for StreamStats {
     fn from(info: &pb::StreamInfo) -> Self {
         Self {
             closed: info.closed,
+            has_producers: info.producer_count > 0,
             first_offset: info.first_offset,
             next_offset: info.next_offset,
             size_bytes: info.chunk_bytes.saturating_add(info.live_bytes),
