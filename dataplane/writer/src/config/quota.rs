@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU64;
 
+use pyramid_protocol::SpiffeId;
 use pyramid_state::Tenant;
 
 use super::size;
@@ -17,7 +18,7 @@ pub(super) fn parse(text: &str) -> Result<QuotaArg, String> {
     let (mut tenant, mut quota) = (None, Quota::default());
     for setting in text.split(',').map(str::trim) {
         match setting.split_once('=') {
-            Some(("tenant", name)) if !name.is_empty() => tenant = Some(Tenant::named(name)),
+            Some(("tenant", name)) if !name.is_empty() => tenant = Some(parse_tenant(name)?),
             Some(("rate", rate)) => {
                 let rate = size::within(RATE_MIN..=u64::MAX)(rate);
                 quota.rate = NonZeroU64::new(rate.map_err(|error| format!("rate: {error}"))?);
@@ -36,6 +37,20 @@ pub(super) fn parse(text: &str) -> Result<QuotaArg, String> {
     Ok((tenant, quota))
 }
 
+/// Refuses a name that no client can have as its tenant, because its quota would never apply.
+fn parse_tenant(name: &str) -> Result<Tenant, String> {
+    if name.contains(['/', ':']) {
+        let invalid = |_| "tenant: expected a namespace or a SPIFFE id".to_owned();
+        let identity = name.parse::<SpiffeId>().map_err(invalid)?;
+        if let Some(namespace) = identity.service_account_namespace() {
+            return Err(format!(
+                "a service account belongs to the tenant of its namespace; use tenant={namespace}"
+            ));
+        }
+    }
+    Ok(Tenant::named(name))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -46,6 +61,15 @@ mod tests {
         let tenant = Some(Tenant::named("spiffe://td/vm"));
         assert_eq!(parse("tenant=spiffe://td/vm,rate=10MiB,share=25"), Ok((tenant, quota)));
         assert_eq!(parse("share=25, rate=10MiB"), Ok((None, quota)));
+        assert_eq!(parse("share=25,rate=10Mi"), Ok((None, quota)));
+    }
+
+    #[test]
+    fn tenant_that_no_client_can_have_is_refused() {
+        let error = parse("tenant=spiffe://td/ns/shop/sa/app,share=25").unwrap_err();
+        assert!(error.ends_with("use tenant=shop"), "{error}");
+        parse("tenant=shop/orders,share=25").unwrap_err();
+        parse("tenant=shop,share=25").unwrap();
     }
 
     #[test]

@@ -2,12 +2,16 @@
 
 use std::ops::RangeInclusive;
 
-/// The unit suffixes and their sizes in bytes.
-const UNITS: [(&str, u64); 9] = [
+/// The unit suffixes and their sizes in bytes. The binary ones also have their Kubernetes spelling.
+const UNITS: [(&str, u64); 13] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
     ("KiB", 1 << 10),
+    ("Ti", 1 << 40),
+    ("Gi", 1 << 30),
+    ("Mi", 1 << 20),
+    ("Ki", 1 << 10),
     ("TB", 1_000_000_000_000),
     ("GB", 1_000_000_000),
     ("MB", 1_000_000),
@@ -41,6 +45,7 @@ mod tests {
     fn size_is_a_whole_number_with_an_optional_unit() {
         let binary = ["7", "1KiB", "3MiB", "2 GiB", "1TiB"].map(parse);
         assert_eq!(binary, [7, 1 << 10, 3 << 20, 2 << 30, 1 << 40].map(Some));
+        assert_eq!(["7", "1Ki", "3Mi", "2Gi", "1Ti"].map(parse), binary);
         let decimal = ["5kB", "5MB", "5GB", "5TB"].map(parse);
         assert_eq!(decimal, [1, 2, 3, 4].map(|power| Some(5 * 1_000_u64.pow(power))));
         assert_eq!(parse("5KB"), Some(5_000));
