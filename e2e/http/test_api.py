@@ -123,6 +123,7 @@ class Api(TestCase):
         self.assert_problem(self.api.post(init, params={"resume": "7"}), 400, "INVALID")
         self.pyramid("stream", "rm-producer", "orders", "shop", "--yes")
         self.assert_problem(self.api.post(init), 404, "UNKNOWN_PRODUCER")
+        self.assertIn("?allow_restart=true", self.api.post(init).json()["detail"])
         self.assertEqual(self.api.post(init, params={"allow_restart": "true"}).json()["next_sequence"], 0)
         self.assert_problem(self.api.post(init, params={"resume": producer["Pyramid-Producer"]}), 404, "UNKNOWN_PRODUCER")
         self.assert_problem(self.append("c", producer | {"Pyramid-Sequence": "0"}), 404, "UNKNOWN_PRODUCER")

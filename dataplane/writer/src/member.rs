@@ -68,7 +68,10 @@ impl MemberPhase {
         let message = match self {
             Self::Serving(member) => return Ok(Arc::clone(member)),
             Self::Starting(_) => "this replica is starting; retry",
-            Self::Empty => "this replica has no data and is waiting for Admin.Bootstrap",
+            Self::Empty => {
+                "this replica has no data and is waiting for Admin.Bootstrap; for a new Writer \
+                 outside Kubernetes, run `pyramid replica bootstrap`"
+            }
         };
         Err(Refusal::new(Reason::Unavailable, message))
     }

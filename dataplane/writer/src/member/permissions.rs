@@ -267,11 +267,9 @@ pub(crate) fn operator_only(request: Request<()>) -> Result<Request<()>, Status>
     match Caller::of(&request)? {
         Caller::Local => Ok(request),
         Caller::Authenticated { identity, .. } if identity.is_operator() => Ok(request),
-        Caller::Authenticated { identity, .. } => Err(Refusal::new(
-            Reason::Denied,
-            format!("{identity} may not call Admin; use the operator's certificate"),
-        )
-        .into()),
+        Caller::Authenticated { identity, .. } => {
+            Err(Refusal::new(Reason::Denied, format!("{identity} may not call Admin")).into())
+        }
     }
 }
 

@@ -58,8 +58,16 @@ impl Problem {
     }
 }
 
+const UNKNOWN_PRODUCER_DETAIL: &str = "this producer is unknown, and may have been removed; find \
+    out which of your records the stream has, then POST to producers/NAME?allow_restart=true and \
+    start at sequence 0";
+
 impl From<Refusal> for Problem {
-    fn from(refusal: Refusal) -> Self {
+    fn from(mut refusal: Refusal) -> Self {
+        // The Writer's advice names a gRPC method.
+        if refusal.reason() == Reason::UnknownProducer {
+            UNKNOWN_PRODUCER_DETAIL.clone_into(&mut refusal.message);
+        }
         Self { status: status(&refusal), refusal }
     }
 }
