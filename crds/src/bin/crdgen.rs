@@ -3,10 +3,14 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use pyramid_crds::generated::{CHART_CRD_DIR, files};
 
 fn main() -> anyhow::Result<()> {
+    ensure!(
+        std::env::args_os().len() == 1,
+        "crdgen takes no arguments; it rewrites the files in {CHART_CRD_DIR}"
+    );
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(CHART_CRD_DIR);
     // Start from an empty directory, so that the files of removed kinds are deleted.
     if dir.exists() {
