@@ -167,9 +167,10 @@ impl Quota {
 pub struct Quotas(BTreeMap<Option<Tenant>, Quota>);
 
 impl FromIterator<(Option<Tenant>, Quota)> for Quotas {
-    /// The quota without a tenant is the default. Several quotas of one tenant are merged.
+    /// The quota without a tenant is the default. Quotas of the same tenant are merged, and a later
+    /// setting replaces an earlier one.
     fn from_iter<I: IntoIterator<Item = (Option<Tenant>, Quota)>>(quotas: I) -> Self {
-        let mut merged = BTreeMap::<_, Quota>::new();
+        let mut merged = BTreeMap::<Option<Tenant>, Quota>::new();
         for (tenant, Quota { rate, share_percent }) in quotas {
             let quota = merged.entry(tenant).or_default();
             quota.rate = rate.or(quota.rate);
@@ -304,6 +305,13 @@ mod tests {
     #[test]
     fn congestion_starts_at_a_third_of_the_share() {
         assert_eq!([25, 26].map(|used| Share { used, limit: 75 }.is_congested()), [false, true]);
+    }
+
+    #[test]
+    fn quotas_of_the_same_tenant_are_merged() {
+        let flags = [quota(5, Some(20)), quota(0, Some(80)), quota(0, None)];
+        let quotas: Quotas = flags.into_iter().map(|quota| (None, quota)).collect();
+        assert_eq!(quotas.of(&Tenant::named("shop")), quota(5, Some(80)));
     }
 
     #[test]
