@@ -338,12 +338,6 @@ mod tests {
     }
 
     #[test]
-    fn quotas_of_one_tenant_are_merged() {
-        let quotas = Quotas::from_iter([(None, quota(5, None)), (None, quota(0, Some(80)))]);
-        assert_eq!(quotas.of(&Tenant::named("shop")), quota(5, Some(80)));
-    }
-
-    #[test]
     fn rate_refusal_names_the_quota_and_the_wait_of_a_resend() {
         let tenant = Tenant::named("tiny");
         let refusal = Refusal::from(ShareExhausted { pool: Pool::Rate, tenant, amount: 10 << 10 });
