@@ -1621,7 +1621,7 @@ spec:
               tenants:
                 description: >-
                   The namespaces that use about half of their share of the connections, calls,
-                  reads or metadata, or more. Empty without a leader.
+                  reads, metadata or WAL, or more. Empty without a leader.
                 items:
                   description: How much of its share of one pool a namespace uses.
                   properties:
