@@ -175,16 +175,17 @@ async fn slow_link_does_not_time_out_queued_appends() {
 
 #[tokio::test(start_paused = true)]
 async fn late_refusal_does_not_abort_later_appends() {
-    let writer = FakeWriter::with_streams(&["a", "b"]).await;
+    let writer = FakeWriter::with_streams(&["a", "b", "c"]).await;
     writer.change(|state| state.append_delay = Duration::from_secs(14));
     let session = AppendSession::new(client(&writer), Options::default());
     let mut first = Vec::new();
-    for (stream, value) in [("a", "1"), ("a", "2"), ("a", "3"), ("b", "4")] {
+    for (stream, value) in [("a", "1"), ("a", "2"), ("c", "3"), ("b", "4")] {
         first.push(session.append(request(stream, value)).await);
     }
     let last = first.split_off(2);
     assert_eq!(offsets(&join_all(first).await), [0, 1]);
-    // The next response arrives after 42 s, but the append timeout is 30 s.
+    // The next response arrives after 42 s, but the append timeout is 30 s, and its stream has made
+    // no progress.
     writer.change(|state| state.refuse_appends.push_back(refusal(Reason::ResourceExhausted)));
     let results = join_all(last).await;
     assert_eq!(reason_and_effect(&results[0]), (Reason::ResourceExhausted, Effect::NoEffect));

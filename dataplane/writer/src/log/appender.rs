@@ -35,7 +35,7 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{Bootstrap, SetTime};
 use pyramid_state::entry::{self, Append, Entry, Stamp};
 use pyramid_state::view::View;
-use pyramid_state::{AppendOutcome, ApplyResult, Tenant};
+use pyramid_state::{AppendOutcome, ApplyResult};
 use pyramid_wal::{self as wal, WalUsage};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};

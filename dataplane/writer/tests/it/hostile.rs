@@ -486,7 +486,14 @@ async fn random_messages_on_every_method_do_no_harm() {
             assert!(!raw.is_closed(), "{path}");
         };
         let attack = async { timeout(2 * DEADLINE, attack).await.expect("in time") };
-        process.run_attack(&path, attack).await;
+        if path.ends_with("/SetDrained") {
+            // A message that happens to be valid stops appends, as it should.
+            attack.await;
+            process.undo_drain().await;
+            process.run_attack(&path, async {}).await;
+        } else {
+            process.run_attack(&path, attack).await;
+        }
     }
     process.check(RSS_GROWTH_KIB_MAX);
 }
@@ -572,6 +579,12 @@ impl WriterProcess {
             "{what}: {rounds} bystander rounds, memory grew by {grown_kib} KiB"
         ));
         result
+    }
+
+    async fn undo_drain(&self) {
+        let mut operator = AdminClient::new(channel(Arc::new(TcpConnect), &self.admin).unwrap());
+        let request = pb::SetDrainedRequest { cluster_id: CLUSTER.to_vec().into(), drained: false };
+        operator.set_drained(request).await.unwrap();
     }
 
     /// Returns the growth of the resident memory since before the first attack.

@@ -459,7 +459,7 @@ fn with_state_share(machine: &Machine, bytes: u64) -> Config {
 #[track_caller]
 fn assert_state_full(refusal: &Refusal, refused: &str) {
     assert_throttled(refusal);
-    for part in [&format!("so {refused}"), "delete streams", "--memory-bytes-max"] {
+    for part in [&format!("so {refused}"), "delete streams", "or more memory"] {
         assert!(refusal.message.contains(part), "{refusal:?} lacks {part:?}");
     }
 }

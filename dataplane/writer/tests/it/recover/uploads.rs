@@ -109,11 +109,16 @@ async fn start_with(
     let mut writer = machine.start_with(config, |environment| environment.store = store).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
-    set_drained(&mut writer, true).await;
-    wait_until_drained(&writer).await;
-    set_drained(&mut writer, false).await;
-    *link.uploads.lock() = UploadCounts::default();
+    start_interval(&mut writer, &link).await;
     (machine, writer, link)
+}
+
+/// Archives the whole log, which restarts the archive interval, and resets the counts.
+async fn start_interval(writer: &mut Writer, link: &Link) {
+    set_drained(writer, true).await;
+    wait_until_drained(writer).await;
+    set_drained(writer, false).await;
+    *link.uploads.lock() = UploadCounts::default();
 }
 
 /// Appends 40 records, and runs a round as far as it gets without the `held` uploads.
@@ -270,11 +275,15 @@ async fn unfinished_upload_needs_a_flag_after_a_minute() {
     // The limit is a minute more than the archive interval of 600 s.
     for (seconds, needs_flag) in [(659, false), (661, true)] {
         let (mut machine, mut writer, link) = start(Link::default(), MEMORY_BYTES).await;
+        sleep(Duration::from_secs(300)).await;
+        start_interval(&mut writer, &link).await;
         link.held.send_replace(vec![1]);
         for number in 0..12 {
             writer.append("a", &[&record(number)]).await;
             if number == 4 {
-                machine.set_clock_ahead(Duration::from_secs(seconds));
+                // Log time follows the wall clock 600 s after the start, before the next round.
+                machine.set_clock_ahead(Duration::from_secs(seconds - 301));
+                sleep(Duration::from_secs(301)).await;
             }
         }
         set_drained(&mut writer, true).await;
