@@ -346,7 +346,7 @@ impl Wal {
     }
 
     /// Returns the contiguous entries that the log holds in `range`. With `max_bytes`, returns at
-    /// least one entry and then as many as fit.
+    /// least one entry and then as many as fit, but reads another block only if all of it fits.
     ///
     /// # Errors
     ///

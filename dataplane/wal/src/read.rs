@@ -131,7 +131,7 @@ fn plan(
 /// Scans the segments block by block.
 struct BlockScan<'a> {
     shared: &'a WalShared,
-    /// The LSN of the last block read.
+    /// The LSN of the last block whose header was read.
     lsn: u64,
     max_bytes: u64,
     read_bytes: u64,
@@ -166,6 +166,11 @@ impl BlockScan<'_> {
             if checked.header.first_index.is_some()
                 && !self.starts_at_or_before(next, missing.index)?
             {
+                // If only a part of the block were returned, the next read would repeat it.
+                let read_bytes = self.read_bytes.saturating_add(u64::from(checked.header.body_len));
+                if read_bytes > self.max_bytes && !found.is_empty() {
+                    return Ok(found);
+                }
                 let frames = match self.frames(&checked) {
                     Err(_) if self.shared.is_purged(at) => return Err(moved),
                     frames => frames?,

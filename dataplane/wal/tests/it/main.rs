@@ -344,6 +344,27 @@ async fn failed_sync_is_reported_to_all_waiters() {
     assert!(wal.close().is_err());
 }
 
+#[test]
+fn limited_reads_in_sequence_read_each_block_once() {
+    let (disk, config) = (SimDisk::new(), Config { cache_bytes_max: 0, ..config() });
+    wal::create(&disk, &config, &IDENTITY).unwrap();
+    let (wal, _, mut driver) =
+        Wal::open_driven(Arc::new(disk.clone()), config, &IDENTITY, None).unwrap();
+    let payload = Bytes::from(vec![7; 1_800]);
+    let entry = |index| LogEntry { id: LogId { term: 1, index }, payload: payload.clone() };
+    let all: Vec<LogEntry> = (0..8).map(entry).collect();
+    for block in all.chunks(2) {
+        wal.append(block.to_vec(), Box::new(|result| result.unwrap())).unwrap();
+        driver.turn(Duration::ZERO);
+    }
+    disk.take_reads();
+    // The limit has room for three entries.
+    let reads = [0, 2, 4].map(|start| wal.entries(start..6, Some(6_000)).unwrap());
+    assert_eq!(reads, [&all[0..2], &all[2..4], &all[4..6]]);
+    let bytes = disk.take_reads().bytes;
+    assert!((6 * 1_800..8 * 1_800).contains(&bytes), "{bytes}");
+}
+
 // The following tests run the log in a real directory, with its own threads.
 
 /// Each entry has its own write and sync.
