@@ -116,6 +116,10 @@ impl ArchiveBuilder {
         self.last
     }
 
+    pub(super) fn last_digest(&self) -> Option<EntryDigest> {
+        self.entries.last().map(|entry| digest(entry.term, &entry.head))
+    }
+
     /// Returns the memory in use, which exceeds the length of the content.
     pub(crate) fn len_bytes(&self) -> u64 {
         self.len_bytes as u64

@@ -25,6 +25,7 @@
 //!
 //! An idle leader archives a heartbeat, so that a stale copy of the bucket differs from a quiet one.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
@@ -48,7 +49,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::log::appender::AppenderFailure;
 use crate::metrics::Metrics;
-use crate::objects::archive::{self, ArchiveBuilder, ListedArchive};
+use crate::objects::archive::{self, ArchiveBuilder, EntryDigest, ListedArchive};
 use crate::objects::archive_progress::Positions;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
@@ -239,13 +240,14 @@ impl<'a> Archiver<'a> {
         let (mut unconfirmed, mut unread) = (range.start, range.start);
         let bytes_max = uploader.settings.archive_bytes_max;
         let part_bytes_max = (bytes_max / PART_DIVISOR).min(PART_BYTES_MAX);
-        let mut collecting = pin!(uploader.collect(range, bytes_max));
-        let (mut collected, mut uploads) = (None::<CollectedObject>, FuturesOrdered::new());
+        let mut collecting = pin!(uploader.collect(range, bytes_max, Carryover::default()));
+        let (mut collected, mut uploads) =
+            (None::<(CollectedObject, Carryover)>, FuturesOrdered::new());
         while unconfirmed < end {
             let uploads_max = if unread < end { UNCONFIRMED_OBJECTS_MAX } else { 1 };
-            if let Some(object) = collected.take_if(|_| uploads.len() < uploads_max) {
+            if let Some((object, carryover)) = collected.take_if(|_| uploads.len() < uploads_max) {
                 uploads.push_back(self.upload(epoch, object, unconfirmed));
-                collecting.set(uploader.collect(unread..end, part_bytes_max));
+                collecting.set(uploader.collect(unread..end, part_bytes_max, carryover));
             }
             tokio::select! {
                 biased;
@@ -255,9 +257,9 @@ impl<'a> Archiver<'a> {
                     self.period.archive.advance(unconfirmed, view, wal).await;
                 }
                 object = &mut collecting, if collected.is_none() && unread < end => {
-                    let object = object?;
+                    let (object, carryover) = object?;
                     unread = object.next_index();
-                    collected = Some(object);
+                    collected = Some((object, carryover));
                 }
             }
         }
@@ -325,18 +327,30 @@ pub(crate) struct ArchiveUploader {
 struct CollectedObject {
     first: u64,
     last: LogId,
+    /// The digest of the entry before the first, unless it must be read from the log.
+    previous: Option<EntryDigest>,
     builder: ArchiveBuilder,
     memory: OwnedSemaphorePermit,
+}
+
+/// What one object leaves to the next, which would otherwise read it from the log again.
+#[derive(Default)]
+struct Carryover {
+    /// The digest of the object's last entry.
+    digest: Option<EntryDigest>,
+    /// The rest of the object's last read.
+    entries: VecDeque<LogEntry>,
 }
 
 impl CollectedObject {
     fn new(
         first: u64,
+        previous: Option<EntryDigest>,
         builder: ArchiveBuilder,
         memory: OwnedSemaphorePermit,
     ) -> Result<Self, Error> {
         let last = builder.last().ok_or(Error::Entries(ReadError::Moved { index: first }))?;
-        Ok(Self { first, last, builder, memory })
+        Ok(Self { first, last, previous, builder, memory })
     }
 
     fn next_index(&self) -> u64 {
@@ -390,9 +404,11 @@ impl ArchiveUploader {
         later: &[LogEntry],
     ) -> Result<(), Error> {
         let bytes_max = self.settings.archive_bytes_max;
+        let mut carryover = Carryover::default();
         while !range.is_empty() {
-            let (first, object) = (range.start, self.collect(range.clone(), bytes_max).await?);
-            range.start = object.next_index();
+            let first = range.start;
+            let (object, rest) = self.collect(range.clone(), bytes_max, carryover).await?;
+            (range.start, carryover) = (object.next_index(), rest);
             self.store(epoch, object, first).await?;
         }
         let mut builder = ArchiveBuilder::default();
@@ -400,29 +416,35 @@ impl ArchiveUploader {
             builder.push(entry, u64::MAX).map_err(Error::Entry)?;
         }
         let memory = acquire(&self.memory, bytes_max).await;
-        let object = CollectedObject::new(range.end, builder, memory)?;
+        let object = CollectedObject::new(range.end, carryover.digest, builder, memory)?;
         self.store(epoch, object, range.end).await.map(drop)
     }
 
     /// Waits for `bytes_max` of memory, and fills it with the first entries of `range`.
-    async fn collect(&self, range: Range<u64>, bytes_max: u64) -> Result<CollectedObject, Error> {
+    async fn collect(
+        &self,
+        range: Range<u64>,
+        bytes_max: u64,
+        carryover: Carryover,
+    ) -> Result<(CollectedObject, Carryover), Error> {
+        let Carryover { digest: previous, entries } = carryover;
         let (wal, view, first) = (self.wal.clone(), Arc::clone(&self.view), range.start);
         let memory = acquire(&self.memory, bytes_max).await;
         // The work continues if this call is cancelled, so it holds the memory.
-        let reading = move || (read_entries(&wal, &view, range, bytes_max), memory);
-        let (builder, mut memory) = self.compute(reading).await;
-        let builder = builder?;
+        let reading = move || (read_entries(&wal, &view, range, bytes_max, entries), memory);
+        let (read, mut memory) = self.compute(reading).await;
+        let (builder, carryover) = read?;
         // A single entry may be larger than a part.
         let len_bytes = builder.len_bytes().min(self.settings.archive_bytes_max);
         memory.merge(acquire(&self.memory, len_bytes.saturating_sub(bytes_max)).await);
-        CollectedObject::new(first, builder, memory)
+        Ok((CollectedObject::new(first, previous, builder, memory)?, carryover))
     }
 
     /// Seals and stores an object. Returns its length.
     async fn store(
         &self,
         epoch: u32,
-        CollectedObject { first, last, builder, memory }: CollectedObject,
+        CollectedObject { first, last, previous, builder, memory }: CollectedObject,
         unconfirmed_index: u64,
     ) -> Result<u64, Error> {
         let r = self.entropy.u64();
@@ -432,11 +454,12 @@ impl ArchiveUploader {
         let (cluster_id, entropy) = (self.chunks.names.cluster_id(), Arc::clone(&self.entropy));
         let (wal, interval_ms) = (self.wal.clone(), millis(self.settings.archive_interval));
         let seal = move || {
-            // The entry before the first one may have been purged.
-            let before = wal.entries(first.saturating_sub(1)..first, None).unwrap_or_default();
-            let previous =
-                before.last().map(|it| archive::digest(it.id.term, &it.payload).to_vec());
-            let previous_digest = previous.unwrap_or_default().into();
+            let previous = previous.or_else(|| {
+                // The entry before the first one may have been purged.
+                let before = wal.entries(first.saturating_sub(1)..first, None).ok()?.pop()?;
+                Some(archive::digest(before.id.term, &before.payload))
+            });
+            let previous_digest = previous.map(Vec::from).unwrap_or_default().into();
             let index = ArchiveIndex {
                 epoch,
                 previous_digest,
@@ -513,26 +536,30 @@ async fn acquire(semaphore: &Arc<Semaphore>, count: u64) -> OwnedSemaphorePermit
     acquired.expect("the semaphore is never closed")
 }
 
-/// Reads entries until the range ends or the object is full. This call blocks.
+/// Reads entries until the range ends or the object is full. `entries` are the first ones of the
+/// range, which are already read. This call blocks.
 fn read_entries(
     wal: &Wal,
     view: &View,
     mut range: Range<u64>,
     bytes_max: u64,
-) -> Result<ArchiveBuilder, Error> {
+    mut entries: VecDeque<LogEntry>,
+) -> Result<(ArchiveBuilder, Carryover), Error> {
     let mut builder = ArchiveBuilder::default();
-    'object: while !range.is_empty() {
-        let entries = wal.entries(range.clone(), Some(READ_BYTES_MAX)).map_err(Error::Entries)?;
-        if entries.first().is_none_or(|entry| entry.id.index != range.start) {
+    while !range.is_empty() {
+        if entries.is_empty() {
+            let read = wal.entries(range.clone(), Some(READ_BYTES_MAX));
+            entries.extend(read.map_err(Error::Entries)?);
+        }
+        let Some(entry) = entries.front().filter(|entry| entry.id.index == range.start) else {
             return Err(Error::Entries(ReadError::Moved { index: range.start }));
+        };
+        if !builder.push(entry, bytes_max).map_err(Error::Entry)? {
+            break;
         }
-        for entry in entries {
-            if !builder.push(&entry, bytes_max).map_err(Error::Entry)? {
-                break 'object;
-            }
-            view.chunk_commit(entry.id.index).into_iter().for_each(|commit| builder.omit(commit));
-            range.start += 1;
-        }
+        view.chunk_commit(range.start).into_iter().for_each(|commit| builder.omit(commit));
+        entries.pop_front();
+        range.start += 1;
     }
     let state = view.read(|state, _| state.clone());
     for stream_id in builder.stream_ids() {
@@ -541,7 +568,8 @@ fn read_entries(
             builder.omit(ChunkCommit { stream_id, live_from: None });
         }
     }
-    Ok(builder)
+    let carryover = Carryover { digest: builder.last_digest(), entries };
+    Ok((builder, carryover))
 }
 
 #[cfg(test)]

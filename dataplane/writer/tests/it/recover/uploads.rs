@@ -178,6 +178,29 @@ async fn large_entries_reduce_the_number_of_concurrent_uploads() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn parts_do_not_repeat_each_others_reads() {
+    let machine = Machine::new(&[Archiver]);
+    let mut config = machine.dir.config(&LONG_INTERVAL[..]);
+    (config.cache_bytes_max, config.chunks.archive_bytes_max) = (16 << 10, 200_000);
+    let mut writer = machine.start_with(config, |_| {}).await;
+    writer.bootstrap(CLUSTER).await.unwrap();
+    writer.put_stream("a").await;
+    set_drained(&mut writer, true).await;
+    wait_until_drained(&writer).await;
+    set_drained(&mut writer, false).await;
+    for _ in 0..100 {
+        writer.append("a", &[&"x".repeat(10_000)]).await;
+    }
+    machine.disk.take_reads();
+    set_drained(&mut writer, true).await;
+    wait_until_drained(&writer).await;
+    // A part holds four entries. The first of them is read again for the recovery point.
+    let bytes = machine.disk.take_reads().bytes;
+    assert!((1_000_000..1_400_000).contains(&bytes), "{bytes}");
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_archive_before_a_gap_counts() {
     let (machine, mut writer, link) = run_round(vec![1]).await;
     assert_eq!(link.uploads.lock().started, 1 + 16);
