@@ -212,6 +212,7 @@ BENCH = $(abspath $(TARGET))/bench
 # PEERS= leaves out Kafka and NATS.
 PEERS := yes
 
+bench: PROGRAMS := pyramid
 bench: programs $(if $(PEERS),$(KAFKA) $(NATS_SERVER)) ## compare with Kafka and NATS JetStream, and with BASELINE=DIR; ROWS="1 4" selects rows
 	$(require_go)
 	CGO_ENABLED=0 go build -C e2e/bench/load $(GO_FLAGS) -o $(BENCH)/pyramid-load .
