@@ -1,15 +1,14 @@
 #!/usr/bin/env python3
 """An S3 server in memory, with a chosen speed and room for millions of objects.
 
-usage: fake_s3.py PORT [SECONDS BYTES_PER_SECOND]
-
-With these arguments, each request takes SECONDS, plus the time to move its bytes at that rate.
-Requests do not slow each other down, as in S3.
+usage: fake_s3.py PORT
 
 It checks no signature. Besides the requests of a Writer, it serves:
 
   POST /control   {"delay": SECONDS} delays each GET; {"objects": [KEY, ...], "length": BYTES} adds
-                  objects that can only be listed and deleted
+                  objects that can only be listed and deleted; with {"speed": [SECONDS, BYTES_PER_SECOND]},
+                  each request takes SECONDS, plus the time to move its bytes at that rate, and requests
+                  do not slow each other down, as in S3
   GET  /control   the number of objects, and of requests by method and suffix
 """
 
@@ -29,8 +28,8 @@ BUFFER_BYTES = 64 << 20
 
 
 class Store:
-    def __init__(self, request_seconds=0, bytes_per_second=math.inf):
-        self.request_seconds, self.bytes_per_second = request_seconds, bytes_per_second
+    def __init__(self):
+        self.request_seconds, self.bytes_per_second = 0, math.inf
         # An object is its bytes, or only its length. `keys` is sorted, and keeps deleted keys.
         self.objects, self.keys = {}, []
         self.requests, self.counts = collections.Counter(), collections.Counter()
@@ -99,6 +98,8 @@ class Store:
 
     def control(self, request):
         self.delay = request.get("delay", self.delay)
+        if speed := request.get("speed"):
+            self.request_seconds, self.bytes_per_second = speed
         if added := request.get("objects"):
             self.objects.update(dict.fromkeys(added, request["length"]))
             self.counts.update(key[-4:] for key in added)
@@ -121,7 +122,7 @@ def error(code):
 
 
 async def main():
-    store = Store(*map(float, sys.argv[2:]))
+    store = Store()
     server = await asyncio.start_server(store.serve, "127.0.0.1", int(sys.argv[1]), limit=BUFFER_BYTES, backlog=4096)
     print("ready", flush=True)
     await server.serve_forever()

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,14 +23,13 @@ from systems import Tools
 
 # Above this share of steal time, other virtual machines distort the figures, especially percentiles.
 STEAL_MAX = 0.01
-FAILURES = (RuntimeError, OSError, subprocess.SubprocessError)
 
 
 class Recorder:
     """Runs workloads, and saves the results after each run. A failure does not stop the other systems."""
 
     def __init__(self, results, file):
-        self.results, self.file, self.failures = results, file, []
+        self.results, self.file, self.failures, self.baseline_failures = results, file, [], []
 
     def run(self, row, column, system):
         # Otherwise the kernel would write the dirty pages of the previous run during this one.
@@ -40,35 +40,53 @@ class Recorder:
         entry["steal"] = max(entry["steal"], round((stolen_seconds() - stolen) / (time.monotonic() - start), 3))
         for name, value in figures.items():
             entry["columns"].setdefault(column, {}).setdefault(name, []).append(round(value, 3))
+        self.save()
+
+    def save(self):
         self.file.write_text(json.dumps(self.results, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
 
     def fail(self, what, error):
         self.failures.append(what)
-        print(f"error: {what}: {error}", file=sys.stderr)
+        print(f"error: {what}: {type(error).__name__}: {error}", file=sys.stderr)
+
+    def fail_baseline(self, row, error):
+        """An older build may be unable to do what a row asks. That is a result, and not an error."""
+        self.baseline_failures.append(row.number)
+        self.results["rows"][str(row.number)]["baseline_failed"] = True
+        self.save()
+        print(f"warning: row {row.number}, {BASELINE}: {type(error).__name__}: {error}", file=sys.stderr)
 
     def run_in_rotation(self, row, contestants):
         """Each run has a new server. The rotation spreads background noise evenly."""
-        for _ in range(row.runs):
+        for run in range(row.runs):
             for column, (system, tools) in contestants.items():
+                if run >= row.runs_for(column) or column == BASELINE and row.number in self.baseline_failures:
+                    continue
                 try:
                     with system(tools) as running:
                         self.run(row, column, running)
-                except FAILURES as error:
-                    self.fail(f"row {row.number}, {column}", error)
+                except Exception as error:
+                    if column == BASELINE:
+                        self.fail_baseline(row, error)
+                    else:
+                        self.fail(f"row {row.number}, {column}", error)
 
     def run_on_one_start(self, rows, system, tools):
+        """Only the failures of measured runs count."""
         try:
             with system(tools) as running:
                 for column in running.columns():
+                    # All rows warm up first. The first sync of a stream is slower, and row 1 reaches only some streams.
+                    for row in rows:
+                        with suppress(Exception):
+                            row.measure(running)
                     for row in rows:
                         try:
-                            for _ in range(system.warm_up_runs):
-                                row.measure(running)
-                            for _ in range(row.runs):
+                            for _ in range(row.runs_for(column)):
                                 self.run(row, column, running)
-                        except FAILURES as error:
+                        except Exception as error:
                             self.fail(f"row {row.number}, {column}", error)
-        except FAILURES as error:
+        except Exception as error:
             self.fail(f"the start of {system.name}", error)
 
     def run_group(self, rows, tools, baseline):
@@ -80,9 +98,18 @@ class Recorder:
             contestants = {it.name: (it, tools) for it in row.systems if can_run(it) and not it.is_reused}
             if baseline:
                 contestants[BASELINE] = (row.systems[0], replace(tools, server=baseline / "pyramid"))
-            self.run_in_rotation(row, contestants)
+            with timed(f"row {row.number}"):
+                self.run_in_rotation(row, contestants)
         for system in dict.fromkeys(it for row in rows for it in row.systems if can_run(it) and it.is_reused):
-            self.run_on_one_start([row for row in rows if system in row.systems], system, tools)
+            with timed(system.name):
+                self.run_on_one_start([row for row in rows if system in row.systems], system, tools)
+
+
+@contextmanager
+def timed(what):
+    start = time.monotonic()
+    yield
+    print(f"{what} took {time.monotonic() - start:.0f} s", file=sys.stderr)
 
 
 def stolen_seconds():
@@ -127,6 +154,8 @@ def print_group(results, rows):
         for name in row.units:
             values, found = medians(results, row, name), name == row.main_figure and lead(results, row)
             ours, baseline, *peers = (row.format(name, values.get(title)) for title in (OURS, BASELINE, *PEERS))
+            if results["rows"][str(row.number)].get("baseline_failed"):
+                baseline = f"{baseline}, then failed" if baseline else "failed"
             print_line([row.number, f"{row.title}: {name}", ours, baseline,
                         ratio(row.speedup(name, values.get(OURS), values.get(BASELINE))), *peers, ratio(found and found[1])])
     for row in rows:
@@ -177,6 +206,8 @@ def main():
         for line in lines:
             print_line(line)
     print(f"\nThe run took {(time.monotonic() - start) / 60:.0f} minutes.")
+    if recorder.baseline_failures:
+        print(f"The baseline failed in these rows: {', '.join(map(str, recorder.baseline_failures))}.")
     if recorder.failures:
         sys.exit(f"these runs failed: {'; '.join(dict.fromkeys(recorder.failures))}")
 

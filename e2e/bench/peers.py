@@ -51,7 +51,7 @@ class Kafka(Peer):
 
     name = "Kafka"
     kind = "kafka"
-    is_reused, warm_up_runs = True, 1
+    is_reused = True
 
     def programs(self, directories):
         java, controller = ["java", *JVM_OPTIONS, "-cp", f"{self.tools.kafka}/*"], f"127.0.0.1:{free_port()}"
@@ -120,4 +120,4 @@ class Nats(Peer):
 class NatsInProduction(Production, Nats):
     """Three servers, with a replica of each stream on every one."""
 
-    is_reused, warm_up_runs = True, 1
+    is_reused = True

@@ -10,8 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from peers import KAFKA_NOT_SYNCED, KAFKA_SYNCED, NATS_SYNCED, Kafka, KafkaInProduction, Nats, NatsInProduction
-from systems import (WORKLOAD_TIMEOUT, Pyramid, PyramidInProduction, PyramidOverHttp, client_processor_seconds,
-                     pyramid_with)
+from systems import Pyramid, PyramidInProduction, PyramidOverHttp, client_processor_seconds, pyramid_with
 
 OURS, BASELINE = Pyramid.name, "Baseline"
 DURABLE_PEERS = (KAFKA_SYNCED, NATS_SYNCED)
@@ -36,6 +35,7 @@ THROTTLED_WAL, THROTTLED_SECONDS = 0.7, 5
 RATE, CPU, SYNCS, REFUSED = "rate", "CPU time per record", "syncs per append and replica", "refusals"
 UPLOADED, CHUNKS, ARCHIVE = "rate until all is in the store", "chunks", "archive"
 READ_BYTES, CPU_RATIO = "bytes read per appended byte", "CPU time, relative to one stream"
+P99_RISE, P50_RISE = "p99, relative to alone", "p50, relative to alone"
 LATENCY = {"p50": "ms", "p99": "ms"}
 
 
@@ -51,12 +51,18 @@ class Row:
     # The unit of each figure. The first figure decides which system leads.
     units: dict
     runs: int = 3
+    # The slowest rows run the baseline less often.
+    baseline_runs: int = 3
     # Rows are numbered in the order of `GROUPS`.
     number: int = 0
 
     @property
     def main_figure(self):
         return next(iter(self.units))
+
+    def runs_for(self, column):
+        """Kafka without syncs is only shown for scale."""
+        return min(self.runs, {BASELINE: self.baseline_runs, KAFKA_NOT_SYNCED: 1}.get(column, self.runs))
 
     def is_rate(self, name):
         """Returns whether a higher figure is better."""
@@ -88,8 +94,8 @@ def append(system, *flags, producers=1, records=1, in_flight=1, **shape):
     return report
 
 
-def one_append(system):
-    latency = append(system, seconds=SECONDS)["latency_ms"]
+def one_append(system, *flags):
+    latency = append(system, *flags, seconds=SECONDS)["latency_ms"]
     return {name: latency[name] for name in LATENCY}
 
 
@@ -112,6 +118,8 @@ def batches(records):
         shape, is_pyramid = dict(producers=16, records=records, seconds=RATE_SECONDS), isinstance(system, Pyramid)
         before = used()
         report = append(system, *(["--shipped"] if is_pyramid else []), **shape)
+        if is_pyramid:
+            system.wait_for_archive()
         figures = {RATE: report["rate"]["records_per_second"], CPU: (used() - before) / report["appends"] / records * 1e6}
         if is_pyramid:
             # The first load has included the time to build and upload all chunks.
@@ -157,14 +165,14 @@ def over_http(system):
 def two_tenants(system):
     """A quiet tenant appends alone, and then beside a loud one. Each has its own identity, process and streams."""
     quiet = system.second_tenant()
-    alone = one_append(system)["p99"]
+    alone = one_append(system, quiet)["p99"]
     with ThreadPoolExecutor() as pool:
         # These are 260 MB in flight, four times the budget of the Writer.
         loud = pool.submit(append, system, producers=32, streams=8, records=1000, in_flight=8,
                            seconds=RATE_SECONDS + 2 * OVERLOAD_MARGIN_SECONDS)
         time.sleep(OVERLOAD_MARGIN_SECONDS)
         beside = append(system, quiet, seconds=RATE_SECONDS)["latency_ms"]["p99"]
-        return {"p99 beside the loud one": beside, "p99 alone": alone,
+        return {"p99 beside the loud one": beside, "p99 alone": alone, P99_RISE: beside / alone,
                 "rate of the loud one": loud.result()["rate"]["records_per_second"]}
 
 
@@ -174,14 +182,16 @@ def throttled_tenants(system):
         metrics = system.metrics()
         return metrics["wal_used_bytes"] > THROTTLED_WAL * metrics["wal_max_bytes"]
 
-    quiet, alone, medians_ms = system.second_tenant(), one_append(system)["p50"], []
+    quiet = system.second_tenant()
+    alone, medians_ms = one_append(system, quiet)["p50"], []
     command = system.command("append", producers=4, records=1000, record_bytes=RECORD_BYTES, in_flight=2,
-                             seconds=WORKLOAD_TIMEOUT)
+                             seconds=24 * 3600)
+    deadline = time.monotonic() + system.workload_timeout
     with subprocess.Popen(command, cwd=system.directory, stdout=subprocess.DEVNULL) as load:
         try:
             while len(medians_ms) < THROTTLED_SECONDS:
-                if load.poll() is not None:
-                    raise RuntimeError(f"{' '.join(command)} was not throttled: {load.returncode}")
+                if load.poll() is not None or time.monotonic() > deadline:
+                    raise RuntimeError(f"{' '.join(command)} was throttled for only {len(medians_ms)} s")
                 if not is_throttled():
                     time.sleep(SAMPLE_SECONDS)
                     continue
@@ -190,19 +200,22 @@ def throttled_tenants(system):
                     medians_ms.append(median_ms)
         finally:
             load.kill()
-    return {"p50 beside the throttled one": statistics.median(medians_ms), "p50 alone": alone}
+    beside = statistics.median(medians_ms)
+    return {"p50 beside the throttled one": beside, "p50 alone": alone, P50_RISE: beside / alone}
 
 
 def watch_load(system, streams, records, megabytes_per_second, seconds):
     """Offers a steady load, and returns samples of the Writer's metrics by the seconds since its first append."""
     command = system.command("append", streams=streams, records=records, record_bytes=RECORD_BYTES, in_flight=64,
                              rate=round(megabytes_per_second * 1e6 / records / RECORD_BYTES), seconds=24 * 3600)
-    samples, start = {}, None
+    samples, start, deadline = {}, None, time.monotonic() + system.workload_timeout
     with subprocess.Popen(command, cwd=system.directory, stdout=subprocess.DEVNULL) as load:
         try:
             while not samples or max(samples) < seconds:
                 if load.poll() is not None:
                     raise RuntimeError(f"{' '.join(command)}: {load.returncode}")
+                if not samples and time.monotonic() > deadline:
+                    raise RuntimeError(f"{' '.join(command)} appended nothing")
                 time.sleep(SAMPLE_SECONDS)
                 if (metrics := system.metrics())["appended_bytes_total"]:
                     start = start or time.monotonic()
@@ -213,7 +226,7 @@ def watch_load(system, streams, records, megabytes_per_second, seconds):
     return samples
 
 
-def ceiling(streams):
+def ceiling(streams, baseline_runs):
     """Measures how fast chunks and the archive advance under more load than the store may take."""
     def measure(system):
         samples = watch_load(system, streams, 100, CEILING_MEGABYTES_PER_SECOND / SLOWDOWN, CEILING_SECONDS)
@@ -229,7 +242,8 @@ def ceiling(streams):
             return statistics.linear_regression(counted, list(map(position, counted))).slope * SLOWDOWN / 1e6
         return {CHUNKS: rate(lambda now: samples[now]["chunks_shipped_plain_bytes_total"]), ARCHIVE: rate(archived_bytes)}
     title = f"{CEILING_MEGABYTES_PER_SECOND} MB/s on {streams} stream{'s' * (streams > 1)}, with the CPU taken out"
-    return Row(title, (pyramid_with(*DEFAULT_POD, s3_slowdown=SLOWDOWN),), measure, {CHUNKS: "MB/s", ARCHIVE: "MB/s"}, runs=1)
+    return Row(title, (pyramid_with(*DEFAULT_POD, s3_slowdown=SLOWDOWN),), measure, {CHUNKS: "MB/s", ARCHIVE: "MB/s"},
+               runs=1, baseline_runs=baseline_runs)
 
 
 def active_streams(streams, megabytes_per_second, wal, seconds):
@@ -243,7 +257,7 @@ def active_streams(streams, megabytes_per_second, wal, seconds):
                 "peak use of the WAL": max(it["wal_used_bytes"] / it["wal_max_bytes"] for it in samples.values()) * 100}
     title = f"{megabytes_per_second} MB/s on {streams:,} streams for {seconds} s, with a WAL of {wal}"
     system = pyramid_with("--memory-bytes-max=1GiB", f"--wal-bytes-max={wal.replace(' ', '')}", s3_slowdown=1)
-    return Row(title, (system,), measure, {REFUSED: "", RATE: "MB/s", "peak use of the WAL": "%"}, runs=1)
+    return Row(title, (system,), measure, {REFUSED: "", RATE: "MB/s", "peak use of the WAL": "%"}, runs=1, baseline_runs=0)
 
 
 def interleaved(records, in_flight, appends):
@@ -251,13 +265,14 @@ def interleaved(records, in_flight, appends):
     def cost(system, streams):
         read, used = system.process_counter("io", "rchar"), system.processor_seconds()
         append(system, "--shipped", streams=streams, records=records, in_flight=in_flight, appends=appends)
+        system.wait_for_archive()
         return system.process_counter("io", "rchar") - read, system.processor_seconds() - used
 
     def measure(system):
         (_, used_by_one), (read, used) = cost(system, 1), cost(system, 100)
         return {READ_BYTES: read / (appends * records * RECORD_BYTES), CPU_RATIO: used / used_by_one}
     return Row(f"100 interleaved streams, {records} record{'s' * (records > 1)} per append",
-               (pyramid_with("--memory-bytes-max=256MiB"),), measure, {READ_BYTES: "", CPU_RATIO: ""})
+               (pyramid_with("--memory-bytes-max=256MiB"),), measure, {READ_BYTES: "", CPU_RATIO: ""}, baseline_runs=1)
 
 
 DEFAULT_POD = ("--memory-bytes-max=1GiB", "--wal-bytes-max=6GiB")
@@ -267,7 +282,7 @@ GROUPS = {
     "main": [
         Row("One append at a time", IN_PRODUCTION, one_append_and_its_syncs, LATENCY | {SYNCS: ""}),
         Row("64 producers × 1 record", IN_PRODUCTION, small_appends, {RATE: "/s"}),
-        Row("16 producers × 100 records", IN_PRODUCTION, batches(100), BATCH_UNITS),
+        Row("16 producers × 100 records", IN_PRODUCTION, batches(100), BATCH_UNITS, baseline_runs=1),
         Row("Append to application, 200/s on one of the streams", IN_PRODUCTION, push(200), LATENCY),
     ],
     "best-case": [
@@ -282,18 +297,18 @@ GROUPS = {
         Row("HTTP: one append at a time", (PyramidOverHttp,), over_http, LATENCY | {"16 producers × 100 records": "/s"}),
         Row("Catch-up from the model of S3", (pyramid_with(s3_slowdown=1),), catch_up("from_chunks"), {RATE: "MB/s"}),
         Row("A quiet tenant while a loud one overloads the Writer", (pyramid_with("--memory-bytes-max=1GiB"),), two_tenants,
-            {"p99 beside the loud one": "ms", "p99 alone": "ms", "rate of the loud one": "/s"}),
+            {"p99 beside the loud one": "ms", "p99 alone": "ms", P99_RISE: "", "rate of the loud one": "/s"}),
     ],
     "limits": [
-        ceiling(streams=1),
-        ceiling(streams=8),
+        ceiling(streams=1, baseline_runs=1),
+        ceiling(streams=8, baseline_runs=0),
         active_streams(3_000, megabytes_per_second=5, wal="512 MiB", seconds=200),
         active_streams(10_000, megabytes_per_second=50, wal="6 GiB", seconds=200),
         interleaved(records=10, in_flight=64, appends=20_000),
         interleaved(records=1, in_flight=256, appends=100_000),
         Row("A quiet tenant while a loud one is throttled",
             (pyramid_with("--memory-bytes-max=1GiB", "--wal-bytes-max=512MiB", s3_slowdown=SLOWDOWN),), throttled_tenants,
-            {"p50 beside the throttled one": "ms", "p50 alone": "ms"}),
+            {"p50 beside the throttled one": "ms", "p50 alone": "ms", P50_RISE: ""}, baseline_runs=1),
     ],
 }
 # The limits take too long to be part of every run.

@@ -98,8 +98,7 @@ class System:
     replicas, streams, sync_delay_us = 1, 1, 0
     # Whether one start serves all runs, because it takes too long to repeat.
     is_reused = False
-    # A reused system runs the workload of a row this often before it is measured.
-    warm_up_runs = 0
+    workload_timeout = WORKLOAD_TIMEOUT
     client_environment = None
 
     def __init__(self, tools):
@@ -107,9 +106,12 @@ class System:
 
     def __enter__(self):
         with ExitStack() as self.cleanup:
-            self.directory = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory(dir=self.tools.scratch)))
+            # The replicas of `pyramid dev` exit a moment after it, and may still create a file.
+            directory = tempfile.TemporaryDirectory(dir=self.tools.scratch, ignore_cleanup_errors=True)
+            self.directory = Path(self.cleanup.enter_context(directory))
             self.server = self.program()
-            self.cleanup.callback(lambda: self.server.stop())
+            # A graceful stop would wait for uploads that nobody needs.
+            self.cleanup.callback(lambda: self.server.stop(signal.SIGKILL))
             self.server.start()
             self.prepare()
             self.cleanup = self.cleanup.pop_all()
@@ -143,7 +145,7 @@ class System:
         """Runs a workload and returns the report of the client."""
         command = self.command(*arguments, **flags)
         done = subprocess.run(command, cwd=self.directory, env=self.client_environment, capture_output=True,
-                              text=True, timeout=WORKLOAD_TIMEOUT)
+                              text=True, timeout=self.workload_timeout)
         if done.returncode != 0:
             raise RuntimeError(f"{' '.join(command)}: {done.returncode}\n{done.stdout}{done.stderr}")
         return json.loads(done.stdout)
@@ -178,6 +180,8 @@ class Pyramid(System):
     options = ()
     # The store is a model of S3 that is this many times slower than S3. With 0, it is a directory.
     s3_slowdown = 0
+    # A client retries refused appends, so a Writer that is stuck must not hold up the other runs for long.
+    workload_timeout = 120
 
     def program(self):
         ports = (f"--{port}=127.0.0.1:0" for port in ("listen", "admin-listen", "local-listen"))
@@ -188,14 +192,20 @@ class Pyramid(System):
     def start_s3(self):
         """Returns the flags that select the store."""
         directory, port = self.directory / "s3", free_port()
+        self.s3_url = f"http://127.0.0.1:{port}"
         directory.mkdir()
         for name in ("accessKeyId", "secretAccessKey"):
             (directory / name).write_text("unused")
-        speed = (S3_SECONDS * self.s3_slowdown, S3_BYTES_PER_SECOND / self.s3_slowdown)
-        store = Program([sys.executable, Path(__file__).resolve().with_name("fake_s3.py"), port, *speed], "ready", directory)
+        store = Program([sys.executable, Path(__file__).resolve().with_name("fake_s3.py"), port], "ready", directory)
         store.start()
         self.cleanup.callback(store.stop)
-        return ["--object-store=s3://bench", f"--store-endpoint=http://127.0.0.1:{port}", f"--store-credentials={directory}"]
+        return ["--object-store=s3://bench", f"--store-endpoint={self.s3_url}", f"--store-credentials={directory}"]
+
+    def prepare(self):
+        # The store slows down only now, because the start makes about 40 requests, one after another.
+        if self.s3_slowdown:
+            speed = (S3_SECONDS * self.s3_slowdown, S3_BYTES_PER_SECOND / self.s3_slowdown)
+            urllib.request.urlopen(f"{self.s3_url}/control", json.dumps({"speed": speed}).encode()).close()
 
     def client(self):
         return [self.tools.pyramid, "bench", "--output", "json"]
@@ -209,7 +219,8 @@ class Pyramid(System):
     def stream(self, *arguments):
         """Runs `pyramid stream` and returns its output."""
         command = [self.tools.pyramid, "stream", *map(str, arguments)]
-        return subprocess.run(command, cwd=self.directory, stdout=subprocess.PIPE, check=True).stdout
+        return subprocess.run(command, cwd=self.directory, stdout=subprocess.PIPE, check=True,
+                              timeout=self.workload_timeout).stdout
 
     def second_tenant(self):
         """Returns the flag with which a workload uses an identity of another namespace."""
@@ -229,12 +240,21 @@ class Pyramid(System):
         return [self.server.process.pid, *(int(Path(it["data_dir"], "pid").read_text()) for it in replicas)]
 
     def metrics(self):
-        """Returns the metrics of the first replica without their prefix, each summed over its labels."""
-        values = Counter()
-        with urllib.request.urlopen(f"http://{self.info()['ops']}/metrics") as response:
-            for name, value in re.findall(r"(?m)^pyramid_writer_(\w+).* (\S+)$", response.read().decode()):
-                values[name] += float(value)
+        """Returns the metrics without their prefix, each summed over its labels and the replicas."""
+        values, info = Counter(), self.info()
+        for replica in info["replicas"] if self.replicas > 1 else [info]:
+            with urllib.request.urlopen(f"http://{replica['ops']}/metrics", timeout=START_TIMEOUT) as response:
+                for name, value in re.findall(r"(?m)^pyramid_writer_(\w+).* (\S+)$", response.read().decode()):
+                    values[name] += float(value)
         return values
+
+    def wait_for_archive(self):
+        """Waits until the whole log is archived, so that a load is charged for all its work, and the next for none."""
+        deadline = time.monotonic() + self.workload_timeout
+        while self.metrics()["recovery_point_age_seconds"]:
+            if time.monotonic() > deadline:
+                raise RuntimeError("the archive did not catch up")
+            time.sleep(0.25)
 
 
 class PyramidReplicated(Pyramid):

@@ -30,7 +30,7 @@ def missing(results):
         is_current = results["rows"].get(str(row.number), {}).get("title") == row.title
         columns = (title for it in row.systems
                    for title in ((KAFKA_SYNCED, KAFKA_NOT_SYNCED) if issubclass(it, Kafka) else (it.name,)))
-        if not is_current or any(len(runs.get(title, ())) < row.runs for title in columns):
+        if not is_current or any(len(runs.get(title, ())) < row.runs_for(title) for title in columns):
             yield f"row {row.number}"
 
 
