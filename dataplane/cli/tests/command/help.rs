@@ -127,6 +127,9 @@ impl ExampleSandbox {
             "stream append" => {
                 self.shell("pyramid stream create kept && pyramid stream append kept tea").ok();
             }
+            "stream rm-producer" => {
+                self.shell("pyramid stream append orders tea --producer day-7").ok();
+            }
             "sub remove" => {
                 self.shell("pyramid sub create billing --stream orders --allow billing").ok();
             }
