@@ -106,7 +106,7 @@ impl Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn hiccups_do_not_restart_the_wait_for_the_claim() {
-    let mut cluster = Cluster::without_last_leader(SNAPSHOT_TASKS, &[]).await;
+    let mut cluster = Box::pin(Cluster::without_last_leader(SNAPSHOT_TASKS, &[])).await;
     let (started, term) = (Instant::now(), cluster[1].get_info().await.term);
     cluster[1].append("a", &["1"]).await;
     let is_archived = || {
@@ -120,7 +120,7 @@ async fn hiccups_do_not_restart_the_wait_for_the_claim() {
 
 #[tokio::test(start_paused = true)]
 async fn hiccups_neither_cancel_nor_repeat_an_upload() {
-    let mut cluster = Cluster::without_last_leader(SHIPPING_TASKS, &[]).await;
+    let mut cluster = Box::pin(Cluster::without_last_leader(SHIPPING_TASKS, &[])).await;
     cluster[1].ship("a", "1").await;
     // The put ends just before the lease lapses, while it has lapsed, and after several lapses.
     for (base, put_ms) in (2..).zip([500, 1_200, 15_000]) {
@@ -136,7 +136,7 @@ async fn hiccups_neither_cancel_nor_repeat_an_upload() {
 #[tokio::test(start_paused = true)]
 async fn hiccups_do_not_drop_the_snapshot_candidate() {
     let flags = ["--chunk-age-ms", "1000"];
-    let mut cluster = Cluster::without_last_leader(SNAPSHOT_TASKS, &flags).await;
+    let mut cluster = Box::pin(Cluster::without_last_leader(SNAPSHOT_TASKS, &flags)).await;
     cluster.ship_and_publish(1, "1").await;
     sleep(10 * SECOND).await;
     let newest = |cluster: &Cluster| {
@@ -151,7 +151,7 @@ async fn hiccups_do_not_drop_the_snapshot_candidate() {
 #[tokio::test(start_paused = true)]
 async fn hiccups_do_not_restart_the_orphan_age() {
     let flags = ["--chunk-age-ms", "1000", "--orphan-age-seconds", "20"];
-    let mut cluster = Cluster::without_last_leader(CLEANUP_TASKS, &flags).await;
+    let mut cluster = Box::pin(Cluster::without_last_leader(CLEANUP_TASKS, &flags)).await;
     cluster.ship_and_publish(1, "1").await;
     let chunk = cluster.object_keys().iter().find_map(|key| names().parse_chunk(key)).unwrap();
     let orphan = names().chunk(&ChunkName { r: !chunk.r, ..chunk });
@@ -162,7 +162,7 @@ async fn hiccups_do_not_restart_the_orphan_age() {
 #[tokio::test(start_paused = true)]
 async fn hiccups_do_not_turn_back_the_running_time() {
     let flags = ["--url-lifetime-seconds", "10"];
-    let mut cluster = Cluster::without_last_leader(CLEANUP_TASKS, &flags).await;
+    let mut cluster = Box::pin(Cluster::without_last_leader(CLEANUP_TASKS, &flags)).await;
     cluster[1].ship("a", "1").await;
     // The Writer logs nothing, and so no time, while the chunks wait for their readers.
     cluster[1].delete_stream("a").await;
