@@ -212,7 +212,8 @@ def alert_queries(prometheus):
     groups = prometheus.run.until("alerts are loaded", lambda: prometheus.request("rules")["groups"])
     for rule in (rule for group in groups for rule in group["rules"]):
         for selector in re.findall(r"pyramid_\w+(?:{[^}]*})?", rule["query"]):
-            yield rule["name"], selector
+            # Tenants own parts of the WAL only while it is nearly full. A test of the Writer covers that.
+            yield rule["name"], selector.replace('{pool="wal"}', "")
 
 
 def scale_from_zero(run, programs, dev, prometheus):

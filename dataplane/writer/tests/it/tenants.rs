@@ -236,6 +236,12 @@ async fn tenant_that_exhausts_a_pool_stops_no_other() {
             let limit = r#"tenant_limit{pool="reads",tenant="a"}"#;
             wait_for_metric(&shared.writer, limit, f64::from(768 << 10)).await;
         }
+        if pool == Pool::Wal {
+            // This is the condition of the alert PyramidWriterRefusesAppends.
+            let all = scrape(&shared.writer).await;
+            let value = |name: &str| all[&format!(r#"tenant_{name}{{pool="wal",tenant="a"}}"#)];
+            assert!(value("used") > value("limit"));
+        }
         let started = Instant::now();
         if pool == Pool::InFlight {
             shared.append_concurrently_as_quiet_tenant().await;
