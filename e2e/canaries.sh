@@ -42,7 +42,8 @@ tests_for() {
         AppliesRuleBelowLevel) echo control::new_rule_applies ;;
         PurgesBeforeArchive) echo archive::snapshot_waits ;;
         ArchivesPastGap) echo uploads::no_snapshot_and_no_purge ;;
-        IgnoresUnreadablePage | DeletesSourcesEarly) echo object_store_has_exactly ;;
+        IgnoresUnreadablePage) echo object_store_has_exactly ;;
+        DeletesSourcesEarly) echo history::merge_keeps_the_records ;;
         DeletesWithinWindow) echo lagging_copies_and_earlier_times ;;
         ServesBeforeComparing | RestartsChallengeTimer)
             echo every_seed_upholds_all_guarantees_with_replicas
