@@ -110,7 +110,7 @@ class System:
             directory = tempfile.TemporaryDirectory(dir=self.tools.scratch, ignore_cleanup_errors=True)
             self.directory = Path(self.cleanup.enter_context(directory))
             self.server = self.program()
-            # A graceful stop would wait for uploads that nobody needs.
+            # A graceful stop would wait for uploads to a store that is about to be deleted.
             self.cleanup.callback(lambda: self.server.stop(signal.SIGKILL))
             self.server.start()
             self.prepare()
