@@ -4,6 +4,7 @@ mod append;
 pub(crate) mod control;
 pub(crate) mod input;
 mod loss;
+pub(crate) mod offset;
 mod permissions;
 mod producer;
 pub(crate) mod read;

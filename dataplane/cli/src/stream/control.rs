@@ -11,8 +11,8 @@ use pyramid_writer::config::size;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use super::offset::OffsetArg;
 use super::permissions::{PermissionArgs, update_stream};
-use super::read::parse_offset;
 use crate::admin::{PutOutcome, create_request, grant_to_creator};
 use crate::backend::{Backend, BackendArgs};
 use crate::cluster;
@@ -263,9 +263,9 @@ pub(super) struct TrimArgs {
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Offset of the oldest record to keep.
-    #[arg(value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
-    first_offset: u64,
+    /// Offset or position of the oldest record to keep.
+    #[arg(value_name = "OFFSET", allow_negative_numbers = true)]
+    first_offset: OffsetArg,
 
     /// Trim without asking for confirmation.
     #[arg(long)]
@@ -281,6 +281,7 @@ pub(super) async fn trim(
     let (target, name) = backend.resolve_stream(name).await?;
     let (access, client) = (target.access(), target.client().await?);
     let info = get_stream(&client, &name, access).await?;
+    let first_offset = first_offset.resolve(info.stream_id, info.epoch)?;
     if !yes {
         confirm(&trim_question(&info, first_offset)).await?;
     }

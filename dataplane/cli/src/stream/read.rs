@@ -8,6 +8,8 @@ use pyramid_protocol::{Offset, StreamName};
 use pyramid_runtime::{Clock, SystemClock};
 use tokio::time::timeout;
 
+use super::control::get_stream;
+use super::offset::OffsetArg;
 use super::scan::Scanner;
 use super::selection::{HeaderFilter, Selection};
 use crate::backend::BackendArgs;
@@ -41,10 +43,12 @@ pub(super) struct ReadArgs {
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Start at this offset. Default: the oldest record.
-    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true,
+    /// Start at this offset or position, such as the `next` of a record in JSON. With a position, the
+    /// read fails if the stream was recreated or has lost records before it. Default: the oldest
+    /// record.
+    #[arg(long, value_name = "OFFSET", allow_negative_numbers = true,
         conflicts_with_all = ["from_time", "last"])]
-    from_offset: Option<u64>,
+    from_offset: Option<OffsetArg>,
 
     /// Start at the first record appended at or after this time. Accepts an age such as 15m, 1h30m
     /// or 2d, an RFC 3339 timestamp, or milliseconds since the Unix epoch.
@@ -87,9 +91,9 @@ pub(super) struct TailArgs {
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 struct CommonArgs {
-    /// Stop before this offset (exclusive).
-    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
-    to_offset: Option<u64>,
+    /// Stop before this offset or position (exclusive).
+    #[arg(long, value_name = "OFFSET", allow_negative_numbers = true)]
+    to_offset: Option<OffsetArg>,
 
     /// Stop before the first record appended at or after this time (exclusive). Accepts an age such
     /// as 5m, a future time such as +5m, an RFC 3339 timestamp, or milliseconds since the Unix
@@ -108,12 +112,6 @@ struct CommonArgs {
 
     #[command(flatten)]
     chunks: ChunkArgs,
-}
-
-pub(super) fn parse_offset(text: &str) -> Result<u64, String> {
-    let expected = "expected a non-negative integer; use `pyramid stream read --last N` for the \
-                    last N records";
-    text.parse().map_err(|_| expected.to_owned())
 }
 
 pub(super) async fn tail(
@@ -138,21 +136,28 @@ pub(super) async fn read(
     let CommonArgs { to_offset, to_time, headers, follow, chunks } = common;
     let (target, name) = backend.resolve_stream(name).await?;
     let client = target.client().await?;
-    let start = match (from_offset, from_time) {
-        (Some(offset), _) => Start::Offset(Offset::new(offset)),
-        (None, Some(time_ms)) => Start::TimeMs(time_ms),
+    if let Some(end @ OffsetArg::Position(_)) = to_offset {
+        let info = get_stream(&client, &name, target.access()).await?;
+        end.resolve(info.stream_id, info.epoch)?;
+    }
+    let options = match (from_offset, from_time) {
+        (Some(OffsetArg::Position(position)), _) => Options::from_position(name, position),
+        (Some(OffsetArg::Offset(offset)), _) => {
+            Options::new(name, Start::Offset(Offset::new(offset)))
+        }
+        (None, Some(time_ms)) => Options::new(name, Start::TimeMs(time_ms)),
         // A count beyond the stream's length reads all records.
-        (None, None) => Start::LastRecords(last.unwrap_or(u64::MAX)),
+        (None, None) => Options::new(name, Start::LastRecords(last.unwrap_or(u64::MAX))),
     };
     // Fetch chunks directly if possible, so that they do not pass through the Writer.
     let fetcher = Some(target.fetcher(chunks)?);
-    let options = Options { fetcher, falls_back: true, follow, ..Options::new(name, start) };
+    let options = Options { fetcher, falls_back: true, follow, ..options };
     let mut scanner = Scanner::new(client, options, target.access());
     let mut selection = Selection {
         headers,
         start_time_ms: from_time,
         end_time_ms: to_time,
-        end_offset: to_offset.map(Offset::new),
+        end_offset: to_offset.map(|end| Offset::new(end.get())),
         records_max: max_records,
         ..Selection::default()
     };
@@ -189,7 +194,8 @@ fn check_usage(args: &ReadArgs, backend: &BackendArgs) -> Result<(), UsageError>
         )));
     }
     let is_reversed = |start: Option<u64>, end| start.zip(end).is_some_and(|(a, b)| a > b);
-    if is_reversed(args.from_offset, args.common.to_offset) {
+    if is_reversed(args.from_offset.map(OffsetArg::get), args.common.to_offset.map(OffsetArg::get))
+    {
         return Err(UsageError("--from-offset is after --to-offset; swap them".to_owned()));
     }
     if is_reversed(args.from_time, args.common.to_time) {

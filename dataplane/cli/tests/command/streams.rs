@@ -422,3 +422,22 @@ fn closed_output_pipe_is_not_a_failure() {
     let outcome = child.wait_with_output().unwrap();
     assert_eq!((outcome.status.code(), outcome.stderr), (Some(0), Vec::new()));
 }
+
+#[test]
+fn printed_position_is_accepted_as_an_offset() {
+    let dev = DevProcess::start().with_orders(&["a", "b", "c", "d"]);
+    let records = dev.run(["stream", "read", "orders", "--output", "json"]).json();
+    let [second, fourth] = [0, 2].map(|index| records[index]["next"].as_str().unwrap());
+    let range = ["stream", "read", "orders", "--from-offset", second, "--to-offset", fourth];
+    assert_eq!(dev.run(range).ok(), "b\nc\n");
+
+    let (id, rest) = second.split_once(':').unwrap();
+    let other = format!("{}:{rest}", if id == "1" { 2 } else { 1 });
+    for flag in ["--from-offset", "--to-offset"] {
+        dev.run(["stream", "read", "orders", flag, &other]).expect_failure(1);
+    }
+    let error = dev.run(["stream", "trim", "orders", &other, "--yes"]).expect_failure(1);
+    assert!(error.contains(&format!("check the record at {second},")), "{error}");
+    dev.run(["stream", "trim", "orders", fourth, "--yes"]).ok();
+    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "d\n");
+}
