@@ -15,7 +15,7 @@ use crate::parking::NotParked;
 
 /// The maximum length of an error text from the application. The Writer keeps 1,000 bytes of a
 /// report's message, and the advice at its end must fit too.
-const REASON_BYTES_MAX: usize = 700;
+pub(crate) const REASON_BYTES_MAX: usize = 700;
 
 /// Truncates an error text from the application, which is reported and logged repeatedly.
 pub(crate) fn truncate_reason(mut text: String) -> String {

@@ -23,10 +23,13 @@ use pyramid_runtime::net::{Connect, Connection};
 use serde::Deserialize;
 
 use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, TOO_LARGE, Target, root_cause};
-use crate::negotiation::truncate_reason;
+use crate::negotiation::{REASON_BYTES_MAX, truncate_reason};
 
 /// The rest of a longer response is not read.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+/// The part of each JSON string in a rejection that is kept. An escape takes up to six bytes.
+const STRING_BYTES_MAX: usize = 6 * REASON_BYTES_MAX;
 
 /// Servers close idle connections after 2 s or more, which would race with the next push.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,6 +54,46 @@ struct StoredPosition {
 struct Rejection {
     offset: u64,
     reason: String,
+}
+
+/// Shortens the strings of a JSON text while it arrives. A reason often quotes a whole record, and
+/// may precede the offset.
+#[derive(Default)]
+struct StringShortener {
+    /// The index of the opening quote, while a string is being read.
+    start: Option<usize>,
+    is_escaped: bool,
+}
+
+impl StringShortener {
+    fn extend(&mut self, json: &mut Vec<u8>, data: &[u8]) {
+        for &byte in data {
+            let is_quote = byte == b'"' && !self.is_escaped;
+            self.is_escaped = byte == b'\\' && !self.is_escaped;
+            match self.start {
+                None => {
+                    self.start = is_quote.then_some(json.len());
+                    json.push(byte);
+                }
+                Some(start) if is_quote => {
+                    self.start = None;
+                    close_string(json, start);
+                }
+                Some(start) if json.len() - start <= STRING_BYTES_MAX => json.push(byte),
+                Some(_) => {}
+            }
+        }
+    }
+}
+
+/// Ends the string that begins at `start` before any character or escape that is incomplete.
+fn close_string(json: &mut Vec<u8>, start: usize) {
+    json.push(b'"');
+    // This ends at the latest with the empty string.
+    while json.get(start..).is_some_and(|text| serde_json::from_slice::<String>(text).is_err()) {
+        json.truncate(json.len() - 2);
+        json.push(b'"');
+    }
 }
 
 pub(super) fn encode(request: &pb::PushRequest) -> Result<Bytes, Error> {
@@ -78,11 +121,16 @@ impl HttpClient {
         request.headers_mut().insert(VERSION_HEADER, HeaderValue::from_static(VERSION));
         let response = self.client.request(request).await.map_err(|error| self.error(&error))?;
         let (head, mut frames) = response.into_parts();
-        let mut body = Vec::new();
+        let (mut body, mut shortener) = (Vec::new(), StringShortener::default());
         while body.len() < RESPONSE_BYTES_MAX
             && let Some(frame) = frames.frame().await
         {
-            body.extend(frame.map_err(|error| self.error(&error))?.into_data().unwrap_or_default());
+            let data = frame.map_err(|error| self.error(&error))?.into_data().unwrap_or_default();
+            if head.status == StatusCode::UNPROCESSABLE_ENTITY {
+                shortener.extend(&mut body, &data);
+            } else {
+                body.extend(data);
+            }
         }
         let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
         match interpret(head.status, retry_after, &body) {
@@ -213,5 +261,36 @@ mod tests {
         for status in [201, 202, 204, 307, 400, 500] {
             assert_eq!(result(status, r#"{"position":"7:1:3"}"#), None, "{status}");
         }
+    }
+
+    /// Returns the reason of a rejection whose body arrives in small pieces.
+    fn shortened(escaped_reason: &str) -> String {
+        let (mut body, mut shortener) = (Vec::new(), StringShortener::default());
+        for data in format!(r#"{{"reason":"{escaped_reason}","offset":3}}"#).as_bytes().chunks(7) {
+            shortener.extend(&mut body, data);
+        }
+        assert!(body.len() < RESPONSE_BYTES_MAX);
+        match interpret(StatusCode::UNPROCESSABLE_ENTITY, None, &body) {
+            Ok(PushResult::Rejected(pb::Rejected { offset: 3, reason })) => reason,
+            other => panic!("not the rejection: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn long_reason_is_shortened_at_a_whole_character() {
+        let longest = "x".repeat(STRING_BYTES_MAX);
+        assert_eq!(shortened(&longest), longest);
+        assert_eq!(shortened(&format!("{longest}y")), longest);
+        for (escaped, text) in
+            [("é", "é"), (r#"\""#, "\""), (r"\\", "\\"), (r"\u0000", "\0"), (r"\ud83d\ude00", "😀")]
+        {
+            for padding in (0..12).map(|len| "x".repeat(len)) {
+                let reason = shortened(&format!("{padding}{}", escaped.repeat(STRING_BYTES_MAX)));
+                let kept = (STRING_BYTES_MAX - padding.len()) / escaped.len();
+                assert_eq!(reason, format!("{padding}{}", text.repeat(kept)));
+            }
+        }
+        assert_eq!(shortened(&"x".repeat(300_000)), longest);
+        assert_eq!(shortened(r"cut by the application \ud83d"), "cut by the application ");
     }
 }
