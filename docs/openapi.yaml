@@ -194,6 +194,13 @@ components:
         next: {$ref: "#/components/schemas/Position"}
         stream_next_offset: {type: integer}
         records: {type: array, maxItems: 4096, items: {$ref: "#/components/schemas/Record"}}
+        omitted:
+          type: object
+          description: Present if the push moves past the records from `position` up to `next`.
+          required: [cause, position]
+          properties:
+            cause: {type: string, enum: [skipped, parked, moved]}
+            position: {$ref: "#/components/schemas/Position"}
     Stored:
       type: object
       required: [position]

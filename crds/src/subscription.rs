@@ -145,7 +145,7 @@ pub struct SubscriptionSpec {
         extend("x-kubernetes-list-type" = "set")
     )]
     pub service_accounts: Option<Vec<String>>,
-    /// Up to 100 records that are never delivered. The command pyramid sub skip adds an entry, and
+    /// Up to 100 records, or ranges of them, that are never delivered. The command pyramid sub skip adds an entry, and
     /// pyramid sub unskip removes one. An entry for a Stream that is not selected has no effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     // The API server evaluates no rule if a list exceeds its maximum length. One more entry is
@@ -170,10 +170,16 @@ pub struct SubscriptionSpec {
     pub on_reject: Option<OnReject>,
 }
 
-/// A record that is never delivered. After a recovery, the same offset can hold another record, so
-/// the stream id and the epoch are required too.
+/// A record, or a range of records, that is never delivered. After a recovery, the same offset can
+/// hold another record, so the stream id and the epoch are required too.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
+#[x_kube(
+    validation = Rule::new(
+        "!has(self.toOffset) || (self.toOffset > self.offset && !has(self.resumeAt))"
+    )
+    .message("toOffset must be greater than offset, and cannot be combined with resumeAt")
+)]
 pub struct Skip {
     /// The name of the Stream.
     #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
@@ -188,9 +194,14 @@ pub struct Skip {
     /// The epoch of the application's position, as in status.streams.
     #[schemars(range(min = 0, max = u32::MAX))]
     pub epoch: i64,
-    /// The offset of the record.
+    /// The offset of the first record.
     #[schemars(range(min = 0))]
     pub offset: i64,
+    /// The offset after the last record. By default, only one record is skipped. Offsets beyond the
+    /// end of the Stream skip records that are appended later.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1))]
+    pub to_offset: Option<i64>,
     /// Why the record is skipped, in at most 256 bytes.
     #[schemars(length(min = 1, max = SKIP_REASON_BYTES_MAX))]
     #[x_kube(

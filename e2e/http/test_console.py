@@ -76,7 +76,7 @@ class Console(TestCase):
         self.shows('"total_cents": "free"')
         self.screenshot("subscriptions")
         suggested = self.main.locator("pre", has_text="pyramid sub skip").inner_text()
-        self.pyramid(*suggested.split()[1:], "--yes")
+        self.pyramid(*suggested.replace("TEXT", "poison").split()[1:], "--yes")
         self.click("Overview")
         self.shows("Everything is well")
 

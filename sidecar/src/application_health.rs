@@ -192,6 +192,7 @@ fn probe(
         batches: Vec::new(),
         next: Some(position),
         stream_next_offset: PROBE_OFFSET,
+        omitted: None,
     };
     Some((request, settings.push_timeout))
 }

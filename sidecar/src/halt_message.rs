@@ -5,6 +5,7 @@ use pyramid_runtime::text::truncate;
 use pyramid_telemetry::terminal::shell_quote;
 
 use crate::negotiation::{HaltReason, StreamView};
+use crate::parking::NotParked;
 use crate::status::SubscribedStream;
 
 /// The part of a report's message that the Writer keeps. The cause is shortened so that the
@@ -87,9 +88,14 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<Stre
     let separator = if stream.starts_with('-') { '=' } else { ' ' };
     let stream = format!(" --stream{separator}{}", shell_quote(stream));
     let (stored, lead_in, offset) = match *halt {
-        HaltReason::Rejected { offset, .. } => {
+        HaltReason::Rejected { offset, ref not_parked, .. } => {
             let skip = command("skip", &format!("{stream} --offset {offset} --reason TEXT"));
-            return format!("; fix the cause and run {}, or run {skip}", command("retry", ""));
+            let is_run = matches!(not_parked, Some(NotParked::TooMany(_)));
+            let range = if is_run { ", with --to-offset for a range" } else { "" };
+            return format!(
+                "; fix the cause and run {}, or run {skip}{range}",
+                command("retry", "")
+            );
         }
         HaltReason::StreamReplaced { stored, .. } => {
             (stored, "decide what to do with the old records, then", Some(Offset::START))
@@ -123,7 +129,6 @@ mod tests {
     use pyramid_protocol::StreamId;
 
     use super::*;
-    use crate::parking::NotParked;
 
     fn message(subscription: &str, stream: &str, halt: &HaltReason) -> String {
         let key =

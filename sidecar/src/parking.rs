@@ -102,13 +102,29 @@ pub(crate) struct ParkedRun {
     pub(crate) records: u32,
 }
 
-/// The reason why the application moves past a record without receiving it.
+/// The reason why the application moves past records without accepting them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Omission {
-    /// An administrator has skipped it.
-    Skipped,
-    /// Its copy is durable.
+    /// An administrator has skipped this many records.
+    Skipped(u64),
+    /// The copy of one record is durable.
     Parked,
+}
+
+impl Omission {
+    pub(crate) fn records(self) -> u64 {
+        match self {
+            Self::Skipped(records) => records,
+            Self::Parked => 1,
+        }
+    }
+
+    pub(crate) fn cause(self) -> pb::OmissionCause {
+        match self {
+            Self::Skipped(_) => pb::OmissionCause::Skipped,
+            Self::Parked => pb::OmissionCause::Parked,
+        }
+    }
 }
 
 /// Follows the application's position to count the records that were parked in a row.
@@ -140,6 +156,11 @@ impl OmissionTracker {
         *self = Self::default();
     }
 
+    /// Starts the count of parked records again, because an administrator has looked at the halt.
+    pub(crate) fn reset_count(&mut self) {
+        self.run = None;
+    }
+
     /// Records a position that the application reported without accepting records, and returns the
     /// omission that this completes. The response to the move itself may have been lost.
     /// `reported` is the run that the Writer remembers, which may be from an earlier process.
@@ -154,13 +175,14 @@ impl OmissionTracker {
             distance.filter(|_| from.stream_id == position.stream_id)
         };
         let passed = self.pending.take_if(|(at, _)| distance(*at) != Some(0));
-        let completed = passed.filter(|(at, _)| distance(*at) == Some(1)).map(|(_, how)| how);
+        let completed = passed.filter(|(at, how)| distance(*at) == Some(how.records()));
+        let completed = completed.map(|(_, how)| how);
         let count = |run: Option<ParkedRun>| {
             run.filter(|run| distance(run.up_to) == Some(0)).map_or(0, |run| run.records)
         };
         let own = match completed {
             Some(Omission::Parked) => self.parked_in_a_row().saturating_add(1),
-            Some(Omission::Skipped) => self.parked_in_a_row(),
+            Some(Omission::Skipped(_)) => self.parked_in_a_row(),
             None => count(self.run),
         };
         self.run = Some(ParkedRun { up_to: position, records: own.max(count(reported)) });
@@ -234,8 +256,8 @@ mod tests {
         assert_eq!(tracker.observe(at(4), None), None);
         assert!(tracker.is_parked(at(4)) && !tracker.is_parked(Position { epoch: 3, ..at(4) }));
         assert_eq!(tracker.observe(at(5), None), Some(Omission::Parked));
-        tracker.start(at(5), Omission::Skipped);
-        assert_eq!(tracker.observe(at(6), None), Some(Omission::Skipped));
+        tracker.start(at(5), Omission::Skipped(1));
+        assert_eq!(tracker.observe(at(6), None), Some(Omission::Skipped(1)));
         assert_eq!(tracker.observe(Position { epoch: 3, ..at(6) }, None), None);
         assert_eq!(tracker.parked_in_a_row(), 1);
         tracker.start(at(6), Omission::Parked);

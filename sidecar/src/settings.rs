@@ -34,6 +34,8 @@ impl StreamSettings {
         default_timeout: Duration,
     ) -> Option<Self> {
         let up_to = assigned.parked_up_to.and_then(|up_to| Position::try_from(up_to).ok());
+        // A retry resets the count, even if no pusher was running at the time.
+        let up_to = up_to.filter(|_| assigned.retry_hash == retry_hash(&assignment.retry_token));
         Some(Self {
             stream_id: assigned.stream_id?,
             start_from: match assignment.start_from() {
@@ -69,6 +71,11 @@ impl StreamSettings {
             || self.skips.has_new_skip(&before.skips, *offset)
             || (self.parking.is_some() && self.is_reconfigured(before))
     }
+}
+
+/// Returns the short form of a retry token that is stored with the count of parked records.
+pub(crate) fn retry_hash(retry_token: &str) -> u32 {
+    pyramid_protocol::checksum::crc32c(retry_token.as_bytes())
 }
 
 #[cfg(test)]

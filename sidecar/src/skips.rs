@@ -8,7 +8,8 @@ use pyramid_protocol::{Offset, Position};
 /// the same offset can be another record after a recovery or in a recreated stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Skips {
-    records: Vec<Position>,
+    /// The position of the first record of each range, and the offset after its last one.
+    ranges: Vec<(Position, Offset)>,
     /// Pairs of a halted position and the position at which the application continues.
     moves: Vec<(Position, Position)>,
 }
@@ -20,7 +21,7 @@ impl Skips {
         for skip in skips {
             let Some(Ok(at)) = skip.at.map(Position::try_from) else { continue };
             match skip.resume_at.map(Position::try_from) {
-                None => parsed.records.push(at),
+                None => parsed.ranges.push((at, Offset::new(skip.end_offset()))),
                 Some(Ok(to)) => parsed.moves.push((at, to)),
                 Some(Err(_invalid)) => {}
             }
@@ -28,9 +29,14 @@ impl Skips {
         parsed
     }
 
-    /// Returns whether the record at `at` is skipped.
-    pub(crate) fn contains(&self, at: Position) -> bool {
-        self.records.contains(&at)
+    /// Returns the end of the skip that contains the record at `record`, if there is one.
+    pub(crate) fn end_of(&self, record: Position) -> Option<Offset> {
+        self.ranges
+            .iter()
+            .filter(|(at, _)| (at.stream_id, at.epoch) == (record.stream_id, record.epoch))
+            .filter(|(at, end)| (at.offset..*end).contains(&record.offset))
+            .map(|(_, end)| *end)
+            .max()
     }
 
     /// Returns how many records a push that starts at `first` may have without containing one that
@@ -40,17 +46,19 @@ impl Skips {
     /// each skip whose record has survived and drops the others, so a skip of an earlier epoch
     /// holds its offset back until then.
     pub(crate) fn records_max(&self, first: Position) -> u64 {
-        self.records
+        self.ranges
             .iter()
-            .filter(|at| at.stream_id == first.stream_id && at.epoch <= first.epoch)
-            .filter_map(|at| at.offset.get().checked_sub(first.offset.get()))
+            .filter(|(at, _)| at.stream_id == first.stream_id && at.epoch <= first.epoch)
+            .filter(|(_, end)| first.offset < *end)
+            .map(|(at, _)| at.offset.get().saturating_sub(first.offset.get()))
             .min()
             .unwrap_or(u64::MAX)
     }
 
     /// Returns whether a skip for this offset, in any epoch, was added since `before`.
     pub(crate) fn has_new_skip(&self, before: &Self, offset: Offset) -> bool {
-        self.records.iter().any(|at| at.offset == offset && !before.records.contains(at))
+        let mut new = self.ranges.iter().filter(|range| !before.ranges.contains(range));
+        new.any(|(at, end)| (at.offset..*end).contains(&offset))
     }
 
     /// Returns the position at which an application that is halted at `stored` continues.
@@ -90,6 +98,23 @@ mod tests {
             (position(8, 2, 10), u64::MAX),
         ] {
             assert_eq!(skips.records_max(first), records_max, "{first}");
+        }
+    }
+
+    #[test]
+    fn range_covers_its_offsets_in_its_epoch() {
+        let range = pb::Skip { to_offset: 13, ..skip(wire(7, 2, 10), None) };
+        let skips = Skips::from_assignment(&[skip(wire(7, 2, 12), None), range]);
+        for (first, end, records_max) in [
+            (position(7, 2, 9), None, 1),
+            (position(7, 2, 10), Some(13), 0),
+            (position(7, 2, 11), Some(13), 0),
+            (position(7, 2, 12), Some(13), 0),
+            (position(7, 2, 13), None, u64::MAX),
+            (position(7, 3, 11), None, 0),
+        ] {
+            let found = (skips.end_of(first), skips.records_max(first));
+            assert_eq!(found, (end.map(Offset::new), records_max), "{first}");
         }
     }
 

@@ -72,19 +72,20 @@ pub(crate) struct PushContent {
     pub(crate) batches: Vec<Bytes>,
     pub(crate) records: u64,
     pub(crate) next: Position,
-    /// Whether the push has no records, but moves the application to `next`.
-    pub(crate) is_move: bool,
+    /// Set if the push has no records, but moves the application to `next`.
+    pub(crate) omitted: Option<pb::Omitted>,
 }
 
 impl PushContent {
     /// Returns a push that only queries the application's position.
     pub(crate) fn empty(next: Position) -> Self {
-        Self { batches: Vec::new(), records: 0, next, is_move: false }
+        Self { batches: Vec::new(), records: 0, next, omitted: None }
     }
 
-    /// Returns a push that moves the application to `next` without records.
-    pub(crate) fn move_to(next: Position) -> Self {
-        Self { is_move: true, ..Self::empty(next) }
+    /// Returns a push that moves the application past the records from `first` to `next`.
+    pub(crate) fn omit(cause: pb::OmissionCause, first: Position, next: Position) -> Self {
+        let omitted = pb::Omitted { cause: cause.into(), position: Some(first.into()) };
+        Self { omitted: Some(omitted), ..Self::empty(next) }
     }
 }
 
@@ -288,6 +289,11 @@ impl StreamSource {
         self.position
     }
 
+    /// Returns the offset after the last buffered record.
+    pub(crate) fn buffer_end(&self) -> Offset {
+        self.buffered.back().map_or(self.position.offset, |last| last.batch.next_offset())
+    }
+
     /// Returns the append time of the first buffered record.
     pub(crate) fn first_time_ms(&self) -> Option<u64> {
         self.buffered.front().map(|front| front.batch.append_time_ms)
@@ -344,8 +350,7 @@ impl StreamSource {
     /// Discards the records before `stored`. Returns false if that position is outside the buffer,
     /// in which case the stream must be reopened.
     pub(crate) fn advance(&mut self, stored: Position) -> Result<bool, batch::Error> {
-        let end =
-            self.buffered.back().map_or(self.position.offset, |last| last.batch.next_offset());
+        let end = self.buffer_end();
         let same_history =
             (stored.stream_id, stored.epoch) == (self.position.stream_id, self.position.epoch);
         if !same_history || stored.offset < self.position.offset || stored.offset > end {

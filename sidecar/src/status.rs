@@ -47,6 +47,8 @@ pub(crate) struct PushStatus {
     pub(crate) unaccepted_time_ms: u64,
     /// The number of records before `accepted` that were parked since the last accepted one.
     pub(crate) parked_in_a_row: u32,
+    /// The hash of the retry token under which they were counted.
+    pub(crate) retry_hash: u32,
     /// The time at which the stream entered `RETRYING`, while it is in that state.
     retrying_since: Option<Instant>,
     /// The start of the time in which the stream has had work, but `accepted` has not changed.
@@ -435,6 +437,7 @@ fn report(
         retrying_ms: retrying.map_or(0, millis),
         unaccepted_time_ms: status.accepted.map_or(0, |_| status.unaccepted_time_ms),
         parked_in_a_row: status.accepted.map_or(0, |_| status.parked_in_a_row),
+        retry_hash: status.retry_hash,
     };
     let Some(stalled_for) = stalled_for else { return report };
     let stall = status.wait.stall_message();

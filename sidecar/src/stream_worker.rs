@@ -35,7 +35,7 @@ use crate::parking::{Omission, OmissionTracker};
 use crate::position_checks::{CheckCause, CheckSchedule, must_check_all};
 use crate::push_size::PushSize;
 use crate::retry_delays::RetryDelays;
-use crate::settings::StreamSettings;
+use crate::settings::{StreamSettings, retry_hash};
 use crate::source::{PushContent, ReadContext, StreamSource};
 use crate::status::{FailedPush, StatusBoard, SubscribedStream, WaitCause};
 
@@ -195,6 +195,9 @@ impl StreamWorker {
         if Arc::ptr_eq(&before, &self.applied) || !self.applied.is_reconfigured(&before) {
             return false;
         }
+        if self.applied.retry_token != before.retry_token {
+            self.omissions.reset_count();
+        }
         self.halt.take_if(|halt| self.applied.ends_halt(&before, halt));
         self.needs_review = true;
         true
@@ -273,8 +276,12 @@ impl StreamWorker {
         let (first, time_ms) = (source.position(), source.first_time_ms().unwrap_or(0));
         self.shared.board.update(&self.key, |status| status.unaccepted_time_ms = time_ms);
         let unparked = self.unparked.take().filter(|(at, _)| *at == first);
-        if self.applied.skips.contains(first) || self.omissions.is_parked(first) {
-            return self.omit(stored, first).await;
+        if self.omissions.is_parked(first) {
+            return self.omit(stored, first, Omission::Parked).await;
+        }
+        if let Some(end) = self.applied.skips.end_of(first) {
+            let records = end.min(source.buffer_end()).get().saturating_sub(first.offset.get());
+            return self.omit(stored, first, Omission::Skipped(records)).await;
         }
         if let Some((at, reason)) = unparked {
             return self.handle_rejection(at, reason).await;
@@ -362,8 +369,8 @@ impl StreamWorker {
             return Ok(PushResult::Failed);
         }
         self.shared.board.set_wait(&self.key, WaitCause::Application);
-        let PushContent { next, records, is_move, .. } = load;
-        let pushed = PushSummary { base, next, records, is_move };
+        let PushContent { next, records, .. } = load;
+        let pushed = PushSummary { base, next, records, is_move: load.omitted.is_some() };
         let bytes = load.batches.iter().map(Bytes::len).sum();
         let _reservation = self.reservation.take_if(|_| records > 0);
         let request = self.request(base, load);
@@ -445,7 +452,7 @@ impl StreamWorker {
 
     /// Publishes that a push is about to be sent, unless it only concerns the position.
     fn report_push(&self, load: &PushContent) {
-        if load.records == 0 && !(load.is_move && self.halt.is_none()) {
+        if load.records == 0 && (load.omitted.is_none() || self.halt.is_some()) {
             return;
         }
         self.report_progress(PushState::Pushing);
@@ -465,6 +472,7 @@ impl StreamWorker {
             batches: load.batches,
             next: Some(load.next.into()),
             stream_next_offset: known.max(self.known_stream_next()).max(load.next.offset).get(),
+            omitted: load.omitted,
         }
     }
 
@@ -585,11 +593,12 @@ impl StreamWorker {
     fn track_omissions(&mut self, position: Position) {
         let Some(omission) = self.omissions.observe(position, self.applied.parked) else { return };
         self.size.record_omission();
-        if omission == Omission::Skipped {
-            self.shared.read_context.metrics.skipped_records.inc();
+        if let Omission::Skipped(records) = omission {
+            self.shared.read_context.metrics.skipped_records.inc_by(records);
             tracing::info!(
                 stream = %self.key.stream, subscription = &*self.key.subscription,
-                "skipped the record before {position}"
+                "skipped the records from offset {} up to {position}",
+                position.offset.get().saturating_sub(records)
             );
         }
     }
@@ -610,10 +619,11 @@ impl StreamWorker {
         }
         let time_ms = self.source.as_ref().and_then(StreamSource::first_time_ms);
         let parked_in_a_row = self.omissions.parked_in_a_row();
+        let retry_hash = retry_hash(&self.applied.retry_token);
         self.shared.board.update(&self.key, |status| {
             status.accepted = Some(position);
             status.stream_next = status.stream_next.max(position.offset);
-            status.parked_in_a_row = parked_in_a_row;
+            (status.parked_in_a_row, status.retry_hash) = (parked_in_a_row, retry_hash);
             if has_moved {
                 status.unaccepted_time_ms = time_ms.unwrap_or(0);
             }

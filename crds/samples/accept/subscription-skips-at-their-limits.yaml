@@ -14,3 +14,4 @@ spec:
       offset: 9007199254740991
       reason: trimmed
       resumeAt: {streamId: 1, epoch: 0, offset: 0}
+    - {stream: orders, streamId: 7, epoch: 0, offset: 5, toOffset: 6, reason: shortest range}

@@ -48,7 +48,7 @@ enum Command {
     Status(status::StatusArgs),
     /// Push rejected records again, and end all backoffs.
     Retry(manage::RetryArgs),
-    /// Continue without one record.
+    /// Continue without a record, or a range of them.
     Skip(skip::SkipArgs),
     /// Continue at another position, because the stream lacks that of the application.
     Move(skip::MoveArgs),

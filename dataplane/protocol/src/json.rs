@@ -60,6 +60,43 @@ pub struct JsonPush {
     next: PositionToken,
     stream_next_offset: u64,
     records: Vec<JsonRecord>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    omitted: Option<JsonOmitted>,
+}
+
+/// The position of the first record that a push moves past, tagged with the cause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "cause", content = "position", rename_all = "lowercase")]
+enum JsonOmitted {
+    Skipped(PositionToken),
+    Parked(PositionToken),
+    Moved(PositionToken),
+}
+
+impl TryFrom<pb::Omitted> for JsonOmitted {
+    type Error = Error;
+
+    fn try_from(omitted: pb::Omitted) -> Result<Self, Error> {
+        let position = omitted.position.and_then(|at| Position::try_from(at).ok());
+        let position = PositionToken(position.ok_or(Error::Push)?);
+        match omitted.cause() {
+            pb::OmissionCause::Skipped => Ok(Self::Skipped(position)),
+            pb::OmissionCause::Parked => Ok(Self::Parked(position)),
+            pb::OmissionCause::Moved => Ok(Self::Moved(position)),
+            pb::OmissionCause::Unspecified => Err(Error::Push),
+        }
+    }
+}
+
+impl From<JsonOmitted> for pb::Omitted {
+    fn from(omitted: JsonOmitted) -> Self {
+        let (cause, position) = match omitted {
+            JsonOmitted::Skipped(position) => (pb::OmissionCause::Skipped, position),
+            JsonOmitted::Parked(position) => (pb::OmissionCause::Parked, position),
+            JsonOmitted::Moved(position) => (pb::OmissionCause::Moved, position),
+        };
+        Self { cause: cause.into(), position: Some(position.0.into()) }
+    }
 }
 
 /// A record or a push cannot be converted.
@@ -158,6 +195,7 @@ impl TryFrom<&pb::PushRequest> for JsonPush {
             next,
             stream_next_offset: push.stream_next_offset,
             records,
+            omitted: push.omitted.map(JsonOmitted::try_from).transpose()?,
         })
     }
 }
@@ -167,7 +205,8 @@ impl TryFrom<JsonPush> for pb::PushRequest {
     type Error = Error;
 
     fn try_from(push: JsonPush) -> Result<Self, Error> {
-        let JsonPush { subscription, stream, base, next, stream_next_offset, records } = push;
+        let JsonPush { subscription, stream, base, next, stream_next_offset, records, omitted } =
+            push;
         let batch = |record: JsonRecord| {
             let (offset, time_ms) = record.offset.zip(record.time_ms).ok_or(Error::Push)?;
             let records = Records::encode(&[record.into_record()?])?;
@@ -180,6 +219,7 @@ impl TryFrom<JsonPush> for pb::PushRequest {
             batches: records.into_iter().map(batch).collect::<Result<_, Error>>()?,
             next: Some(next.0.into()),
             stream_next_offset,
+            omitted: omitted.map(pb::Omitted::from),
         })
     }
 }
@@ -234,6 +274,7 @@ mod tests {
             batches: (0..).zip(&records).map(batch).collect(),
             next: at(2),
             stream_next_offset: 5,
+            omitted: None,
         };
         let expected = json!({
             "subscription": "s", "stream": "a", "base": "7:1:0", "next": "7:1:2",
@@ -248,6 +289,26 @@ mod tests {
         assert_eq!(json!(JsonPush::try_from(&request).unwrap()), expected);
         let parsed: JsonPush = serde_json::from_value(expected).unwrap();
         assert_eq!(pb::PushRequest::try_from(parsed).unwrap(), request);
+    }
+
+    #[test]
+    fn push_names_what_it_omits() {
+        for (name, cause) in [
+            ("skipped", pb::OmissionCause::Skipped),
+            ("parked", pb::OmissionCause::Parked),
+            ("moved", pb::OmissionCause::Moved),
+        ] {
+            let push = json!({
+                "subscription": "s", "stream": "a", "base": "7:1:3", "next": "7:2:4",
+                "stream_next_offset": 5, "records": [],
+                "omitted": {"cause": name, "position": "7:2:3"},
+            });
+            let parsed: JsonPush = serde_json::from_value(push.clone()).unwrap();
+            let request = pb::PushRequest::try_from(parsed).unwrap();
+            let position = Some(pb::Position { stream_id: 7, epoch: 2, offset: 3 });
+            assert_eq!(request.omitted, Some(pb::Omitted { cause: cause.into(), position }));
+            assert_eq!(json!(JsonPush::try_from(&request).unwrap()), push);
+        }
     }
 
     #[test]

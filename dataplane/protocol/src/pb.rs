@@ -109,6 +109,12 @@ impl v1::Skip {
     pub fn sort_key(&self) -> Option<(u64, u32, u64)> {
         self.at.map(|at| (at.stream_id, at.epoch, at.offset))
     }
+
+    /// Returns the offset after the last record that is left out.
+    #[must_use]
+    pub fn end_offset(&self) -> u64 {
+        self.to_offset.max(self.at.map_or(0, |at| at.offset.saturating_add(1)))
+    }
 }
 
 impl fmt::Debug for ChunkLocation {

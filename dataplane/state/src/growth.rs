@@ -175,7 +175,7 @@ mod tests {
         let subscription = put.subscription.as_mut().unwrap();
         let at = Some(Position { stream_id: ORDERS, epoch: 0, offset: 0 });
         subscription.skips =
-            vec![Skip { stream: "b".into(), at, resume_at: None, reason: "r".into() }];
+            vec![Skip { stream: "b".into(), at, reason: "r".into(), ..Skip::default() }];
         subscription.retry_token = "t".into();
         subscription.parking = Some(Parking { stream: "p".into(), in_a_row_max: 1 });
         command

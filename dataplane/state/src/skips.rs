@@ -56,7 +56,11 @@ fn check_skip(skip: &Skip) -> Result<Position, String> {
     }
     let position = |it: pb::Position| Position::try_from(it).map_err(|error| error.to_string());
     skip.resume_at.map(position).transpose()?;
-    position(skip.at.ok_or("a skip needs the position `at`")?)
+    let at = skip.at.ok_or("a skip needs the position `at`")?;
+    if skip.to_offset != 0 && (skip.to_offset <= at.offset || skip.resume_at.is_some()) {
+        return Err("to_offset must be after the offset of `at`, and a move has none".to_owned());
+    }
+    position(at)
 }
 
 impl Stream {
@@ -70,10 +74,13 @@ impl Stream {
                 // It names a position that this stream does not contain, possibly with another id.
                 assigned.push(skip_at(at));
             } else if self.can_contain_record(at, epoch) {
-                assigned.extend([at, pb::Position { epoch, ..at }].map(skip_at));
+                // The rest of the range may hold new records.
+                let safe = self.safe_since(at.epoch).map_or(u64::MAX, |safe| safe.get());
+                let range_at = |at| Skip { to_offset: skip.to_offset.min(safe), ..skip_at(at) };
+                assigned.extend([at, pb::Position { epoch, ..at }].map(range_at));
             }
         }
-        assigned.sort_by_key(|skip| (skip.sort_key(), skip.resume_at.is_some()));
+        assigned.sort_by_key(|skip| (skip.sort_key(), skip.resume_at.is_some(), skip.to_offset));
         assigned.dedup();
         assigned
     }
@@ -99,7 +106,7 @@ mod tests {
     }
 
     fn skip(at: pb::Position) -> Skip {
-        Skip { stream: "orders".into(), at: Some(at), resume_at: None, reason: "bad".into() }
+        Skip { stream: "orders".into(), at: Some(at), reason: "bad".into(), ..Skip::default() }
     }
 
     /// Returns the assigned skips in epoch 2. Recoveries have kept 5 and then 8 records.
@@ -143,6 +150,16 @@ mod tests {
     }
 
     #[test]
+    fn range_ends_before_the_first_lost_record() {
+        for (epoch, to_offset, expected) in [(0, 5, 5), (0, 6, 5), (1, 9, 8), (2, 9, 9)] {
+            let range = Skip { to_offset, ..skip(position(ORDERS, epoch, 3)) };
+            let mut ends: Vec<_> = assigned(&[range]).iter().map(Skip::end_offset).collect();
+            ends.dedup();
+            assert_eq!(ends, [expected], "{epoch}:3 to {to_offset}");
+        }
+    }
+
+    #[test]
     fn move_keeps_its_exact_position() {
         let resume_at = Some(position(ORDERS, 2, 5));
         for at in [position(ORDERS + 1, 0, 3), position(ORDERS, 0, 9), position(ORDERS, 0, 1)] {
@@ -182,6 +199,12 @@ mod tests {
         refused(|it| it.skips[0].at = None, "needs the position");
         refused(|it| it.skips[0].at = Some(position(0, 0, 0)), "invalid stream id");
         refused(|it| it.skips[0].resume_at = Some(position(0, 0, 0)), "invalid stream id");
+        assert_eq!(check(|it| it.skips[5].to_offset = 6), Ok(()));
+        refused(|it| it.skips[5].to_offset = 5, "must be after the offset");
+        refused(
+            |it| (it.skips[5].to_offset, it.skips[5].resume_at) = (6, Some(position(ORDERS, 0, 9))),
+            "a move has none",
+        );
         refused(|it| it.retry_token.push('t'), "at most 64 bytes");
         refused(|it| it.parking.as_mut().unwrap().stream.clear(), "must not be empty");
         refused(|it| it.parking.as_mut().unwrap().stream = "orders".into(), "its own stream");

@@ -20,18 +20,18 @@ use crate::status::{FailedPush, WaitCause};
 const PARKING_FAILED: &str = "parking";
 
 impl StreamWorker {
-    /// Moves the application past the record at `at`. The record must be in the read-ahead buffer,
-    /// which proves that it exists in this epoch.
+    /// Moves the application past the records from `at` on. They must be in the read-ahead buffer,
+    /// which proves that they exist in this epoch.
     pub(super) async fn omit(
         &mut self,
         stored: Position,
         at: Position,
+        omission: Omission,
     ) -> Result<(), WorkerStopped> {
-        if !self.omissions.is_parked(at) {
-            self.omissions.start(at, Omission::Skipped);
-        }
-        let next = Position { offset: Offset::new(at.offset.get().saturating_add(1)), ..at };
-        self.push(Some(stored), PushContent::move_to(next)).await.map(drop)
+        self.omissions.start(at, omission);
+        let offset = Offset::new(at.offset.get().saturating_add(omission.records()));
+        let load = PushContent::omit(omission.cause(), at, Position { offset, ..at });
+        self.push(Some(stored), load).await.map(drop)
     }
 
     /// Parks the first record of a push, which the application has rejected, or halts the stream.
@@ -187,7 +187,8 @@ impl StreamWorker {
         };
         let failed_move = self.failed_push.as_ref().map(|failed| failed.error.clone());
         self.report_halt(&HaltContext { stream: Some(stream), failed_move });
-        if let PushResult::At(position) = self.push(Some(stored), PushContent::move_to(to)).await? {
+        let load = PushContent::omit(pb::OmissionCause::Moved, stored, to);
+        if let PushResult::At(position) = self.push(Some(stored), load).await? {
             self.halt = None;
             tracing::warn!(
                 stream = %self.key.stream, subscription = &*self.key.subscription,

@@ -46,6 +46,8 @@ pub(crate) struct ApplicationState {
     pub(crate) pushes: BTreeMap<String, usize>,
     /// The offsets of the pushes that moved the position without records, without repetitions.
     moves: Vec<(u64, u64)>,
+    /// What each of those pushes has named as omitted.
+    pub(crate) omitted: Vec<pb::Omitted>,
     in_flight: BTreeMap<String, usize>,
     violations: Vec<String>,
 }
@@ -218,9 +220,15 @@ impl ApplicationState {
             }
             at = batch.next_offset().get();
         }
+        if (at != next && request.omitted.is_none())
+            || (!batches.is_empty() && request.omitted.is_some())
+        {
+            broken.push(format!("a push to {next} that omits {:?}", request.omitted));
+        }
         if batches.is_empty() && at != next {
             if !self.moves.contains(&(at, next)) {
                 self.moves.push((at, next));
+                self.omitted.extend(request.omitted);
             }
             at = next;
         }

@@ -8,7 +8,7 @@ use pyramid_protocol::{Batch, Records};
 use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::halts::position;
 use crate::ops::wait_for_value;
-use crate::skips::{add_skip, retry, start_with_fault, values_without};
+use crate::skips::{add_skip, omitted, retry, start_with_fault, values_without};
 use crate::{TestPusher, wait_for_report, wait_for_state, writer_with_stream};
 
 /// Starts [`writer_with_stream`], with parking in stream `p`.
@@ -64,6 +64,8 @@ async fn rejected_record_is_parked_with_its_origin() {
     let all = wait_for_value(&pusher, "parked_records_total", 3.0).await;
     assert_eq!(all["skipped_records_total"], 0.0);
     application.check_moves(&[(17, 18), (19, 20), (40, 41)]);
+    let expected = [17, 19, 40].map(|offset| omitted(&writer, pb::OmissionCause::Parked, offset));
+    assert_eq!(application.inspect(|state| state.omitted.clone()), expected);
 }
 
 #[tokio::test(start_paused = true)]
@@ -147,6 +149,22 @@ async fn too_many_in_a_row_halt_across_restarts() {
     retry(&writer);
     application.wait_for_values("a", &values_without(&writer, &[17, 18, 19, 20, 22])).await;
     assert_eq!(writer.values("p").len(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_resets_the_count_even_without_a_pusher() {
+    let writer = writer_with_parking(3).await;
+    let fault = ApplicationFault::RejectEach((17..27).collect());
+    let (application, pusher) = start_with_fault(&writer, fault).await;
+    let report = wait_for_message(&writer, "rejected the record at offset 20").await;
+    assert!(report.message.ends_with("with --to-offset for a range"), "{report:?}");
+    retry(&writer);
+    wait_for_message(&writer, "rejected the record at offset 23").await;
+    pusher.stop().await;
+    retry(&writer);
+    let _pusher = TestPusher::start(&writer, &application).await;
+    wait_for_message(&writer, "rejected the record at offset 26").await;
+    assert_eq!(writer.values("p").len(), 9);
 }
 
 /// Waits for another push with records, and for a position check that shows that it was handled.

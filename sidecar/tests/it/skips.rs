@@ -14,6 +14,11 @@ pub(crate) fn add_skip(writer: &FakeWriter, at: pb::Position, resume_at: Option<
     writer.change_assignment("s", |assignment| assignment.streams[0].skips.push(skip));
 }
 
+/// Returns how a push names the records from `offset` on in the first epoch of stream `a`.
+pub(crate) fn omitted(writer: &FakeWriter, cause: pb::OmissionCause, offset: u64) -> pb::Omitted {
+    pb::Omitted { cause: cause.into(), position: Some(position(writer, 1, offset)) }
+}
+
 pub(crate) fn retry(writer: &FakeWriter) {
     writer.change_assignment("s", |assignment| assignment.retry_token.push('x'));
 }
@@ -53,6 +58,26 @@ async fn skip_ends_a_halt_and_applies_to_a_replay() {
     application.wait_for_values("a", &values_without(&writer, &[17])).await;
     wait_for_value(&pusher, "skipped_records_total", 2.0).await;
     application.check_moves(&[(17, 18)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_skip_passes_a_run_but_not_the_end_of_the_stream() {
+    let writer = writer_with_stream().await;
+    writer.append("a", &["bad"; 1_200]);
+    let fault = ApplicationFault::RejectEach((40..1_242).collect());
+    let (application, pusher) = start_with_fault(&writer, fault).await;
+    wait_for_state(&writer, "a", PushState::HaltedRejected).await;
+    let at = Some(position(&writer, 1, 38));
+    let skip = pb::Skip { at, to_offset: 1_242, ..pb::Skip::default() };
+    writer.change_assignment("s", |assignment| assignment.streams[0].skips.push(skip));
+    application.wait_for("the end", |state| state.offset("a") == Some(1_240)).await;
+    writer.append("a", &["bad", "bad", "good"]);
+    let skipped: Vec<_> = (40..1_242).collect();
+    application.wait_for_values("a", &values_without(&writer, &skipped)).await;
+    wait_for_value(&pusher, "skipped_records_total", 1_202.0).await;
+    application.check_moves(&[(40, 1_240), (1_240, 1_242)]);
+    let expected = [40, 1_240].map(|offset| omitted(&writer, pb::OmissionCause::Skipped, offset));
+    assert_eq!(application.inspect(|state| state.omitted.clone()), expected);
 }
 
 #[tokio::test(start_paused = true)]
@@ -183,6 +208,8 @@ async fn suggested_move_gets_past_a_known_loss() {
     let values = writer.values("a");
     application.wait_for_values("a", &[&values[..15], &values[30..]].concat()).await;
     application.check_moves(&[(15, 30)]);
+    let expected = [omitted(&writer, pb::OmissionCause::Moved, 15)];
+    assert_eq!(application.inspect(|state| state.omitted.clone()), expected);
 }
 
 #[tokio::test(start_paused = true)]

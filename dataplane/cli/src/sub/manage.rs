@@ -118,8 +118,8 @@ Examples:
   pyramid sub retry dev-orders
 
 Run this after you have fixed the cause of a rejection. No Pod is restarted, and if the application
-rejects the record again, its stream halts again. On a cluster, this changes the annotation
-pyramid.dev/retry.")]
+rejects the record again, its stream halts again. A subscription that parks records starts to count
+those in a row again. On a cluster, this changes the annotation pyramid.dev/retry.")]
 pub(super) struct RetryArgs {
     /// Name of the subscription.
     name: String,

@@ -1,6 +1,6 @@
 //! A subscription as the commands see it on any backend, and the changes that they make to it.
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, bail, ensure};
 use pyramid_protocol::limits::SKIPS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use serde::Serialize;
@@ -157,24 +157,49 @@ impl StreamProgress {
     }
 }
 
-/// A record that is left out or, with `resume_at`, a position that a halted application leaves.
+/// Records that are left out or, with `resume_at`, a position that a halted application leaves.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Skip {
     pub(super) stream: String,
     pub(super) at: pb::Position,
+    /// The offset after the last record, unless there is only one.
+    pub(super) to_offset: Option<u64>,
     pub(super) resume_at: Option<pb::Position>,
     pub(super) reason: String,
 }
 
 impl Skip {
+    /// Returns the offset after the last record.
+    pub(super) fn end(&self) -> u64 {
+        self.to_offset.unwrap_or(self.at.offset.saturating_add(1))
+    }
+
+    /// Returns whether `other` adds nothing to this skip or move.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        if self.resume_at.is_some() || other.resume_at.is_some() {
+            return (self.at, self.resume_at) == (other.at, other.resume_at);
+        }
+        (self.at.stream_id, self.at.epoch) == (other.at.stream_id, other.at.epoch)
+            && self.at.offset <= other.at.offset
+            && other.end() <= self.end()
+    }
+
+    /// Returns `offset 5` or `offsets 5 to 9`, which includes both.
+    pub(super) fn offsets(&self) -> String {
+        match (self.at.offset, self.end().saturating_sub(1)) {
+            (first, last) if first < last => format!("offsets {first} to {last}"),
+            (first, _) => format!("offset {first}"),
+        }
+    }
+
     pub(super) fn to_json(&self) -> Value {
-        let Self { stream, at, resume_at, reason } = self;
+        let Self { stream, at, to_offset, resume_at, reason } = self;
         let resume_at = resume_at.map(|pb::Position { stream_id, epoch, offset }| {
             json!({ "stream_id": stream_id, "epoch": epoch, "offset": offset })
         });
         json!({
             "stream": stream, "stream_id": at.stream_id, "epoch": at.epoch, "offset": at.offset,
-            "resume_at": resume_at, "reason": reason,
+            "to_offset": to_offset, "resume_at": resume_at, "reason": reason,
         })
     }
 }
@@ -209,6 +234,7 @@ impl Change {
             Self::SetPaused(paused) => new.paused = *paused,
             Self::Retry { token } => new.retry_token.clone_from(token),
             Self::AddSkip(skip) if is_new_skip(name, &old.skips, skip)? => {
+                new.skips.retain(|existing| !skip.covers(existing));
                 new.skips.push(skip.clone());
             }
             Self::AddSkip(_) => {}
@@ -218,27 +244,32 @@ impl Change {
     }
 }
 
-/// Returns whether `skip` is missing from the list. Fails if it is missing and cannot be added.
+/// Returns whether no entry of the list covers `skip`. Fails if it is new, but cannot be added even
+/// in place of the entries that it covers.
 pub(super) fn is_new_skip(
     name: &SubscriptionName,
     skips: &[Skip],
     skip: &Skip,
 ) -> anyhow::Result<bool> {
-    match skips.iter().find(|existing| existing.at == skip.at) {
-        Some(existing) if existing.resume_at == skip.resume_at => Ok(false),
-        Some(existing) => bail!(
+    if skips.iter().any(|existing| existing.covers(skip)) {
+        return Ok(false);
+    }
+    let kept: Vec<_> = skips.iter().filter(|existing| !skip.covers(existing)).collect();
+    if let Some(existing) = kept.iter().find(|existing| existing.at == skip.at) {
+        bail!(
             "subscription {name} already has another skip or move at this position; remove it with \
-             `pyramid sub unskip {name} --stream {} --position {}`",
+             `pyramid sub unskip {name} --stream {} --offset {}`",
             argument(&existing.stream),
             token(existing.at)
-        ),
-        None if skips.len() >= SKIPS_MAX => bail!(
-            "subscription {name} has the maximum of {SKIPS_MAX} skips; list them with `pyramid sub \
-             status {name}`, and remove one that no replay needs with `pyramid sub unskip {name} \
-             --stream STREAM --offset N`"
-        ),
-        None => Ok(true),
+        );
     }
+    ensure!(
+        kept.len() < SKIPS_MAX,
+        "subscription {name} has the maximum of {SKIPS_MAX} skips; list them with `pyramid sub \
+         status {name}`, and remove one that no replay needs with `pyramid sub unskip {name} \
+         --stream STREAM --offset N`, or replace several with one range"
+    );
+    Ok(true)
 }
 
 #[cfg(test)]
@@ -255,7 +286,7 @@ pub(super) mod tests {
 
     pub(in crate::sub) fn skip(offset: u64) -> Skip {
         let (stream, reason) = ("orders".to_owned(), "bad".to_owned());
-        Skip { stream, at: at(offset), resume_at: None, reason }
+        Skip { stream, at: at(offset), to_offset: None, resume_at: None, reason }
     }
 
     pub(in crate::sub) fn progress(state: PushState, accepted: u64) -> StreamProgress {
@@ -297,10 +328,21 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn range_replaces_the_skips_in_it_even_in_a_full_list() {
+        let range = Skip { to_offset: Some(99), ..skip(1) };
+        let add = |skip, old: &Settings| Change::AddSkip(skip).apply(&name(), old).unwrap();
+        let new = add(range.clone(), &with_skips(SKIPS_MAX)).unwrap();
+        assert_eq!(new.skips, [skip(0), skip(99), range]);
+        assert_eq!(add(skip(98), &new), None);
+        let later = Skip { at: pb::Position { epoch: 2, ..at(5) }, ..skip(5) };
+        assert_eq!(add(later, &new).unwrap().skips.len(), 4);
+    }
+
+    #[test]
     fn move_does_not_replace_a_skip() {
         let change = Change::AddSkip(Skip { resume_at: Some(at(9)), ..skip(0) });
         let error = change.apply(&name(), &with_skips(1)).unwrap_err().to_string();
-        assert!(error.ends_with("unskip billing --stream orders --position 7:1:0`"), "{error}");
+        assert!(error.ends_with("unskip billing --stream orders --offset 7:1:0`"), "{error}");
     }
 
     #[test]

@@ -174,7 +174,7 @@ fn settings_patch(object: &Object, old: &Settings, new: &Settings) -> Value {
 }
 
 fn new_entry(skip: &Skip, own_namespace: &str) -> Value {
-    let Skip { stream, at, resume_at, reason } = skip;
+    let Skip { stream, at, to_offset, resume_at, reason } = skip;
     let (namespace, stream) = stream.split_once('/').unwrap_or((own_namespace, stream));
     let resume_at = resume_at.map(|pb::Position { stream_id, epoch, offset }| {
         json!({ "streamId": stream_id, "epoch": epoch, "offset": offset })
@@ -182,7 +182,7 @@ fn new_entry(skip: &Skip, own_namespace: &str) -> Value {
     let mut entry = json!({
         "stream": stream, "namespace": (namespace != own_namespace).then_some(namespace),
         "streamId": at.stream_id, "epoch": at.epoch, "offset": at.offset,
-        "reason": reason, "resumeAt": resume_at,
+        "toOffset": to_offset, "reason": reason, "resumeAt": resume_at,
     });
     if let Some(fields) = entry.as_object_mut() {
         fields.retain(|_, value| !value.is_null());
@@ -200,6 +200,7 @@ fn to_settings(object: &Object) -> anyhow::Result<Settings> {
         Some(Skip {
             stream: format!("{}/{}", skip.namespace_or(&own), skip.stream),
             at: position(skip.stream_id, skip.epoch, skip.offset)?,
+            to_offset: to_count(skip.to_offset),
             resume_at: match &skip.resume_at {
                 Some(to) => Some(position(to.stream_id, to.epoch, to.offset)?),
                 None => None,
@@ -352,6 +353,13 @@ mod tests {
         let status = json!({"streamCount": 1, "appendError": "Pod p: cause"});
         let summary = to_subscription(&object(&json!({}), &status), 0).unwrap().summary;
         assert_eq!(summary.message, "Pod p: cause");
+    }
+
+    #[test]
+    fn range_survives_the_object() {
+        let range = Skip { stream: "shop/orders".to_owned(), to_offset: Some(9), ..skip(3) };
+        let object = object(&json!({"skips": [new_entry(&range, "shop")]}), &Value::Null);
+        assert_eq!(to_settings(&object).unwrap().skips, [range]);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use super::record::{self, RecordLookup, StreamRange};
 use super::status::STREAM_ROWS_MAX;
 use crate::backend::BackendArgs;
 use crate::output::{Output, confirm, escape_for_terminal, pluralize, print_notice};
+use crate::stream::offset::OffsetArg;
 
 /// The arguments that select a stream of a subscription.
 #[derive(Debug, clap::Args)]
@@ -44,21 +45,26 @@ struct ConfirmArgs {
 Examples:
   pyramid sub skip dev-orders --stream orders --offset 7 --reason 'unknown item'
   pyramid sub skip dev-orders --stream orders --offset 8 --reason 'ticket 4711' --yes
+  pyramid sub skip dev-orders --stream orders --offset 9 --to-offset 99 --reason 'bad batch' --yes
 
-The command shows the record and asks for confirmation. The record stays in the stream, but no
-pusher of this subscription delivers it, not even in a later replay. The application receives a
-push without records instead, which moves its position past the record.
+The command shows the first record and the size of a range, and asks for confirmation. The records
+stay in the stream, but no pusher of this subscription delivers them, not even in a later replay.
+The application receives a push without records instead, which moves its position past them.
 
-A subscription holds up to 100 skips. `pyramid sub status` lists them, and `pyramid sub unskip`
-removes one. On a cluster they are in spec.skips; if you keep the Subscription in Git, copy them
-there.")]
+A subscription holds up to 100 skips. A range counts as one, and replaces the skips in it.
+`pyramid sub status` lists them, and `pyramid sub unskip` removes one. On a cluster they are in
+spec.skips; if you keep the Subscription in Git, copy them there.")]
 pub(super) struct SkipArgs {
     #[command(flatten)]
     target: StreamArgs,
 
-    /// Offset of the record.
-    #[arg(long, value_name = "N")]
-    offset: u64,
+    /// Offset or position of the first record.
+    #[arg(long, value_name = "OFFSET")]
+    offset: OffsetArg,
+
+    /// Skip all records before this offset or position (exclusive). Default: only one record.
+    #[arg(long, value_name = "OFFSET")]
+    to_offset: Option<OffsetArg>,
 
     #[command(flatten)]
     confirm: ConfirmArgs,
@@ -103,18 +109,17 @@ pub(super) struct UnskipArgs {
     #[command(flatten)]
     target: StreamArgs,
 
-    /// Offset of the skipped record, or the offset from which a move starts.
-    #[arg(long, value_name = "N", required_unless_present = "position")]
-    offset: Option<u64>,
-
-    /// Position of the skip, if several have the same offset.
-    #[arg(long, value_name = "ID:EPOCH:OFFSET", conflicts_with = "offset")]
-    position: Option<PositionToken>,
+    /// Offset or position at which the skip or the move starts.
+    #[arg(long, value_name = "OFFSET")]
+    offset: OffsetArg,
 }
 
 fn parse_reason(text: &str) -> Result<String, String> {
     if text.trim().is_empty() || text.len() > SKIP_REASON_BYTES_MAX {
         return Err(format!("expected a reason of 1 to {SKIP_REASON_BYTES_MAX} bytes"));
+    }
+    if text == "TEXT" {
+        return Err("replace TEXT with the reason, which is kept for the audit".to_owned());
     }
     Ok(text.to_owned())
 }
@@ -185,6 +190,25 @@ impl SubscribedStream {
         }
     }
 
+    /// Returns the end of a range that starts at `at`. It must not cover future records.
+    async fn check_end(&self, at: pb::Position, to_offset: OffsetArg) -> anyhow::Result<u64> {
+        let Self { client, subscription, stream } = self;
+        let end = to_offset.resolve(at.stream_id, at.epoch)?;
+        ensure!(end > at.offset, "--to-offset is exclusive, so it must be above {}", at.offset);
+        let name = &subscription.summary.name;
+        let range =
+            async { record::read_range(&client.stream_target(name, stream).await?, stream).await };
+        let next_offset = match range.await {
+            Ok(range) => range.next_offset,
+            Err(error) => subscription.streams.iter().find_map(|it| it.next_offset).ok_or(error)?,
+        };
+        ensure!(
+            end <= next_offset,
+            "--to-offset is beyond the end of stream {stream}, whose next offset is {next_offset}"
+        );
+        Ok(end)
+    }
+
     /// Adds the skip after printing `notices` and asking `question`. Returns whether it is new.
     async fn add(
         &mut self,
@@ -222,22 +246,33 @@ pub(super) async fn skip(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let SkipArgs { target, offset, confirm: ConfirmArgs { reason, yes } } = args;
+    let SkipArgs { target, offset, to_offset, confirm: ConfirmArgs { reason, yes } } = args;
     let mut target = SubscribedStream::open(&target, backend).await?;
     target.ensure_subscribed().await?;
-    let at = target.show_record(offset).await?;
-    let (name, stream) = (target.subscription.summary.name.clone(), target.stream.to_string());
-    let skip = Skip { stream: stream.clone(), at, resume_at: None, reason };
-    let warning = skip_warning(&target.subscription.streams, offset);
-    let question = format!("Never deliver this record to subscription {name}?");
-    let changed = target.add(&skip, warning.as_slice(), (!yes).then_some(&question)).await?;
+    let at = target.show_record(offset.get()).await?;
+    offset.resolve(at.stream_id, at.epoch)?;
+    let to_offset = match to_offset {
+        Some(to_offset) => Some(target.check_end(at, to_offset).await?),
+        None => None,
+    };
+    let Subscription { summary, streams, skips, .. } = &target.subscription;
+    let (name, stream) = (summary.name.clone(), target.stream.to_string());
+    let skip = Skip { stream: stream.clone(), at, to_offset, resume_at: None, reason };
+    let notices = [to_offset.map(|_| range_notice(&skip, skips)), skip_warning(streams, at.offset)];
+    let notices: Vec<_> = notices.into_iter().flatten().collect();
+    let offsets = skip.offsets();
+    let question = format!("Never deliver {offsets} to subscription {name}?");
+    let changed = target.add(&skip, &notices, (!yes).then_some(&question)).await?;
     let done = if changed {
         format!(
-            "skipped offset {offset} of stream {stream} in subscription {name}\nAn application at \
-             that offset gets a push without records, and then the records after it."
+            "skipped {offsets} of stream {stream} in subscription {name}\nAn application gets a \
+             push without records there, and then the records from offset {}.",
+            skip.end()
         )
     } else {
-        format!("offset {offset} of stream {stream} is already skipped in subscription {name}")
+        format!(
+            "everything at {offsets} of stream {stream} is already skipped in subscription {name}"
+        )
     };
     target.print(&done, &skip, changed, output)
 }
@@ -253,7 +288,13 @@ pub(super) async fn move_position(
     target.ensure_subscribed().await?;
     let SubscribedStream { client, subscription, stream } = &target;
     let (name, at, resume_at) = (subscription.summary.name.clone(), from.0.into(), to.0.into());
-    let skip = Skip { stream: stream.to_string(), at, resume_at: Some(resume_at), reason };
+    let skip = Skip {
+        stream: stream.to_string(),
+        at,
+        to_offset: None,
+        resume_at: Some(resume_at),
+        reason,
+    };
     let mut notices = vec![move_consequence(at, resume_at)];
     // An existing move stays valid after its target has been trimmed.
     if is_new_skip(&name, &subscription.skips, &skip)? {
@@ -293,12 +334,10 @@ pub(super) async fn unskip(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let UnskipArgs { target, offset, position } = args;
+    let UnskipArgs { target, offset } = args;
     let SubscribedStream { mut client, subscription, stream } =
         SubscribedStream::open(&target, backend).await?;
-    let position = position.map(|token| pb::Position::from(token.0));
-    let is_wanted = |at: pb::Position| Some(at.offset) == offset || Some(at) == position;
-    let skip = find_skip(&subscription, stream.as_str(), is_wanted)?;
+    let skip = find_skip(&subscription, stream.as_str(), |at| offset.matches(at))?;
     let name = &subscription.summary.name;
     let changed = client.update(name, &Change::RemoveSkip { at: skip.at }).await?;
     // A record that survived a recovery can be skipped in both epochs.
@@ -312,6 +351,16 @@ pub(super) async fn unskip(
     let text =
         format!("removed the skip at {at} of stream {stream} from subscription {name}; {effect}");
     output.print(&text, &name.to_json(&json!({ "changed": changed, "skip": skip.to_json() })))
+}
+
+/// Describes a range of records, and the existing skips that it replaces.
+fn range_notice(range: &Skip, existing: &[Skip]) -> String {
+    let records = pluralize(range.end() - range.at.offset, "record");
+    let replaced = match existing.iter().filter(|it| range.covers(it)).count() {
+        0 => String::new(),
+        count => format!(", and replaces {}", pluralize(count as u64, "earlier skip")),
+    };
+    format!("The skip covers {records}, at {}{replaced}.", range.offsets())
 }
 
 /// Returns the only skip of a stream whose position is wanted.
@@ -330,7 +379,7 @@ fn find_skip<'a>(
             argument(stream)
         ),
         ref several => bail!(
-            "several skips have this offset; replace --offset with --position and one of {}",
+            "several skips have this offset; pass --offset with one of {}",
             several.iter().map(|skip| token(skip.at)).collect::<Vec<_>>().join(", ")
         ),
     }
@@ -415,6 +464,11 @@ mod tests {
         let is_valid = |len| parse_reason(&"x".repeat(len)).is_ok();
         let lens = [0, 1, SKIP_REASON_BYTES_MAX, SKIP_REASON_BYTES_MAX + 1];
         assert_eq!(lens.map(is_valid), [false, true, true, false]);
+    }
+
+    #[test]
+    fn placeholder_is_not_a_reason() {
+        assert_eq!(["TEXT", "bad TEXT"].map(|it| parse_reason(it).is_ok()), [false, true]);
     }
 
     #[test]

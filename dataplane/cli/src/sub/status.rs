@@ -210,9 +210,9 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
 }
 
 fn describe_skip(skip: &Skip) -> String {
-    let Skip { stream, at, resume_at, reason } = skip;
+    let Skip { stream, at, resume_at, reason, .. } = skip;
     match resume_at {
-        None => format!("{stream} offset {} ({}): {reason}", at.offset, token(*at)),
+        None => format!("{stream} {} ({}): {reason}", skip.offsets(), token(*at)),
         Some(to) => format!("{stream} from {} to {}: {reason}", token(*at), token(*to)),
     }
 }

@@ -126,8 +126,10 @@ pub(super) async fn remove(
 }
 
 fn to_settings(declared: &pb::PutSubscription) -> Settings {
-    let skips = declared.skips.iter().cloned().map(|pb::Skip { stream, at, resume_at, reason }| {
-        Skip { stream, at: at.unwrap_or_default(), resume_at, reason }
+    let skips = declared.skips.iter().cloned().map(|skip| {
+        let pb::Skip { stream, at, to_offset, resume_at, reason } = skip;
+        let to_offset = (to_offset > 0).then_some(to_offset);
+        Skip { stream, at: at.unwrap_or_default(), to_offset, resume_at, reason }
     });
     let retry_token = declared.retry_token.clone();
     Settings { paused: declared.paused, retry_token, skips: skips.collect() }
@@ -135,11 +137,8 @@ fn to_settings(declared: &pb::PutSubscription) -> Settings {
 
 fn with_settings(declared: pb::PutSubscription, settings: Settings) -> pb::PutSubscription {
     let Settings { paused, retry_token, skips } = settings;
-    let skips = skips.into_iter().map(|Skip { stream, at, resume_at, reason }| pb::Skip {
-        stream,
-        at: Some(at),
-        resume_at,
-        reason,
+    let skips = skips.into_iter().map(|Skip { stream, at, to_offset, resume_at, reason }| {
+        pb::Skip { stream, at: Some(at), to_offset: to_offset.unwrap_or(0), resume_at, reason }
     });
     pb::PutSubscription { paused, retry_token, skips: skips.collect(), ..declared }
 }

@@ -130,6 +130,7 @@ impl Probe {
             batches: Vec::new(),
             next: Some(next),
             stream_next_offset: next.offset + 1_000,
+            omitted: None,
         }
     }
 

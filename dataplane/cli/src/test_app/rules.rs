@@ -169,7 +169,10 @@ async fn move_to(
     stream: &mut TestStream,
     to: pb::Position,
 ) -> Checked {
-    let push = probe.empty(stream, Some(stream.at), to);
+    let skipped =
+        pb::Omitted { cause: pb::OmissionCause::Skipped.into(), position: Some(stream.at) };
+    let omitted = (to.offset != stream.at.offset).then_some(skipped);
+    let push = pb::PushRequest { omitted, ..probe.empty(stream, Some(stream.at), to) };
     probe.expect(what, &push, Reply::Accepted(push.next)).await?;
     stream.at = to;
     probe.advance(stream, 1).await?;

@@ -181,7 +181,7 @@ fn skip_is_confirmed_and_survives_restarts() {
     let position = application.database.lock().unwrap().position.unwrap();
     let entry = json!({
         "stream": "orders", "stream_id": position.stream_id, "epoch": position.epoch, "offset": 1,
-        "resume_at": null, "reason": "test",
+        "to_offset": null, "resume_at": null, "reason": "test",
     });
     assert_eq!(again, json!({"name": "dev-orders", "changed": false, "skip": entry}));
 
@@ -195,6 +195,32 @@ fn skip_is_confirmed_and_survives_restarts() {
     assert_eq!(status(&dev)["skips"], json!([]));
     let error = sub(&dev, "unskip dev-orders --stream orders --offset 1").expect_failure(1);
     assert!(error.contains("has no such skip in stream orders"), "{error}");
+}
+
+#[test]
+fn one_skip_ends_a_run_of_bad_records() {
+    let application = Application::start();
+    let dev = DevProcess::start_with(&[&application.flag]);
+    run(dev.command(["stream", "append", "orders", "tea"]).args(["bad"; 1_200]).arg("milk")).ok();
+    let stream = wait_for(&dev, "HALTED_REJECTED", Some(1))["streams"][0].clone();
+    let first = format!("{}:{}:1", stream["stream_id"], stream["epoch"]);
+    let skip = |rest: &str| {
+        sub(&dev, &format!("skip dev-orders --stream orders --offset {first} --to-offset {rest}"))
+    };
+    for (rest, code, expected) in [
+        ("1 --reason test --yes", 1, "it must be above 1"),
+        ("1203 --reason test --yes", 1, "whose next offset is 1202"),
+        ("1201 --reason TEXT --yes", 2, "replace TEXT with the reason"),
+        ("1202 --reason test", 1, "covers 1201 records, at offsets 1 to 1201.\nerror: nothing was"),
+    ] {
+        let error = skip(rest).expect_failure(code);
+        assert!(error.contains(expected), "{error}");
+    }
+    let skipped = skip("1201 --reason test --yes").stdout;
+    assert!(skipped.starts_with("skipped offsets 1 to 1200 of stream orders in "), "{skipped}");
+    assert_eq!(application.values_at(1_202), ["tea", "milk"]);
+    sub(&dev, &format!("unskip dev-orders --stream orders --offset {first}")).ok();
+    assert_eq!(status(&dev)["skips"], json!([]));
 }
 
 #[test]

@@ -547,6 +547,7 @@ fn remember_parked(state: &mut FakeWriterState, subscription: &str, report: &pb:
     if let (Some(assigned), Some(accepted)) = (assigned, report.accepted) {
         assigned.parked_up_to = (report.parked_in_a_row > 0).then_some(accepted);
         assigned.parked_in_a_row = report.parked_in_a_row;
+        assigned.retry_hash = report.retry_hash;
     }
 }
 

@@ -352,6 +352,7 @@ fn assigned_streams(
             parking_refusal: parking_refusal.map(|it| it.to_string()).unwrap_or_default(),
             parked_up_to: parked.accepted,
             parked_in_a_row: parked.parked_in_a_row,
+            retry_hash: parked.retry_hash,
             ..Default::default()
         }
     });
@@ -374,7 +375,7 @@ fn is_same_assignment(one: &pb::Assignment, other: &pb::Assignment) -> bool {
         let mut assignment = assignment.clone();
         for stream in &mut assignment.streams {
             (stream.lease_ms, stream.failovers) = (stream.lease_ms.min(1), None);
-            (stream.parked_up_to, stream.parked_in_a_row) = (None, 0);
+            (stream.parked_up_to, stream.parked_in_a_row, stream.retry_hash) = (None, 0, 0);
         }
         assignment
     };

@@ -324,6 +324,7 @@ fn position_in(report: &pb::StreamReport, stream: &Stream) -> Option<RememberedP
         accepted: Some(report.accepted?),
         unaccepted_time_ms: report.unaccepted_time_ms,
         parked_in_a_row: report.parked_in_a_row,
+        retry_hash: report.retry_hash,
     })
 }
 

@@ -15,7 +15,12 @@ use crate::harness::{DEADLINE, Writer, object_ref, refusal, subscription};
 use crate::machine::Machine;
 
 pub(crate) fn skip(stream: &str, at: pb::Position) -> pb::Skip {
-    pb::Skip { stream: stream.into(), at: Some(at), resume_at: None, reason: "malformed".into() }
+    pb::Skip {
+        stream: stream.into(),
+        at: Some(at),
+        reason: "malformed".into(),
+        ..Default::default()
+    }
 }
 
 fn parking(stream: &str) -> pb::Parking {

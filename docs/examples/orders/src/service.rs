@@ -140,6 +140,7 @@ mod tests {
                 batches: batches.to_vec(),
                 next: Some(next),
                 stream_next_offset: next.offset,
+                omitted: None,
             };
             Ok(self.client.push(push).await?.into_inner().result.unwrap())
         }

@@ -29,6 +29,7 @@ pub(super) fn skips(
                 at: Some(position(skip.stream_id, skip.epoch, skip.offset)?),
                 resume_at: resume_at.transpose()?,
                 reason: skip.reason.clone(),
+                to_offset: skip.to_offset.map_or(0, |offset| offset.try_into().unwrap_or(0)),
             });
         }
     }
@@ -119,7 +120,7 @@ mod tests {
     #[test]
     fn only_skips_of_declared_streams_are_passed() {
         let subscription = subscription(
-            "{skips: [{stream: a, streamId: 7, epoch: 0, offset: 3, reason: bad},
+            "{skips: [{stream: a, streamId: 7, epoch: 0, offset: 3, toOffset: 6, reason: bad},
               {stream: gone, streamId: 8, epoch: 0, offset: 3, reason: bad},
               {stream: a, namespace: web, streamId: 9, epoch: 1, offset: 4, reason: lost,
                resumeAt: {streamId: 9, epoch: 2, offset: 1}}]}",
@@ -130,9 +131,10 @@ mod tests {
             at,
             resume_at,
             reason: reason.into(),
+            to_offset: 0,
         };
         let expected = vec![
-            skip("shop/a", at(7, 0, 3), None, "bad"),
+            pb::Skip { to_offset: 6, ..skip("shop/a", at(7, 0, 3), None, "bad") },
             skip("web/a", at(9, 1, 4), at(9, 2, 1), "lost"),
         ];
         assert_eq!(skips(&subscription, &["shop/a".into(), "web/a".into()]), Ok(expected));

@@ -1,0 +1,10 @@
+# rejected by a rule: toOffset must be greater than offset, and cannot be combined with resumeAt
+apiVersion: pyramid.dev/v1alpha1
+kind: Subscription
+metadata:
+  name: orders-projector
+spec:
+  streams:
+    - name: orders
+  skips:
+    - {stream: orders, streamId: 7, epoch: 0, offset: 5, toOffset: 6, reason: bad, resumeAt: {streamId: 7, epoch: 0, offset: 9}}
