@@ -6,7 +6,7 @@
 #![allow(clippy::doc_markdown, reason = "`kubectl explain` prints comments verbatim")]
 #![expect(clippy::duplicated_attributes, reason = "every printcolumn repeats the same keys")]
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector, Time};
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -440,6 +440,13 @@ pub struct SubscriptionStatus {
     /// changes, it is updated only when it has grown by a quarter. Absent if it is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_seconds: Option<i64>,
+    /// The number of rejected records that have been parked. A record that a replay parks again
+    /// counts again. Absent if there is none, or if it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parked_records: Option<i64>,
+    /// When the last of these records was parked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_parked_time: Option<Time>,
     /// The delivery state of up to ten Streams: halted ones first, then retrying ones, then those
     /// with an unknown lag, then those with the largest lag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -478,6 +485,12 @@ pub struct StreamLag {
     /// The offset of the next record that the application will accept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted_offset: Option<i64>,
+    /// The accepted offset of the Pod that has come furthest, if that is another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub furthest_offset: Option<i64>,
+    /// True if the application returns an error for the record at acceptedOffset, or times out on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub record_fails: Option<bool>,
     /// The number of records that the application has not accepted yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_records: Option<i64>,

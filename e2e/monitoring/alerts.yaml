@@ -414,6 +414,17 @@ tests:
           - exp_labels: {severity: warning, namespace: a, subscription: unknown}
   - interval: 1m
     input_series:
+      - {series: 'pyramid_writer_subscription_last_parked_timestamp_seconds{namespace="a",pod="w",subscription="good"}', values: 0x70}
+      - {series: 'pyramid_writer_subscription_last_parked_timestamp_seconds{namespace="a",pod="w",subscription="bad"}', values: 0 60x70}
+    alert_rule_test:
+      - {alertname: PyramidRecordsParked, eval_time: 0m}
+      - alertname: PyramidRecordsParked
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, subscription: bad}
+      - {alertname: PyramidRecordsParked, eval_time: 64m}
+  - interval: 1m
+    input_series:
       - {series: 'pyramid_writer_subscription_expiring_records{namespace="a",pod="w",subscription="good"}', values: 0x20}
       - {series: 'pyramid_writer_subscription_expiring_records{namespace="a",pod="w",subscription="bad"}', values: 1x20}
     alert_rule_test:

@@ -115,8 +115,7 @@ pub enum Error {
 /// The advice for an error of the application itself.
 const SEE_LOG: &str = "see the application's log";
 /// The advice for a request that the application refused because of its size.
-const TOO_LARGE: &str = "raise the application's limit on the size of a request, or run `pyramid \
-    sub skip` for a record that is too large by itself";
+const TOO_LARGE: &str = "raise the application's limit on the size of a request";
 
 /// A push of several records exceeds what the application accepts, and had no effect.
 #[derive(Clone, Copy, Debug)]

@@ -1,4 +1,5 @@
-//! Explains a halt and names the commands that end it. This module performs no I/O.
+//! Explains a halt or a failing record, and names the commands that end it. This module performs no
+//! I/O.
 
 use pyramid_protocol::{Offset, Position, PositionToken};
 use pyramid_runtime::text::truncate;
@@ -30,10 +31,7 @@ pub(crate) fn halt_message(
     halt: &HaltReason,
     context: &HaltContext,
 ) -> String {
-    let mut commands = advice(&key.subscription, key.stream.as_str(), halt, context.stream);
-    if commands.len() > MESSAGE_BYTES_MAX - CAUSE_BYTES_MIN {
-        commands = advice("NAME", "STREAM", halt, context.stream);
-    }
+    let commands = fit_names(key, |name, stream| advice(name, stream, halt, context.stream));
     let room = MESSAGE_BYTES_MAX - commands.len();
     let note = match (halt, &context.failed_move) {
         (HaltReason::Rejected { not_parked: Some(why), .. }, _) => {
@@ -47,6 +45,30 @@ pub(crate) fn halt_message(
     let cause = truncate(&cause, room - note.len());
     // The application's reason may quote a record, which must not reach a terminal unchanged.
     format!("{cause}{note}").replace(char::is_control, " ") + &commands
+}
+
+/// Returns the message for a single record that fails with `error`, of at most
+/// [`MESSAGE_BYTES_MAX`] bytes.
+pub(crate) fn failing_record_message(
+    key: &SubscribedStream,
+    offset: Offset,
+    error: &str,
+) -> String {
+    let commands = fit_names(key, |name, stream| {
+        format!("; if the record is the cause, run {}", skip_command(name, stream, offset))
+    });
+    format!("{}{commands}", truncate(error, MESSAGE_BYTES_MAX - commands.len()))
+}
+
+/// Returns the commands for the subscription and the stream, or with placeholders if they are too
+/// long.
+fn fit_names(key: &SubscribedStream, commands: impl Fn(&str, &str) -> String) -> String {
+    let named = commands(&key.subscription, key.stream.as_str());
+    if named.len() > MESSAGE_BYTES_MAX - CAUSE_BYTES_MIN {
+        commands("NAME", "STREAM")
+    } else {
+        named
+    }
 }
 
 fn cause(halt: &HaltReason) -> String {
@@ -78,24 +100,34 @@ fn cause(halt: &HaltReason) -> String {
     }
 }
 
-fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<StreamView>) -> String {
-    // A name that starts with a dash must not be taken for a flag.
+/// Formats a `pyramid sub` command.
+fn command(verb: &str, subscription: &str, flags: &str) -> String {
     let name = shell_quote(subscription);
-    let command = |verb: &str, flags: &str| match subscription.starts_with('-') {
+    // A name that starts with a dash must not be taken for a flag.
+    match subscription.starts_with('-') {
         true => format!("`pyramid sub {verb}{flags} -- {name}`"),
         false => format!("`pyramid sub {verb} {name}{flags}`"),
-    };
+    }
+}
+
+fn stream_flag(stream: &str) -> String {
     let separator = if stream.starts_with('-') { '=' } else { ' ' };
-    let stream = format!(" --stream{separator}{}", shell_quote(stream));
+    format!(" --stream{separator}{}", shell_quote(stream))
+}
+
+fn skip_command(subscription: &str, stream: &str, offset: Offset) -> String {
+    let flags = format!("{} --offset {offset} --reason TEXT", stream_flag(stream));
+    command("skip", subscription, &flags)
+}
+
+fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<StreamView>) -> String {
     let (stored, lead_in, offset) = match *halt {
         HaltReason::Rejected { offset, ref not_parked, .. } => {
-            let skip = command("skip", &format!("{stream} --offset {offset} --reason TEXT"));
+            let skip = skip_command(subscription, stream, offset);
+            let retry = command("retry", subscription, "");
             let is_run = matches!(not_parked, Some(NotParked::TooMany(_)));
             let range = if is_run { ", with --to-offset for a range" } else { "" };
-            return format!(
-                "; fix the cause and run {}, or run {skip}{range}",
-                command("retry", "")
-            );
+            return format!("; fix the cause and run {retry}, or run {skip}{range}");
         }
         HaltReason::StreamReplaced { stored, .. } => {
             (stored, "decide what to do with the old records, then", Some(Offset::START))
@@ -120,8 +152,9 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<Stre
         (Some(view), None) => format!("{}:{}:OFFSET", view.stream_id, view.epoch),
         (None, _) => "ID:EPOCH:OFFSET".to_owned(),
     };
+    let stream = stream_flag(stream);
     let flags = format!("{stream} --from {} --to {to} --reason TEXT", PositionToken(stored));
-    format!("; {lead_in} run {}", command("move", &flags))
+    format!("; {lead_in} run {}", command("move", subscription, &flags))
 }
 
 #[cfg(test)]
@@ -151,6 +184,14 @@ mod tests {
              `pyramid sub retry shop/s`, or run `pyramid sub skip shop/s --stream shop/a \
              --offset 4 --reason TEXT`"
         );
+    }
+
+    #[test]
+    fn skip_command_survives_a_long_error() {
+        let key = SubscribedStream { subscription: "s".into(), stream: "a".parse().unwrap() };
+        let message = failing_record_message(&key, Offset::new(4), &"e".repeat(MESSAGE_BYTES_MAX));
+        assert_eq!(message.len(), MESSAGE_BYTES_MAX);
+        assert!(message.ends_with("run `pyramid sub skip s --stream a --offset 4 --reason TEXT`"));
     }
 
     #[test]

@@ -24,6 +24,8 @@ pub(crate) struct StreamSettings {
     pub(crate) parking: Option<ParkingTarget>,
     /// The parked records that a pusher last reported. It changes with every parked record.
     pub(crate) parked: Option<ParkedRun>,
+    /// The total that the Writer remembers.
+    pub(crate) parked_records: u64,
 }
 
 impl StreamSettings {
@@ -55,12 +57,14 @@ impl StreamSettings {
                 refusal: Some(assigned.parking_refusal.clone()).filter(|text| !text.is_empty()),
             }),
             parked: up_to.map(|up_to| ParkedRun { up_to, records: assigned.parked_in_a_row }),
+            parked_records: assigned.parked_records,
         })
     }
 
     /// Returns whether the configuration has changed, as opposed to the pusher's own progress.
     pub(crate) fn is_reconfigured(&self, before: &Self) -> bool {
-        Self { parked: before.parked, ..self.clone() } != *before
+        Self { parked: before.parked, parked_records: before.parked_records, ..self.clone() }
+            != *before
     }
 
     /// Returns whether the change from `before` ends this halt, so that the rejected record is
@@ -108,7 +112,7 @@ mod tests {
         let nothing: Change = |_, _| {};
         let park: Change = |all, _| all.parking = Some(pb::Parking::default());
         let timeout: Change = |all, _| all.ack_timeout_ms = 5;
-        let cases: [(Change, Change, bool); 8] = [
+        let cases: [(Change, Change, bool); 9] = [
             (nothing, |all, _| all.retry_token = "1".to_owned(), true),
             (nothing, |_, one| one.skips = vec![skip(4)], true),
             (nothing, |_, one| one.skips = vec![skip(5)], false),
@@ -117,6 +121,7 @@ mod tests {
             (park, timeout, true),
             (park, |_, one| one.parking_refusal = "closed".to_owned(), true),
             (park, |_, one| one.parked_up_to = Some(at(4)), false),
+            (park, |_, one| one.parked_records = 1, false),
         ];
         let (offset, reason) = (Offset::new(4), String::new());
         let rejected = HaltReason::Rejected { offset, reason, not_parked: None };

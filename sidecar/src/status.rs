@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::append_health::AppendHealth;
 use crate::fault_log::FaultLog;
+use crate::halt_message::failing_record_message;
 
 /// A stream that has work but makes no progress for this long is reported as `RETRYING`. This is
 /// the default push timeout, so a slow application that meets it is not reported.
@@ -49,6 +50,9 @@ pub(crate) struct PushStatus {
     pub(crate) parked_in_a_row: u32,
     /// The hash of the retry token under which they were counted.
     pub(crate) retry_hash: u32,
+    /// The total of parked records and the time of the last one, once this pusher has parked any.
+    pub(crate) parked_records: u64,
+    pub(crate) parked_time_ms: u64,
     /// The time at which the stream entered `RETRYING`, while it is in that state.
     retrying_since: Option<Instant>,
     /// The start of the time in which the stream has had work, but `accepted` has not changed.
@@ -90,6 +94,8 @@ pub(crate) struct FailedPush {
     pub(crate) reason: &'static str,
     /// The error, prefixed with the offsets of the records.
     pub(crate) error: String,
+    /// Whether the application returned an error for a single record, or timed out on it.
+    pub(crate) record_fails: bool,
 }
 
 impl FailedPush {
@@ -428,16 +434,26 @@ fn report(
     stalled_for: Option<Duration>,
 ) -> pb::StreamReport {
     let retrying = status.retrying_since.map(|since| since.elapsed());
+    // A later, different error means that the record is not the only problem.
+    let failing_record = status.failed_push.as_ref().filter(|failed| {
+        failed.record_fails && retrying.is_some() && failed.error == status.message
+    });
     let report = pb::StreamReport {
         stream: key.stream.to_string(),
         accepted: status.accepted.map(pb::Position::from),
         state: status.state.into(),
-        message: status.message.clone(),
+        message: match failing_record {
+            Some(failed) => failing_record_message(key, failed.first_offset, &failed.error),
+            None => status.message.clone(),
+        },
+        record_fails: failing_record.is_some(),
         push_records: retrying.map_or(0, |_| status.push_records),
         retrying_ms: retrying.map_or(0, millis),
         unaccepted_time_ms: status.accepted.map_or(0, |_| status.unaccepted_time_ms),
         parked_in_a_row: status.accepted.map_or(0, |_| status.parked_in_a_row),
         retry_hash: status.retry_hash,
+        parked_records: status.parked_records,
+        parked_time_ms: status.parked_time_ms,
     };
     let Some(stalled_for) = stalled_for else { return report };
     let stall = status.wait.stall_message();
@@ -550,6 +566,7 @@ mod tests {
             first_offset: Offset::new(7),
             reason: "record at offset 7: connection reset",
             error,
+            record_fails: false,
         };
         let both = "record at offset 7: connection reset; since then: connection refused";
         assert_eq!(failed.chain_error("connection refused"), both);

@@ -659,7 +659,12 @@ impl StreamWorker {
         let error = pushed.describe(error);
         if pushed.records > 0 || pushed.is_move {
             let first_offset = pushed.base.map_or(pushed.first(), |base| base.offset);
-            let failed = FailedPush { first_offset, reason, error: error.clone() };
+            // An application that is unreachable or not ready has not looked at the record.
+            let record_fails = pushed.records == 1
+                && [PushFailure::Failed, PushFailure::Timeout]
+                    .map(PushFailure::text)
+                    .contains(&reason);
+            let failed = FailedPush { first_offset, reason, error: error.clone(), record_fails };
             self.failed_push = Some(failed);
         }
         error

@@ -222,6 +222,14 @@ spec:
           annotations:
             summary: Retention is about to remove records that an application has not read.
             runbook_url: {{ $runbooks }}#pyramidunreadrecordsexpiring
+        - alert: PyramidRecordsParked
+          expr: time() - max by (namespace, subscription) (pyramid_writer_subscription_last_parked_timestamp_seconds > 0) < 3600
+          keep_firing_for: 2m
+          labels:
+            severity: warning
+          annotations:
+            summary: An application has rejected records in the last hour, and they were parked.
+            runbook_url: {{ $runbooks }}#pyramidrecordsparked
         - alert: PyramidPusherNotAttached
           expr: pyramid_pusher_attached < pyramid_pusher_subscriptions
           for: 15m

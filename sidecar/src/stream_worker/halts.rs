@@ -76,12 +76,12 @@ impl StreamWorker {
                 .await
                 .ok_or(WorkerStopped)?
             {
-                Ok(()) => {
+                Ok(appended) => {
                     tracing::warn!(
                         stream = %self.key.stream, subscription = &*self.key.subscription,
                         "parked the record at {at} in {}: {reason:?}", target.stream
                     );
-                    self.shared.read_context.metrics.parked_records.inc();
+                    self.count_parked(appended.append_time_ms);
                     self.omissions.start(at, Omission::Parked);
                     return Ok(());
                 }
@@ -100,11 +100,23 @@ impl StreamWorker {
         Ok(())
     }
 
+    fn count_parked(&self, time_ms: u64) {
+        self.shared.read_context.metrics.parked_records.inc();
+        self.shared.board.update(&self.key, |status| {
+            let before = status.parked_records.max(self.applied.parked_records);
+            (status.parked_records, status.parked_time_ms) = (before.saturating_add(1), time_ms);
+        });
+    }
+
     /// Backs off after a failed append. The record is then pushed again, and parked if it is
     /// rejected again.
     async fn retry_parking(&mut self, offset: Offset, error: String) -> Result<(), WorkerStopped> {
-        self.failed_push =
-            Some(FailedPush { first_offset: offset, reason: PARKING_FAILED, error: error.clone() });
+        self.failed_push = Some(FailedPush {
+            first_offset: offset,
+            reason: PARKING_FAILED,
+            error: error.clone(),
+            record_fails: false,
+        });
         self.back_off(error).await.map(drop)
     }
 
@@ -201,12 +213,15 @@ impl StreamWorker {
 
 /// Appends with the pusher's identity to the subscription's Writer, and waits until the append is
 /// durable.
-async fn append(shared: &WorkerContext, request: pb::AppendRequest) -> Result<(), Refusal> {
+async fn append(
+    shared: &WorkerContext,
+    request: pb::AppendRequest,
+) -> Result<pb::Appended, Refusal> {
     let options = append::Options {
         timeout: shared.timing.call_timeout,
         in_flight_max: 1,
         ..append::Options::default()
     };
     let session = AppendSession::new(shared.read_context.client.clone(), options);
-    session.append(request).await.await.map(drop)
+    session.append(request).await.await
 }

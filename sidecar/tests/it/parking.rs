@@ -1,7 +1,7 @@
 //! Tests that rejected records are durable in the parking stream before they are skipped.
 
 use futures::future::join_all;
-use pyramid_client::fake_writer::{FakeWriter, refusal};
+use pyramid_client::fake_writer::{FakeWriter, TIME_MS, refusal};
 use pyramid_protocol::pb::v1::{self as pb, PushState, Reason};
 use pyramid_protocol::{Batch, Records};
 
@@ -75,7 +75,9 @@ async fn error_or_timeout_parks_nothing() {
         let writer = writer_with_parking(10).await;
         writer.change_assignment("s", |assignment| assignment.ack_timeout_ms = 100);
         let (application, _pusher) = start_with_fault(&writer, fault).await;
-        wait_for_message(&writer, "record at offset 0: ").await;
+        let report = wait_for_message(&writer, "record at offset 0: ").await;
+        let skip = "run `pyramid sub skip s --stream a --offset 0 --reason TEXT`";
+        assert!(report.record_fails && report.message.ends_with(skip), "{report:?}");
         assert_eq!(application.inspect(|state| state.offset("a")), Some(0));
         assert_eq!(writer.inspect(|state| state.sessions), 0);
     }))
@@ -163,7 +165,8 @@ async fn retry_resets_the_count_even_without_a_pusher() {
     pusher.stop().await;
     retry(&writer);
     let _pusher = TestPusher::start(&writer, &application).await;
-    wait_for_message(&writer, "rejected the record at offset 26").await;
+    let report = wait_for_message(&writer, "rejected the record at offset 26").await;
+    assert_eq!((report.parked_records, report.parked_time_ms), (9, TIME_MS));
     assert_eq!(writer.values("p").len(), 9);
 }
 

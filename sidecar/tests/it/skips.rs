@@ -122,6 +122,17 @@ async fn skip_passes_a_failing_record_and_restores_the_push_size() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_skip_is_suggested_if_the_application_is_not_ready() {
+    let (writer, application, _pusher) = start_all().await;
+    application.wait_for_values("a", &writer.values("a")).await;
+    application.set_fault("a", Some(ApplicationFault::NotReady(100)));
+    writer.append("a", &["fine"]);
+    let is_named = |report: &pb::StreamReport| report.message.starts_with("record at offset 40");
+    let report = wait_for_report(&writer, "a", "the record", is_named).await;
+    assert!(!report.record_fails && !report.message.contains("skip"), "{report:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn skip_abandons_a_push_that_hangs_on_the_record() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;

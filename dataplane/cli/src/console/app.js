@@ -12,6 +12,8 @@ import {
 const CARDS_MAX = 30;
 /** The age from which the oldest unread record is a problem. */
 const LAG_SECONDS_MAX = 60;
+/** How long a parked record counts as a problem. */
+const PARKED_AGE_MS_MAX = 24 * 3600 * 1000;
 /** The longest interval at which a Writer can be set to archive its log, and a minute more. */
 const RECOVERY_POINT_SECONDS_MAX = 660;
 /** The age from which a list of streams has no current rate. */
@@ -28,6 +30,8 @@ const CALLS_ADVICE = "Its new connections and calls are refused. Have it close u
 
 const fullName = (it) => (it.namespace ? `${it.namespace}/${it.name}` : it.name);
 const isFailing = (row) => /^(HALTED|RETRYING)/.test(row.state);
+const hasBadRecord = (row) => row.state === "HALTED_REJECTED" || row.record_fails;
+const parked = (it) => it.parked_time_ms && `has parked ${count(it.parked_records, "record")}, the last ${ago(it.parked_time_ms)}`;
 const expiring = (it) => it.streams.reduce((sum, row) => Math.max(sum, row.expiring_records), 0);
 
 /** Returns what is wrong with a subscription, or nothing. */
@@ -42,7 +46,7 @@ function problem(it) {
     UNKNOWN: "has an unknown lag",
     DELIVERING: it.lag_seconds > LAG_SECONDS_MAX && `is ${lag}`,
   };
-  return texts[it.state] || (expiring(it) > 0 && "is about to lose records");
+  return texts[it.state] || (expiring(it) > 0 && "is about to lose records") || (Date.now() - it.parked_time_ms < PARKED_AGE_MS_MAX && parked(it));
 }
 
 const severity = (it) => (tone(it.state) === "bad" || expiring(it) ? 2 : problem(it) ? 1 : 0);
@@ -51,10 +55,10 @@ const worstFirst = (all) => all.toSorted((a, b) => severity(b) - severity(a) || 
 /** Explains a failing stream. The commands are built here, because a message can quote a record. */
 function failure(subscription, row) {
   const [name, offset] = [[fullName(subscription)], row.accepted_offset];
-  if (row.state !== "HALTED_REJECTED") return h("p", h("strong", row.stream, row.retrying_seconds != null && `, for ${duration(row.retrying_seconds)}`, ": "), row.message);
-  const reason = row.message.replace(/^the application rejected the record at offset \d+: /, "").replace(/; fix the cause and run `pyramid sub retry [^]*$/, "");
+  if (!hasBadRecord(row)) return h("p", h("strong", row.stream, row.retrying_seconds != null && `, for ${duration(row.retrying_seconds)}`, ": "), row.message);
+  const reason = row.message.replace(/^(the application rejected the )?record at offset \d+: /, "").replace(/; (fix the cause and|if the record is the cause,) run `pyramid sub [^]*$/, "");
   return [
-    h("p", "The application rejected ", link(`record ${offset} of ${row.stream}`, "stream", { name: row.stream, record: offset }), ": ", h("strong", reason)),
+    h("p", row.record_fails ? "The application fails on " : "The application rejected ", link(`record ${offset} of ${row.stream}`, "stream", { name: row.stream, record: offset }), ": ", h("strong", reason)),
     h("p.muted", "Fix the cause and deliver it again, or continue without it:"),
     command("sub retry", name),
     command("sub skip", name, { stream: row.stream, offset, reason: "TEXT" }),
@@ -64,7 +68,7 @@ function failure(subscription, row) {
 function advice(it) {
   const [name, failing] = [[fullName(it)], it.streams.find(isFailing)];
   const loss = expiring(it) > 0 && h("p", h("strong", `Retention has removed or will soon remove ${count(expiring(it), "unread record")}.`), " Raise it first.");
-  if (failing?.state === "HALTED_REJECTED") return [loss, failure(it, failing)];
+  if (failing && hasBadRecord(failing)) return [loss, failure(it, failing)];
   if (it.state === "PAUSED") return [loss, command("sub resume", name)];
   const text = it.state === "NO_PUSHER" ? "No pusher is attached. Start the application." : it.message;
   return [loss, failing ? failure(it, failing) : h("p", text), command("sub status", name)];
@@ -116,8 +120,8 @@ function overview(_, signal) {
 }
 
 function subscriptionTable(all) {
-  const row = (it) => [link(it.name, "subscriptions", { name: it.name }), badge(it.state), number(it.pushers), number(it.lag_records), duration(it.lag_seconds)];
-  return table(["Name", "State", ">Pushers", ">Records behind", ">Oldest unread"], all.map(row));
+  const row = (it) => [link(it.name, "subscriptions", { name: it.name }), badge(it.state), number(it.pushers), number(it.lag_records), duration(it.lag_seconds), number(it.parked_records)];
+  return table(["Name", "State", ">Pushers", ">Records behind", ">Oldest unread", ">Parked"], all.map(row));
 }
 
 function streams(query, signal) {
@@ -177,7 +181,7 @@ function chart(points) {
 
 async function subscriptionCard(it, signal) {
   const failing = it.streams.filter(isFailing).slice(0, 3).map(async (row) => {
-    if (row.state !== "HALTED_REJECTED") return failure(it, row);
+    if (!hasBadRecord(row)) return failure(it, row);
     const from = `${row.stream_id}:${row.epoch}:${row.accepted_offset}`;
     const { records, error } = await api("records", { stream: row.stream, from, limit: 1 }, signal);
     const [cause, ...commands] = failure(it, row);
@@ -187,7 +191,7 @@ async function subscriptionCard(it, signal) {
   return h(["section.card", "section.card.warn", "section.card.bad"][severity(it)],
     h("h2", link(it.name, "subscriptions", { name: it.name }), " ", badge(it.state)),
     h("p.muted", it.lag_records ? `${count(it.lag_records, "record")} behind, the oldest for ${duration(it.lag_seconds)}` : it.lag_records === 0 && "No record is waiting",
-      it.park_to && ` · parks in ${it.park_to}`, it.skips.length > 0 && ` · ${count(it.skips.length, "skip")}`),
+      it.park_to && [" · parks in ", link(it.park_to, "stream", { name: it.park_to })], parked(it) && ` · ${parked(it)}`, it.skips.length > 0 && ` · ${count(it.skips.length, "skip")}`),
     failing.length ? await Promise.all(failing) : problem(it) && advice(it),
     chart(it.history),
     table(["Stream", "Pusher", "State", ">At offset", ">Records behind", ">Oldest unread"], it.streams.map(row)),

@@ -84,6 +84,9 @@ pub(super) struct Summary {
     pub(super) pushers: Option<u64>,
     pub(super) lag_records: Option<u64>,
     pub(super) lag_seconds: Option<u64>,
+    /// The number of parked records, and when the last one was parked.
+    pub(super) parked_records: Option<u64>,
+    pub(super) parked_time_ms: Option<u64>,
     /// A problem of the subscription as a whole.
     pub(super) message: String,
 }
@@ -123,6 +126,10 @@ pub(super) struct StreamProgress {
     pub(super) stream_id: Option<u64>,
     pub(super) epoch: Option<u32>,
     pub(super) accepted_offset: Option<u64>,
+    /// The offset of the Pod that has come furthest, if that is another one.
+    pub(super) furthest_offset: Option<u64>,
+    /// Whether the application returns an error for its next record, or times out on it.
+    pub(super) record_fails: bool,
     pub(super) next_offset: Option<u64>,
     pub(super) lag_records: Option<u64>,
     pub(super) lag_seconds: Option<u64>,

@@ -238,6 +238,9 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
         pushers: to_count(status.connected_pushers),
         lag_records: to_count(status.lag_records),
         lag_seconds: to_count(status.lag_seconds),
+        // The operator leaves both out if the Writer has not responded.
+        parked_records: to_count(status.parked_records.or(status.connected_pushers.map(|_| 0))),
+        parked_time_ms: to_count(status.last_parked_time.as_ref().map(|it| it.0.as_millisecond())),
         message: message(&status),
     };
     let stream_count = summary.stream_count.unwrap_or(0).max(streams.len() as u64);
@@ -263,6 +266,8 @@ fn to_progress(stream: &StreamLag) -> StreamProgress {
         stream_id: to_count(stream.stream_id),
         epoch: stream.epoch.and_then(|epoch| epoch.try_into().ok()),
         accepted_offset,
+        furthest_offset: to_count(stream.furthest_offset),
+        record_fails: stream.record_fails == Some(true),
         lag_records,
         lag_seconds: to_count(stream.lag_seconds),
         position_source: accepted_offset.or(lag_records).and(Some("operator")),
@@ -353,6 +358,18 @@ mod tests {
         let status = json!({"streamCount": 1, "appendError": "Pod p: cause"});
         let summary = to_subscription(&object(&json!({}), &status), 0).unwrap().summary;
         assert_eq!(summary.message, "Pod p: cause");
+    }
+
+    #[test]
+    fn parked_records_are_unknown_without_statistics() {
+        let parked = |status: Value| {
+            let summary = to_subscription(&object(&json!({}), &status), 0).unwrap().summary;
+            (summary.parked_records, summary.parked_time_ms)
+        };
+        assert_eq!(parked(json!({})), (None, None));
+        assert_eq!(parked(json!({"connectedPushers": 0})), (Some(0), None));
+        let status = json!({"parkedRecords": 45, "lastParkedTime": "1970-01-01T00:01:01Z"});
+        assert_eq!(parked(status), (Some(45), Some(61_000)));
     }
 
     #[test]

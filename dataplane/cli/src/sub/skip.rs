@@ -258,7 +258,11 @@ pub(super) async fn skip(
     let Subscription { summary, streams, skips, .. } = &target.subscription;
     let (name, stream) = (summary.name.clone(), target.stream.to_string());
     let skip = Skip { stream: stream.clone(), at, to_offset, resume_at: None, reason };
-    let notices = [to_offset.map(|_| range_notice(&skip, skips)), skip_warning(streams, at.offset)];
+    let notices = [
+        to_offset.map(|_| range_notice(&skip, skips)),
+        skip_warning(streams, at.offset),
+        divergence_warning(streams, &skip),
+    ];
     let notices: Vec<_> = notices.into_iter().flatten().collect();
     let offsets = skip.offsets();
     let question = format!("Never deliver {offsets} to subscription {name}?");
@@ -386,7 +390,7 @@ fn find_skip<'a>(
 }
 
 /// Returns the position of a record that cannot be read: that of an application which has rejected
-/// it, or of an existing skip in the history that an application is following.
+/// it or fails on it, or of an existing skip in the history that an application is following.
 fn position_without_record(
     subscription: &Subscription,
     stream: &str,
@@ -396,7 +400,8 @@ fn position_without_record(
         let accepted = progress.accepted()?;
         let at = pb::Position { offset, ..accepted };
         let is_skipped = subscription.skips.iter().any(|it| it.stream == stream && it.at == at);
-        (is_skipped || (progress.is(PushState::HaltedRejected) && accepted == at)).then_some(at)
+        let fails = progress.is(PushState::HaltedRejected) || progress.record_fails;
+        (is_skipped || (fails && accepted == at)).then_some(at)
     })
 }
 
@@ -419,6 +424,18 @@ fn skip_warning(reports: &[StreamProgress], offset: u64) -> Option<String> {
         None => String::new(),
     };
     Some(format!("warning: the subscription is not halted or retrying at offset {offset}{detail}"))
+}
+
+/// Returns a warning if one Pod has passed a record that another one will skip.
+fn divergence_warning(reports: &[StreamProgress], skip: &Skip) -> Option<String> {
+    let furthest = reports.iter().find_map(|it| {
+        let first_skipped = it.accepted_offset?.max(skip.at.offset);
+        it.furthest_offset.filter(|furthest| first_skipped < skip.end().min(*furthest))
+    })?;
+    Some(format!(
+        "warning: another Pod is already at offset {furthest}, and may have applied what this \
+         skips; if the Pods have their own databases, their data will differ"
+    ))
 }
 
 fn check_move_target(range: StreamRange, to: pb::Position) -> anyhow::Result<()> {
@@ -483,6 +500,16 @@ mod tests {
         assert_eq!(warned(three), [4, 8]);
         assert_eq!(warned(progress(PushState::Pushing, 5)), [4, 5, 6, 7, 8]);
         assert!(skip_warning(&[], 5).is_some());
+    }
+
+    #[test]
+    fn skip_warns_if_only_some_pods_have_passed_the_record() {
+        let reports =
+            [StreamProgress { furthest_offset: Some(7), ..progress(PushState::Retrying, 5) }];
+        let warns = |skip: Skip| divergence_warning(&reports, &skip).is_some();
+        assert_eq!([4, 5, 6, 7].map(skip).map(warns), [false, true, true, false]);
+        assert!(warns(Skip { to_offset: Some(6), ..skip(0) }));
+        assert_eq!(divergence_warning(&[progress(PushState::Retrying, 5)], &skip(5)), None);
     }
 
     #[test]

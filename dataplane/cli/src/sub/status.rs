@@ -8,7 +8,7 @@ use super::model::{Skip, StreamProgress, Subscription, Summary, token};
 use crate::backend::BackendArgs;
 use crate::cluster::Cluster;
 use crate::connection::WriterTarget;
-use crate::output::{Output, escape_for_terminal, format_table, pluralize};
+use crate::output::{Output, escape_for_terminal, format_table, format_time, pluralize};
 
 /// The largest number of rows that a Writer returns for one subscription.
 pub(super) const STREAM_ROWS_MAX: u32 = 1000;
@@ -26,6 +26,7 @@ Examples:
 
 LAG is the number of records that the application has not accepted yet, and LAG-TIME is the age of
 the oldest of them. A value that is not known is shown as `unknown`, and is null in JSON.
+Once a subscription has parked records, PARKED and LAST-PARKED show how many, and when.
 
 States, of which the first that applies is shown:
   HALTED      A stream needs manual intervention; see `pyramid sub status NAME`
@@ -130,6 +131,8 @@ fn summary_json(summary: &Summary) -> Value {
         "pushers": summary.pushers,
         "lag_records": summary.lag_records,
         "lag_seconds": summary.lag_seconds,
+        "parked_records": summary.parked_records,
+        "parked_time_ms": summary.parked_time_ms,
         "message": summary.message,
     }))
 }
@@ -164,14 +167,22 @@ fn format_age(seconds: Option<u64>) -> String {
 }
 
 fn summary_table(summaries: &[Summary]) -> Vec<String> {
+    let has_parked = summaries.iter().any(|summary| summary.parked_time_ms.is_some());
     let row = |summary: &Summary| {
         let counts = [summary.stream_count, summary.pushers, summary.lag_records];
         let mut row = vec![summary.name.to_string(), summary.state().to_owned()];
         row.extend(counts.map(format_count));
         row.push(format_age(summary.lag_seconds));
+        if has_parked {
+            row.push(format_count(summary.parked_records));
+            row.push(summary.parked_time_ms.map_or("-".to_owned(), format_time));
+        }
         row
     };
-    let heading = ["SUBSCRIPTION", "STATE", "STREAMS", "PUSHERS", "LAG", "LAG-TIME"];
+    let mut heading = vec!["SUBSCRIPTION", "STATE", "STREAMS", "PUSHERS", "LAG", "LAG-TIME"];
+    if has_parked {
+        heading.extend(["PARKED", "LAST-PARKED"]);
+    }
     format_table(2, &heading, &summaries.iter().map(row).collect::<Vec<_>>())
 }
 
@@ -197,13 +208,17 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
     let counted = |count: Option<u64>, noun: &str| {
         count.map_or_else(|| format!("{UNKNOWN} {noun}s"), |count| pluralize(count, noun))
     };
+    let parked = summary.parked_records.zip(summary.parked_time_ms).map(|(records, time_ms)| {
+        format!(", {} parked, the last at {}", pluralize(records, "record"), format_time(time_ms))
+    });
     let totals = format!(
-        "{}: {}, {}, lag {}, lag time {}",
+        "{}: {}, {}, lag {}, lag time {}{}",
         summary.name,
         summary.state(),
         counted(summary.pushers, "pusher"),
         summary.lag_records.map_or(UNKNOWN.to_owned(), |lag| pluralize(lag, "record")),
-        format_age(summary.lag_seconds)
+        format_age(summary.lag_seconds),
+        parked.unwrap_or_default()
     );
     let details = details.iter().map(|line| format!("  {}", escape_for_terminal(line)));
     std::iter::once(totals).chain(details).collect()
@@ -276,8 +291,22 @@ mod tests {
         let expected = json!({
             "name": "billing", "state": "UNKNOWN", "paused": false, "stream_count": null,
             "pushers": null, "lag_records": null, "lag_seconds": null, "message": "",
+            "parked_records": null, "parked_time_ms": null,
         });
         assert_eq!(summary_json(&unknown), expected);
+    }
+
+    #[test]
+    fn parked_records_are_shown_with_their_time() {
+        let none = Summary { name: name(), parked_records: Some(0), ..Summary::default() };
+        let summary =
+            Summary { parked_records: Some(45), parked_time_ms: Some(61_000), ..none.clone() };
+        let table = summary_table(&[none, summary.clone()]);
+        let ends = table.iter().map(|row| row.split_whitespace().skip(6).collect::<Vec<_>>());
+        let time = "1970-01-01T00:01:01.000Z";
+        assert_eq!(ends.collect::<Vec<_>>(), [["PARKED", "LAST-PARKED"], ["0", "-"], ["45", time]]);
+        let totals = status_lines(&Subscription { summary, ..Subscription::default() }).remove(0);
+        assert!(totals.ends_with(&format!(", 45 records parked, the last at {time}")), "{totals}");
     }
 
     #[test]

@@ -162,6 +162,8 @@ fn to_summary(stats: &pb::SubscriptionStats) -> Summary {
         pushers: Some(stats.pusher_count.into()),
         lag_records: stats.lag_records,
         lag_seconds: stats.lag_ms.map(to_seconds),
+        parked_records: Some(stats.parked_records),
+        parked_time_ms: (stats.parked_records > 0).then_some(stats.parked_time_ms),
         message: message.to_owned(),
     }
 }
@@ -190,6 +192,8 @@ fn to_progress(progress: pb::StreamProgress) -> StreamProgress {
         stream_id: report.accepted.map(|position| position.stream_id),
         epoch: report.accepted.map(|position| position.epoch),
         accepted_offset: report.accepted.map(|position| position.offset),
+        furthest_offset: progress.furthest_offset,
+        record_fails: report.record_fails,
         next_offset: progress.next_offset,
         lag_records: progress.lag_records,
         lag_seconds: progress.lag_ms.map(to_seconds),

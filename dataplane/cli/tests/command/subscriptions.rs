@@ -264,7 +264,8 @@ fn dev_parks_rejected_records_up_to_the_limit() {
     let dev = DevProcess::start_with(&[&application.flag, "--park-to=parked", "--park-max=1"]);
     dev.run(["stream", "append", "orders", "tea", "bad-1", "milk", "bad-3", "bad-4"]).ok();
     let halted = wait_for(&dev, "HALTED_REJECTED", Some(4));
-    assert_eq!(halted["park_to"], "parked");
+    assert_eq!((&halted["park_to"], &halted["parked_records"]), (&json!("parked"), &json!(2)));
+    assert!(sub(&dev, "ls").ok().contains("LAST-PARKED"));
     assert_eq!(application.values_at(4), ["tea", "milk"]);
     assert_eq!(dev.run(["stream", "read", "parked"]).ok(), "bad-1\nbad-3\n");
 }

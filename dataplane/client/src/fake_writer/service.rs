@@ -548,6 +548,7 @@ fn remember_parked(state: &mut FakeWriterState, subscription: &str, report: &pb:
         assigned.parked_up_to = (report.parked_in_a_row > 0).then_some(accepted);
         assigned.parked_in_a_row = report.parked_in_a_row;
         assigned.retry_hash = report.retry_hash;
+        assigned.parked_records = assigned.parked_records.max(report.parked_records);
     }
 }
 

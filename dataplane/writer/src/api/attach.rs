@@ -353,6 +353,7 @@ fn assigned_streams(
             parked_up_to: parked.accepted,
             parked_in_a_row: parked.parked_in_a_row,
             retry_hash: parked.retry_hash,
+            parked_records: last.map_or(0, |it| it.parked_records),
             ..Default::default()
         }
     });
@@ -376,6 +377,7 @@ fn is_same_assignment(one: &pb::Assignment, other: &pb::Assignment) -> bool {
         for stream in &mut assignment.streams {
             (stream.lease_ms, stream.failovers) = (stream.lease_ms.min(1), None);
             (stream.parked_up_to, stream.parked_in_a_row, stream.retry_hash) = (None, 0, 0);
+            stream.parked_records = 0;
         }
         assignment
     };

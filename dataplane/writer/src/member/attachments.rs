@@ -33,6 +33,10 @@ const PUSHERS_PER_SUBSCRIPTION_MAX: usize = 1_024;
 /// A pusher's reports are stale once it has sent nothing for this long. It reports every 10 s.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(25);
 
+/// How long a Pod counts as unknown after its call has broken. A restart takes less, and the chart's
+/// alert on an unknown lag takes longer.
+pub(crate) const VANISHED_FOR: Duration = Duration::from_secs(180);
+
 /// The subscription has reached its pusher limit. The pusher should retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -54,6 +58,8 @@ struct PusherRegistry {
     pod_loads: PodLoads,
     /// The final reports by subscription, until their positions are in the log.
     final_reports: BTreeMap<String, Arc<FinalReports>>,
+    /// The Pods that have neither detached nor come back, by subscription, oldest first.
+    vanished: BTreeMap<String, Vec<VanishedPod>>,
     /// The term in which this replica is the leader, and the time from which it grants leases.
     leadership: Option<(u64, Instant)>,
 }
@@ -141,6 +147,37 @@ impl Pusher {
     }
 }
 
+/// A Pod whose call ended without a detach. Its application may be running, and behind.
+#[derive(Clone, Debug)]
+pub(crate) struct VanishedPod {
+    pub(crate) name: String,
+    pub(crate) caller: Caller,
+    /// The uid of the object that declared the subscription.
+    pub(crate) uid: String,
+    pub(crate) at: Instant,
+}
+
+impl PusherRegistry {
+    /// Remembers the Pod of a call that has broken, unless it has already attached again.
+    fn add_vanished(&mut self, pusher: Pusher) {
+        let Pusher { caller, hello: pb::AttachHello { subscription, pod, .. }, uid, .. } = pusher;
+        let calls = self.subscriptions.get(&subscription).map(|group| group.calls.keys());
+        let is_attached =
+            calls.into_iter().flatten().filter_map(|id| self.pushers.get(id)).any(|other| {
+                other.hello.pod == pod && other.caller.identity() == caller.identity()
+            });
+        // A Pod without a name could not be recognised when it comes back.
+        if is_attached || pod.is_empty() || self.leadership.is_none() {
+            return;
+        }
+        let all = self.vanished.entry(subscription).or_default();
+        if all.len() >= PUSHERS_PER_SUBSCRIPTION_MAX {
+            all.remove(0);
+        }
+        all.push(VanishedPod { name: pod, caller, uid, at: Instant::now() });
+    }
+}
+
 /// The last positions that pushers of one subscription reported before they detached.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FinalReports {
@@ -157,8 +194,12 @@ impl FinalReports {
         }
         let caller = Arc::new(pusher.caller.clone());
         for (stream, report) in pusher.reports.iter().filter(|(_, it)| it.accepted.is_some()) {
-            let report =
+            let mut report =
                 pb::StreamReport { stream: String::new(), message: String::new(), ..*report };
+            if let Some((_, earlier)) = self.streams.get(stream) {
+                report.parked_records = report.parked_records.max(earlier.parked_records);
+                report.parked_time_ms = report.parked_time_ms.max(earlier.parked_time_ms);
+            }
             self.streams.insert(stream.clone(), (Arc::clone(&caller), report));
         }
         // There can only be more if the subscription has changed its streams.
@@ -205,13 +246,16 @@ impl Attachments {
         claims.shrink_to_fit();
         let now = Instant::now();
         let mut registry = self.0.lock();
-        let PusherRegistry { pushers, next_id, subscriptions, .. } = &mut *registry;
+        let PusherRegistry { pushers, next_id, subscriptions, vanished, .. } = &mut *registry;
         // Drop subscriptions that have no pushers and whose leases have expired.
         subscriptions
             .retain(|_, group| !group.calls.is_empty() || group.leases.next_expiry(now).is_some());
         let group = subscriptions.entry(hello.subscription.clone()).or_default();
         if group.calls.len() >= PUSHERS_PER_SUBSCRIPTION_MAX {
             return Err(TooManyPushers);
+        }
+        if let Some(all) = vanished.get_mut(&hello.subscription) {
+            all.retain(|it| it.name != hello.pod || it.caller.identity() != caller.identity());
         }
         let id = *next_id;
         *next_id += 1;
@@ -245,6 +289,20 @@ impl Attachments {
         (pushers, registry.final_reports.clone())
     }
 
+    /// Returns the Pod that has vanished last from each subscription, and forgets those that vanished
+    /// more than [`VANISHED_FOR`] ago.
+    pub(crate) fn vanished_pods(&self) -> BTreeMap<String, VanishedPod> {
+        let vanished = &mut self.0.lock().vanished;
+        vanished.retain(|_, all| {
+            all.retain(|it| it.at.elapsed() <= VANISHED_FOR);
+            !all.is_empty()
+        });
+        vanished
+            .iter()
+            .filter_map(|(name, all)| Some((name.clone(), all.last()?.clone())))
+            .collect()
+    }
+
     /// Drops these final reports, unless another pusher has added to them since.
     pub(crate) fn forget_final_reports(&self, done: &BTreeMap<String, Arc<FinalReports>>) {
         let is_done =
@@ -261,6 +319,7 @@ impl Attachments {
         registry.leadership = term.map(|term| (term, Instant::now() + LEASE_DURATION));
         // Another leader may record newer positions.
         registry.final_reports.clear();
+        registry.vanished.clear();
         for group in registry.subscriptions.values_mut() {
             group.leases.clear();
             group.wake_all();
@@ -437,17 +496,20 @@ impl Drop for AttachGuard {
             registry.pod_loads.set(&pusher.hello.pod, self.id, 0);
         }
         // The positions of a silent pusher may be older than the remembered ones.
-        if let Some(pusher) = pusher
+        if let Some(pusher) = &pusher
             && !pusher.is_silent(Instant::now())
             && registry.leadership.is_some()
         {
             let reports = registry.final_reports.entry(self.subscription.clone()).or_default();
-            Arc::make_mut(reports).add(&pusher);
+            Arc::make_mut(reports).add(pusher);
         }
         let Some(group) = registry.subscriptions.get_mut(&self.subscription) else { return };
-        group.calls.remove(&self.id);
+        let has_left = group.calls.remove(&self.id).is_none();
         if group.calls.is_empty() && group.leases.next_expiry(Instant::now()).is_none() {
             registry.subscriptions.remove(&self.subscription);
+        }
+        if let Some(pusher) = pusher.filter(|_| !has_left) {
+            registry.add_vanished(pusher);
         }
     }
 }
@@ -521,6 +583,31 @@ mod tests {
         let (subscription, pod) = ("s".to_owned(), pod.to_owned());
         let hello = pb::AttachHello { subscription, pod, ..Default::default() };
         attachments.attach(hello, Caller::Local).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pod_vanishes_unless_it_leaves_or_comes_back() {
+        let attachments = Attachments::default();
+        attachments.set_leader_term(Some(1));
+        let attach = |pod: &str| attach_exclusive(&attachments, pod);
+        let vanished = || attachments.vanished_pods().remove("s").map(|it| it.name);
+        attach("left").leave();
+        drop(attach("restarted"));
+        attach("restarted").leave();
+        let (old_call, _new_call) = (attach("reconnected"), attach("reconnected"));
+        drop(old_call);
+        assert_eq!(vanished(), None);
+
+        drop(attach("frozen"));
+        advance(VANISHED_FOR).await;
+        assert_eq!(vanished().as_deref(), Some("frozen"));
+        advance(Duration::from_millis(1)).await;
+        assert_eq!(vanished(), None);
+
+        for number in 0..=PUSHERS_PER_SUBSCRIPTION_MAX {
+            drop(attach(&number.to_string()));
+        }
+        assert_eq!(attachments.0.lock().vanished["s"].len(), PUSHERS_PER_SUBSCRIPTION_MAX);
     }
 
     /// Returns which of the streams `a` and `b` each pusher holds.

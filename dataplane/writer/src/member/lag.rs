@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use self::backlog::{Backlog, Lag};
 use crate::member::Member;
-use crate::member::attachments::{FinalReports, Pusher, is_failure};
+use crate::member::attachments::{FinalReports, Pusher, VanishedPod, is_failure};
 use crate::member::permissions::{AccessDecision, Caller, Permission, subscription_may_read};
 
 /// The number of listed streams per subscription, by default and at most.
@@ -43,6 +43,7 @@ pub(crate) struct LagSnapshot {
     /// The attached pushers by subscription, in the order in which they attached.
     pushers: BTreeMap<String, Vec<Pusher>>,
     final_reports: BTreeMap<String, Arc<FinalReports>>,
+    vanished: BTreeMap<String, VanishedPod>,
     now: Instant,
     time_ms: u64,
     running_ms: u64,
@@ -71,6 +72,10 @@ struct Progress<'a> {
     is_standby: bool,
     /// The reason why the state in `report` cannot be trusted.
     outdated_because: Option<&'static str>,
+    /// The name of the Pod, if the entry stands for one that has vanished.
+    vanished_pod: Option<&'a str>,
+    /// The highest offset of any pusher in the stream.
+    furthest_offset: Option<u64>,
 }
 
 impl LagSnapshot {
@@ -85,6 +90,7 @@ impl LagSnapshot {
             live: image.live,
             pushers,
             final_reports,
+            vanished: member.attachments.vanished_pods(),
             now: Instant::now(),
             time_ms: member.appender.log_time_ms()?,
             running_ms: member.appender.running_ms()?,
@@ -158,6 +164,9 @@ impl<'a> SubscriptionLag<'a> {
         for stream in streams {
             let mut all = self.progress(stream);
             add_stream(&mut stats, &all);
+            let (records, time_ms) = self.stream(stream).map_or((0, 0), |it| self.parked(it));
+            stats.parked_records = stats.parked_records.saturating_add(records);
+            stats.parked_time_ms = stats.parked_time_ms.max(time_ms);
             if !per_pusher {
                 all = all.into_iter().min_by_key(Progress::rank).into_iter().collect();
             }
@@ -198,6 +207,8 @@ impl<'a> SubscriptionLag<'a> {
             lag: None,
             is_standby: false,
             outdated_because: None,
+            vanished_pod: None,
+            furthest_offset: None,
         };
         let at = |position: RememberedPosition, source| Progress {
             accepted: position.accepted,
@@ -230,7 +241,37 @@ impl<'a> SubscriptionLag<'a> {
         if all.iter().all(|it| it.is_standby) {
             all.push(fallback);
         }
+        let in_stream = all.iter().filter(|it| it.lag.is_some());
+        let furthest_offset = in_stream.filter_map(|it| Some(it.accepted?.offset)).max();
+        for progress in &mut all {
+            progress.furthest_offset = furthest_offset;
+        }
+        all.extend(self.vanished_pod().map(|name| Progress {
+            vanished_pod: Some(name),
+            outdated_because: Some("the Pod has vanished without detaching, and may be behind"),
+            ..unknown
+        }));
         all
+    }
+
+    /// Returns a Pod whose lag the attached ones would otherwise hide. In an Exclusive subscription,
+    /// they take over its streams.
+    fn vanished_pod(&self) -> Option<&'a str> {
+        let pod = self.snapshot.vanished.get(&self.subscription.name)?;
+        let is_hidden = !self.pushers.is_empty()
+            && self.subscription.mode() != StoredDeliveryMode::Exclusive
+            && pod.uid == uid(self.subscription);
+        is_hidden.then_some(pod.name.as_str())
+    }
+
+    /// Returns the number of parked records of a stream, and the time of the last one. Pods with
+    /// their own databases park the same records, so the highest count is taken instead of the sum.
+    fn parked(&self, stream: &Stream) -> (u64, u64) {
+        let last = self.last_position(stream).unwrap_or_default();
+        let reports = self.pushers.iter().filter_map(|it| it.reports.get(stream.name.as_str()));
+        reports.fold((last.parked_records, last.parked_time_ms), |(records, time_ms), report| {
+            (records.max(report.parked_records), time_ms.max(report.parked_time_ms))
+        })
     }
 
     /// Returns the positions that differ from the remembered ones.
@@ -246,6 +287,7 @@ impl<'a> SubscriptionLag<'a> {
                 .filter_map(|pusher| self.reported(pusher, stream))
                 .min_by_key(|it| (backlog.offset(it), Reverse(it.parked_in_a_row)));
             let mut position = furthest_behind.or_else(|| self.last_position(stream))?;
+            (position.parked_records, position.parked_time_ms) = self.parked(stream);
             position.unaccepted_time_ms = backlog.exact_time_ms(&position).unwrap_or(0);
             (backlog.remembered != Some(&position)).then_some(position)
         };
@@ -303,14 +345,21 @@ pub(crate) fn last_position(
     final_reports: Option<&FinalReports>,
     stream: &Stream,
 ) -> Option<RememberedPosition> {
-    final_reports
+    let logged = state.position(&subscription.name, stream.id).copied();
+    let last = final_reports
         .filter(|it| it.uid == uid(subscription))
         .and_then(|it| it.streams.get(stream.name.as_str()))
         .filter(|(caller, _)| {
             caller.access(Permission::Read, stream, state) == AccessDecision::Allowed
         })
         .and_then(|(_, report)| position_in(report, stream))
-        .or_else(|| state.position(&subscription.name, stream.id).copied())
+        .or(logged)?;
+    let logged = logged.unwrap_or_default();
+    Some(RememberedPosition {
+        parked_records: last.parked_records.max(logged.parked_records),
+        parked_time_ms: last.parked_time_ms.max(logged.parked_time_ms),
+        ..last
+    })
 }
 
 /// Returns the uid of the object that declares the subscription.
@@ -325,6 +374,8 @@ fn position_in(report: &pb::StreamReport, stream: &Stream) -> Option<RememberedP
         unaccepted_time_ms: report.unaccepted_time_ms,
         parked_in_a_row: report.parked_in_a_row,
         retry_hash: report.retry_hash,
+        parked_records: report.parked_records,
+        parked_time_ms: report.parked_time_ms,
     })
 }
 
@@ -402,13 +453,16 @@ impl Progress<'_> {
         let hello = self.pusher.map(|pusher| &pusher.hello);
         pb::StreamProgress {
             report: Some(pb::StreamReport { stream, accepted, ..report }),
-            pod: hello.map(|it| it.pod.clone()).unwrap_or_default(),
+            pod: hello.map(|it| it.pod.as_str()).or(self.vanished_pod).unwrap_or_default().into(),
             version: hello.map(|it| it.version.clone()).unwrap_or_default(),
             source: self.source.into(),
             next_offset: self.next_offset,
             lag_records: self.lag.map(|lag| lag.records),
             lag_ms: self.lag.and_then(|lag| lag.age_ms),
             expiring_records: self.lag.map_or(0, |lag| lag.expiring_records),
+            furthest_offset: self
+                .furthest_offset
+                .filter(|furthest| accepted.is_some_and(|own| own.offset < *furthest)),
         }
     }
 }

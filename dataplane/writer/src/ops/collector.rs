@@ -328,6 +328,12 @@ fn write_subscriptions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt:
          if it is unknown",
         labeled().filter_map(|(labels, it)| Some((labels, seconds(it.lag_ms?)))),
     )?;
+    scrape.gauges(
+        "subscription_last_parked_timestamp",
+        Some(Unit::Seconds),
+        "Unix time at which a record was last parked, or 0, by subscription",
+        labeled().map(|(labels, it)| (labels, seconds(it.parked_time_ms))),
+    )?;
     let mut write = |name, help, value: fn(&pb::SubscriptionStats) -> Option<u64>| {
         let series = labeled().filter_map(|(labels, it)| Some((labels, value(it)?)));
         scrape.gauges(name, None, help, series)

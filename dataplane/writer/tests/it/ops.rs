@@ -290,6 +290,7 @@ async fn lag_is_reported_per_subscription() {
     let all = wait_for_metric(&writer, &series("lag_records"), 2.0).await;
     let names = ["pushers", "paused", "halted_streams", "expiring_records", "lag_unknown"];
     assert_eq!(names.map(|name| all[&series(name)]), [1.0, 0.0, 1.0, 0.0, 0.0]);
+    assert_eq!(all[&series("last_parked_timestamp_seconds")], 0.0);
     drop(sender);
     let all = wait_for_metric(&writer, "pushers", 0.0).await;
     assert_eq!(["pushers", "lag_records"].map(|name| all[&series(name)]), [0.0, 2.0]);

@@ -2,6 +2,8 @@
 //!
 //! The Writer computes all totals. The list of streams is truncated, so it only supplies details.
 
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{reasons, types};
 use pyramid_crds::subscription::{STATUS_STREAMS_MAX, StreamLag, SubscriptionStatus};
@@ -30,6 +32,8 @@ pub(crate) struct DeliverySummary {
     append_error: Option<String>,
     lag_records: Option<i64>,
     lag_seconds: Option<i64>,
+    parked_records: Option<i64>,
+    last_parked_time: Option<Time>,
     /// Up to ten streams, the worst first.
     streams: Vec<StreamLag>,
     delivering: Verdict,
@@ -46,12 +50,16 @@ impl DeliverySummary {
                 streams.push(stream);
             }
         }
+        let has_parked = stats.parked_records > 0;
+        let parked_time = Timestamp::from_second(to_seconds(stats.parked_time_ms)).ok();
         Self {
             connected_pushers: Some(stats.pusher_count.try_into().unwrap_or(i32::MAX)),
             append_error: (!stats.append_error.is_empty())
                 .then(|| truncate(&stats.append_error, REMOTE_TEXT_BYTES_MAX).to_owned()),
             lag_records: stats.lag_records.map(to_i64),
             lag_seconds: stats.lag_ms.map(to_seconds),
+            parked_records: has_parked.then(|| to_i64(stats.parked_records)),
+            last_parked_time: parked_time.filter(|_| has_parked).map(Time),
             streams,
             delivering: delivering(stats),
             caught_up: caught_up(stats),
@@ -74,6 +82,8 @@ impl DeliverySummary {
             append_error: None,
             lag_records: None,
             lag_seconds: None,
+            parked_records: None,
+            last_parked_time: None,
             streams: Vec::new(),
             delivering: (Unknown, reason, text.to_owned()),
             caught_up: (Unknown, reason, text.to_owned()),
@@ -121,6 +131,8 @@ impl DeliverySummary {
             ("appendError", json!(self.append_error)),
             ("lagRecords", json!(self.lag_records)),
             ("lagSeconds", json!(self.lag_seconds)),
+            ("parkedRecords", json!(self.parked_records)),
+            ("lastParkedTime", json!(self.last_parked_time)),
             ("streams", json!(Some(&self.streams).filter(|streams| !streams.is_empty()))),
         ]
     }
@@ -149,6 +161,8 @@ fn stream_lag(progress: &pb::StreamProgress) -> Option<StreamLag> {
         stream_id: report.accepted.map(|it| to_i64(it.stream_id)),
         epoch: report.accepted.map(|it| it.epoch.into()),
         accepted_offset: report.accepted.map(|it| to_i64(it.offset)),
+        furthest_offset: progress.furthest_offset.map(to_i64),
+        record_fails: report.record_fails.then_some(true),
         lag_records: progress.lag_records.map(to_i64),
         lag_seconds: progress.lag_ms.map(to_seconds),
         active_pod: unless_empty(as_name(&progress.pod)),
@@ -314,10 +328,24 @@ pub(super) mod tests {
         stats.streams[0].pod.clear();
         stats.streams[0].report.as_mut().unwrap().message.clear();
         let expected = json!({"connectedPushers": 0, "lagRecords": 10, "lagSeconds": 61,
-            "appendError": null,
+            "appendError": null, "parkedRecords": null, "lastParkedTime": null,
             "streams": [{"name": "orders", "namespace": "shop", "streamId": 7, "epoch": 1,
                 "acceptedOffset": 90, "lagRecords": 10, "lagSeconds": 61}]});
         assert_eq!(Value::from_iter(DeliverySummary::new(&stats).fields()), expected);
+    }
+
+    #[test]
+    fn parked_records_and_a_failing_record_are_shown() {
+        let mut stats = Stats { parked_records: 45, parked_time_ms: 61_900, ..idle() };
+        stats.streams[0].furthest_offset = Some(95);
+        stats.streams[0].report.as_mut().unwrap().record_fails = true;
+        let status = Value::from_iter(DeliverySummary::new(&stats).fields());
+        let stream = &status["streams"][0];
+        assert_eq!(
+            json!([status["parkedRecords"], status["lastParkedTime"]]),
+            json!([45, "1970-01-01T00:01:01Z"])
+        );
+        assert_eq!(json!([stream["furthestOffset"], stream["recordFails"]]), json!([95, true]));
     }
 
     #[test]

@@ -70,11 +70,13 @@ async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
     let expected = json!({
         "name": "projector", "namespace": "shop", "state": "HALTED", "paused": false,
         "stream_count": 3, "pushers": 1, "lag_records": 2, "lag_seconds": 90, "message": "",
+        "parked_records": 0, "parked_time_ms": null,
         "park_to": null, "skips": [], "streams_omitted": 2,
         "streams": [{
             "stream": "shop/orders", "pod": "web-0", "state": "HALTED_REJECTED", "stream_id": id,
             "epoch": epoch, "accepted_offset": 1, "next_offset": 3, "lag_records": 2,
             "lag_seconds": 90, "position_source": "operator", "message": "no such item\u{1b}[2J",
+            "furthest_offset": null, "record_fails": false,
             "expiring_records": null, "retrying_seconds": null, "push_records": null,
             "version": null,
         }],

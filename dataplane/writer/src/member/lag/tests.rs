@@ -117,6 +117,7 @@ fn snapshot(log: &TestLog, attached: &[Pusher]) -> LagSnapshot {
         live: log.live.clone(),
         pushers,
         final_reports: BTreeMap::new(),
+        vanished: BTreeMap::new(),
         now: attached.first().map_or_else(Instant::now, |it| it.last_message_at),
         time_ms: log.time_ms,
         running_ms: log.running_ms,
@@ -387,12 +388,13 @@ async fn subscriptions_take_turns_when_an_entry_is_full() {
     let names = ["a", "b", "c"].map(|name| name.repeat(NAME_BYTES_MAX));
     let (mut log, mut reports) = large_subscriptions(names.each_ref().map(String::as_str));
     let mut cursor = String::new();
-    for (round, expected) in (0..).zip(["ab", "ca", "bc"]) {
+    for (round, expected) in (0..).zip(["a", "b", "c", "a"]) {
         // These are the largest numbers that a pusher can get recorded.
         for report in &mut reports {
             let offset = u64::MAX - round;
             report.accepted = Some(pb::Position { stream_id: u64::MAX, epoch: u32::MAX, offset });
-            report.parked_in_a_row = u32::MAX;
+            (report.parked_in_a_row, report.retry_hash) = (u32::MAX, u32::MAX);
+            (report.parked_records, report.parked_time_ms) = (u64::MAX, u64::MAX);
         }
         let pushers = names.each_ref().map(|name| pusher(name, "p", reports.clone()));
         let recorded = record(&mut log, &pushers, &mut cursor).await;
@@ -439,4 +441,50 @@ async fn standby_whose_application_is_down_says_so() {
         let report = stats(&snapshot(&log, &[standby]), "s").streams.remove(0).report.unwrap();
         assert_eq!(report.message.contains("the application is down"), is_shown, "{health:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn highest_count_of_parked_records_is_remembered() {
+    let mut log = ten_records();
+    let parked = |offset, parked_records, parked_time_ms| pb::StreamReport {
+        parked_records,
+        parked_time_ms,
+        ..at(offset)
+    };
+    let shown = |log: &TestLog, report| {
+        let stats = stats(&snapshot(log, &[pusher("s", "p", [report])]), "s");
+        (stats.parked_records, stats.parked_time_ms)
+    };
+    assert_eq!(shown(&log, at(3)), (0, 0));
+    remember(&mut log, &[parked(9, 5, 100), parked(3, 2, 200)]).await;
+    // A pusher that has restarted reports none.
+    remember(&mut log, &[at(10)]).await;
+    assert_eq!(shown(&log, at(10)), (5, 200));
+    assert_eq!(shown(&log, parked(10, 6, 300)), (6, 300));
+}
+
+#[tokio::test(start_paused = true)]
+async fn worst_pod_is_listed_with_the_furthest_offset() {
+    let furthest = |offsets: [u64; 2]| {
+        let pushers = offsets.map(|offset| pusher("s", "", [at(offset)]));
+        stats(&snapshot(&ten_records(), &pushers), "s").streams[0].furthest_offset
+    };
+    assert_eq!([[3, 3], [4, 3]].map(furthest), [None, Some(4)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn vanished_pod_makes_a_broadcast_lag_unknown() {
+    let shown = |log: &TestLog, uid: &str| {
+        let mut snapshot = snapshot(log, &[pusher("s", "p", [at(10)])]);
+        let (name, uid, caller) = ("gone".to_owned(), uid.to_owned(), Caller::Local);
+        snapshot.vanished.insert("s".into(), VanishedPod { name, caller, uid, at: snapshot.now });
+        let mut stats = stats(&snapshot, "s");
+        (stats.pusher_count, stats.lag_records, stats.stale_streams, stats.streams.remove(0).pod)
+    };
+    let (mut log, caught_up) = (ten_records(), (1, Some(0), 0, "p".to_owned()));
+    assert_eq!(shown(&log, "uid"), (1, None, 1, "gone".to_owned()));
+    assert_eq!(shown(&log, "earlier object"), caught_up);
+    let mode = StoredDeliveryMode::Exclusive.into();
+    declare(&mut log, Subscription { mode, ..declaration("s", &["orders"]) });
+    assert_eq!(shown(&log, "uid"), caught_up);
 }
