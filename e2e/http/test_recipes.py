@@ -24,7 +24,7 @@ PUSH_OVER_HTTP = "--subscribe=orders=http://127.0.0.1:8081/"
 class Recipes(TestCase):
     def database(self):
         db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
-        db.execute("DROP TABLE IF EXISTS positions, totals, outbox")
+        db.execute("DROP TABLE IF EXISTS positions, totals, outbox, missed, orders")
         return db
 
     def append_orders(self, orders):
@@ -46,6 +46,7 @@ class Recipes(TestCase):
             if start + 500 < len(ORDERS):
                 program.kill()
                 program.wait()
+        return program
 
     def test_readme(self):
         readme = (ROOT / "README.md").read_text()
@@ -82,6 +83,47 @@ class Recipes(TestCase):
 print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         self.pyramid("test-app", "http://127.0.0.1:8081/", "--record", '{"customer":"a","cents":1}', "--count-command", count,
                      "--bad-record", '{"customer":"a","cents":1e30}')
+
+    def test_parked_records(self):
+        db = self.database()
+        subscription = "{apiVersion: pyramid.dev/v1alpha1, kind: Subscription, metadata: {name: %s}, spec: {%s, target: {protocol: HTTP, port: 8081}}}"
+        (self.directory / "app.yaml").write_text("\n---\n".join([
+            subscription % ("billing", "streams: [{name: orders}], onReject: {parkTo: {name: orders-parked}}"),
+            subscription % ("repair", "streams: [{name: orders-parked}]")]))
+        self.start_dev("-f", "app.yaml")
+        # This version rejects each hundredth order, and its copy.
+        broken = self.directory / "broken.py"
+        broken.write_text((RECIPES / "parked.py").read_text().replace('int(order["cents"])', 'int(order["cents"] if order["n"] % 100 else "")'))
+        expected = sorted((it["customer"], it["cents"]) for it in map(json.loads, ORDERS))
+
+        def rows(table="orders"):
+            exists = db.execute("SELECT to_regclass(%s)", [table]).fetchone()[0]
+            return sorted(db.execute(f"SELECT * FROM {table}").fetchall()) if exists else []
+
+        last = self.crash_while_working([broken], self.append_orders, rows)
+        self.wait_applied("orders")
+        self.assertEqual((len(rows()), len(rows("missed"))), (1980, 20))
+        last.kill()
+        last.wait()
+        self.start_python(RECIPES / "parked.py")
+        # Each copy now exists at least twice, as after a crash or with a second Pod.
+        copies = self.pyramid("stream", "read", "orders-parked", "--output=json")
+        self.pyramid("stream", "append", "orders-parked", "--import", input=copies)
+        self.pyramid("sub", "retry", "repair")
+        self.wait_applied("orders-parked")
+        self.assertEqual((rows(), rows("missed")), (expected, []))
+
+        # A rebuild applies the originals, and so none of the copies. Resuming checks the positions.
+        for name in ["billing", "repair"]:
+            self.pyramid("sub", "pause", name)
+        self.until("both are paused", lambda: self.pyramid("sub", "status", "--output=json").count('"state":"PAUSED"') == 4)
+        db.execute("TRUNCATE positions, missed, orders")
+        self.pyramid("sub", "resume", "repair")
+        self.until("the copies wait", lambda: "not ready" in self.pyramid("sub", "status", "repair"))
+        self.pyramid("sub", "resume", "billing")
+        ends = {stream: self.api.get(f"/streams/{stream}").json()["next"] for stream in ["orders", "orders-parked"]}
+        self.until("the database is rebuilt", lambda: dict(rows("positions")) == ends)
+        self.assertEqual(rows(), expected)
 
     def test_outbox(self):
         db = self.database()

@@ -1,0 +1,63 @@
+"""Stores each order in PostgreSQL exactly once, also if it was parked first."""
+
+import json
+import os
+
+import uvicorn
+from fastapi import FastAPI
+from fastapi.middleware.trustedhost import TrustedHostMiddleware
+from fastapi.responses import JSONResponse
+from psycopg import DataError
+from psycopg_pool import ConnectionPool
+
+pushes = FastAPI()
+pushes.add_middleware(TrustedHostMiddleware, allowed_hosts=["127.0.0.1"])
+pool = ConnectionPool(os.environ["DATABASE_URL"], open=True)
+with pool.connection() as db:
+    db.execute("""CREATE TABLE IF NOT EXISTS positions (stream text PRIMARY KEY, position text NOT NULL);
+                  CREATE TABLE IF NOT EXISTS missed (position text PRIMARY KEY);
+                  CREATE TABLE IF NOT EXISTS orders (customer text NOT NULL, cents bigint NOT NULL)""")
+
+START = "INSERT INTO positions VALUES (%(stream)s, %(next)s) ON CONFLICT DO NOTHING"
+ADVANCE = "UPDATE positions SET position = %(next)s WHERE stream = %(stream)s AND position = %(base)s"
+
+
+def stored(db, stream):
+    row = db.execute("SELECT position FROM positions WHERE stream = %s", [stream]).fetchone()
+    return row and row[0]
+
+
+def may_reach(position, original):
+    """Returns whether a later push can still deliver or omit the record at `original`."""
+    if position is None:
+        return True
+    (stream, epoch, offset), wanted = [[int(n) for n in it.split(":")] for it in (position, original)]
+    return stream == wanted[0] and epoch <= wanted[1] and offset <= wanted[2]
+
+
+@pushes.post("/")
+def handle(push: dict):
+    with pool.connection() as db:
+        if db.execute(ADVANCE if push["base"] else START, push).rowcount == 0:
+            return JSONResponse({"position": stored(db, push["stream"])}, 409)
+        if push.get("omitted", {}).get("cause") == "parked":
+            db.execute("INSERT INTO missed VALUES (%(position)s) ON CONFLICT DO NOTHING", push["omitted"])
+        for record in push["records"]:
+            if push["stream"].endswith("-parked"):
+                headers = {header["name"]: header.get("value") for header in record["headers"]}
+                original = headers["parked-position"]
+                if may_reach(stored(db, headers["parked-stream"]), original):
+                    db.rollback()
+                    return JSONResponse({}, 503)
+                if db.execute("DELETE FROM missed WHERE position = %s", [original]).rowcount == 0:
+                    continue  # The original or an earlier copy was applied.
+            try:
+                order = json.loads(record["value"])
+                db.execute("INSERT INTO orders VALUES (%s, %s)", [str(order["customer"]), int(order["cents"])])
+            except (KeyError, TypeError, ValueError, OverflowError, DataError) as error:
+                db.rollback()
+                return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r}"}, 422)
+    return {"position": push["next"]}
+
+
+uvicorn.run(pushes, host="127.0.0.1", port=8081, access_log=False)
