@@ -17,7 +17,7 @@ use anyhow::{Context, ensure};
 use clap::ValueEnum;
 use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
 use jiff::{Span, SpanRelativeTo, Timestamp};
-use pyramid_protocol::json::JsonRecord;
+use pyramid_protocol::json::{self, JsonRecord};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Position};
 use pyramid_runtime::{Clock, SystemClock};
@@ -88,7 +88,9 @@ impl Output {
 
     /// Writes one JSON object on its own line.
     pub(crate) fn json(&mut self, value: &impl Serialize) -> anyhow::Result<()> {
-        self.line(serde_json::to_vec(value)?)
+        let mut line = Vec::new();
+        json::write_line(&mut line, value)?;
+        self.line(line)
     }
 
     /// Prints a result of one line in the selected format, and flushes.

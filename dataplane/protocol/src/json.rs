@@ -7,10 +7,13 @@
 //! Text is written as `value`, and anything else as `value_base64`. `docs/http.md` describes the
 //! form for users.
 
+use std::io;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use serde_json::ser::Formatter;
 
 use crate::pb::v1 as pb;
 use crate::{Batch, Offset, Position, PositionToken, Records, batch, records};
@@ -247,6 +250,41 @@ pub fn decode_value(text: Option<String>, base64: Option<String>) -> Result<Byte
     }
 }
 
+/// Adds `value` to `line` as JSON that no line reader splits. It adds no line break.
+///
+/// # Errors
+///
+/// Fails if `value` has no JSON form.
+pub fn write_line(line: &mut Vec<u8>, value: &impl Serialize) -> serde_json::Result<()> {
+    value.serialize(&mut serde_json::Serializer::with_formatter(line, LineFormatter))
+}
+
+/// The line breaks of Unicode that JSON allows in a string. Python, for one, splits lines at them.
+const LINE_BREAKS: [char; 3] = ['\u{85}', '\u{2028}', '\u{2029}'];
+
+/// Writes compact JSON, and escapes [`LINE_BREAKS`].
+struct LineFormatter;
+
+impl Formatter for LineFormatter {
+    fn write_string_fragment<W>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()>
+    where
+        W: ?Sized + io::Write,
+    {
+        if fragment.is_ascii() {
+            return writer.write_all(fragment.as_bytes());
+        }
+        for part in fragment.split_inclusive(LINE_BREAKS) {
+            match part.strip_suffix(LINE_BREAKS).zip(part.chars().next_back()) {
+                Some((text, line_break)) => {
+                    write!(writer, "{text}\\u{:04x}", u32::from(line_break))?
+                }
+                None => writer.write_all(part.as_bytes())?,
+            }
+        }
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -326,12 +364,20 @@ mod tests {
         }
     }
 
+    #[test]
+    fn line_has_no_line_break_of_unicode() {
+        let mut line = Vec::new();
+        write_line(&mut line, &json!(["\u{85}é\u{2028}\u{2029}☕\n", "a"])).unwrap();
+        assert_eq!(String::from_utf8(line).unwrap(), r#"["\u0085é\u2028\u2029☕\n","a"]"#);
+    }
+
     proptest! {
         #[test]
         fn every_record_survives(bytes: Vec<u8>, text: String) {
             for record in [record(&bytes, text.as_bytes()), record(text.as_bytes(), &bytes)] {
-                let json = serde_json::to_vec(&JsonRecord::new(None, Offset::START, 1, &record));
-                prop_assert_eq!(JsonRecord::parse(&json.unwrap()).unwrap(), record);
+                let mut line = Vec::new();
+                write_line(&mut line, &JsonRecord::new(None, Offset::START, 1, &record)).unwrap();
+                prop_assert_eq!(JsonRecord::parse(&line).unwrap(), record);
             }
         }
     }
