@@ -34,12 +34,14 @@ paths:
           At most 4 MiB, for at most 4,096 records of 1 MiB each and 2 MiB in total. It must arrive within 30 s,
           and at 256 KiB/s while other appends wait for memory; otherwise the status is 408.
         content:
-          "*/*": {schema: {description: The value of one record.}}
+          application/octet-stream: {schema: {type: string, format: binary, description: The value of one record. So is a body of any type that is not listed.}}
+          application/json: {schema: {$ref: "#/components/schemas/JsonValue"}}
           application/x-ndjson: {schema: {type: string, description: Each line is a JSON value.}}
           application/jsonl: {schema: {type: string, description: Each line is a JSON value.}}
           application/vnd.pyramid.records+jsonl: {schema: {type: string, description: Each line is a Record.}}
           application/cloudevents+json: {schema: {$ref: "#/components/schemas/CloudEvent"}}
-          application/cloudevents-batch+json: {schema: {type: array, items: {$ref: "#/components/schemas/CloudEvent"}}}
+          # An array of CloudEvents. With that schema, openapi-python-client generates code that fails for every body.
+          application/cloudevents-batch+json: {}
       responses:
         "200":
           description: The records are durable.
@@ -59,9 +61,11 @@ paths:
         - {name: Last-Event-ID, in: header, schema: {$ref: "#/components/schemas/Position"}, description: Overrides the start.}
       responses:
         "200":
-          description: Each line, or the data of each event, is a Record. After a failure, the last one has a Problem.
+          description: >-
+            Each line, or the data of each unnamed event, is a Record. After a failure, the last line or the event
+            `error` has a Problem. The event `start` has the position at which the read starts.
           headers:
-            Pyramid-Start: {schema: {$ref: "#/components/schemas/Position"}, description: Where the read starts.}
+            Pyramid-Start: {schema: {$ref: "#/components/schemas/Position"}, description: Where a read of lines starts.}
           content:
             application/x-ndjson: {schema: {type: string}}
             text/event-stream: {schema: {type: string}}
@@ -121,19 +125,22 @@ webhooks:
 components:
   parameters:
     Stream: {name: stream, in: path, required: true, schema: {type: string}, description: "NAME, or NAMESPACE%2FNAME."}
-    Version: {name: Pyramid-Version, in: header, required: true, schema: {type: string, enum: ["1"]}}
+    Version: {name: Pyramid-Version, in: header, required: true, schema: {type: string, enum: ["1"], default: "1"}}
   responses:
     Problem:
       description: The request was refused. If the pusher has no room for it, the status is 429, with `Retry-After`.
       content: {application/problem+json: {schema: {$ref: "#/components/schemas/Problem"}}}
   schemas:
-    Position: {type: string, description: An opaque position. Store it unchanged and compare it for equality.}
+    Position: {type: string, pattern: "^[0-9]+:[0-9]+:[0-9]+$", description: An opaque position. Store it unchanged and compare it for equality.}
     OptionalPosition: {type: [string, "null"]}
     Record:
       type: object
       description: All fields are present in reads and pushes. An append needs only the value.
       additionalProperties: false
-      oneOf: [{required: [value]}, {required: [value_base64]}]
+      # With oneOf, generators would not make a class.
+      if: {required: [value]}
+      then: {not: {required: [value_base64]}}
+      else: {required: [value_base64]}
       properties:
         offset: {type: integer}
         time_ms: {type: integer, description: The Unix time of the append in milliseconds.}
@@ -145,11 +152,14 @@ components:
       type: object
       additionalProperties: false
       required: [name]
-      oneOf: [{required: [value]}, {required: [value_base64]}]
+      if: {required: [value]}
+      then: {not: {required: [value_base64]}}
+      else: {required: [value_base64]}
       properties:
         name: {type: string}
         value: {type: string}
         value_base64: {type: string, contentEncoding: base64}
+    JsonValue: {type: object, description: The value of one record. It is stored unchanged.}
     CloudEvent:
       type: object
       required: [specversion, id, source, type]
@@ -170,7 +180,7 @@ components:
         closed: {type: boolean}
     Appended:
       type: object
-      description: The offsets and the position are null for a duplicate that is older than the producer's last 16 appends.
+      description: The offsets and the position are null for an empty batch of CloudEvents, and for a duplicate that is older than the producer's last 16 appends.
       required: [first_offset, next_offset, next, duplicate]
       properties:
         first_offset: {type: [integer, "null"]}

@@ -48,6 +48,8 @@ def events(response):
     """Yields the fields of each server-sent event."""
     fields = {}
     for line in response.iter_lines():
+        if line.startswith(":"):
+            continue
         if line:
             name, _, value = line.partition(": ")
             fields[name] = value
@@ -70,9 +72,10 @@ class Api(TestCase):
                     if method == request.method.lower() and re.fullmatch(re.sub("{.+?}", "[^/]+", template), path)]
         responses = matching[0]["responses"] if matching else {"default": SPEC["components"]["responses"]["Problem"]}
         declared = resolve(responses.get(str(response.status_code), responses["default"]))
-        content_type = response.headers["content-type"]
+        content_type = response.headers["content-type"].removesuffix("; charset=utf-8")
         schema = declared["content"][content_type]["schema"]
-        self.assertTrue(all(name in response.headers for name in declared.get("headers", [])))
+        if content_type != "text/event-stream":
+            self.assertTrue(all(name in response.headers for name in declared.get("headers", [])))
         if content_type in ("application/json", "application/problem+json"):
             validate(json.loads(response.read()), schema)
         if response.is_success:
@@ -152,7 +155,7 @@ class Api(TestCase):
             last_id = next(events(response))["id"]
         self.append("missed\nwhile away")
         with self.api.stream("GET", RECORDS, params={"last": 0}, headers=accept | {"Last-Event-ID": last_id}) as response:
-            received = (event for event in events(response) if "data" in event)
+            received = (event for event in events(response) if "event" not in event)
             self.assertEqual(json.loads(next(received)["data"])["value"], "missed\nwhile away")
             live = self.append("live").json()
             self.assertEqual(next(received)["id"], live["next"])
@@ -180,7 +183,7 @@ class Api(TestCase):
         self.assertEqual(pushed, self.records("orders"))
 
     def test_cloudevents_of_the_sdk_survive_in_all_modes(self):
-        attributes = {"type": "order.placed", "source": "/shop 1", "subject": 'thé "100%"'}
+        attributes = {"type": "order.placed", "source": "/shop%201", "subject": 'thé "100%" a%2Fb'}
         sent = [
             CloudEvent(attributes | {"datacontenttype": "application/json"}, {"item": "tea ☕"}),
             CloudEvent(attributes | {"datacontenttype": "text/plain"}, "tea"),
@@ -190,7 +193,10 @@ class Api(TestCase):
         for message in binary + structured:
             self.append(message.body, message.headers).raise_for_status()
         batch = b"[" + b",".join(message.body for message in structured) + b"]"
-        self.append(batch, {"Content-Type": "application/cloudevents-batch+json"}).raise_for_status()
+        as_batch = {"Content-Type": "application/cloudevents-batch+json"}
+        self.append(batch, as_batch).raise_for_status()
+        self.assertEqual(self.append("[]", as_batch).json(), {"first_offset": None, "next_offset": None, "next": None, "duplicate": False})
+        self.assert_problem(self.append("[]", as_batch | {"If-Match": "1:0:0"}), 400, "INVALID")
 
         def to_event(record):
             value = record["value"].encode() if "value" in record else base64.b64decode(record["value_base64"])
@@ -225,8 +231,10 @@ class Api(TestCase):
         received = []
         with (self.api.stream("GET", RECORDS, params={"follow": True}) as response,
               self.api.stream("GET", RECORDS, headers={"Accept": "text/event-stream"}) as as_events):
+            received_events = events(as_events)
+            self.assertEqual(next(received_events)["event"], "start")
             self.pyramid("stream", "rm", "orders", "--yes")
-            *_, last = events(as_events)
+            [last] = received_events
             self.assertEqual((last["event"], json.loads(last["data"])["reason"]), ("error", "NOT_FOUND"))
             with self.assertRaises(httpx.RemoteProtocolError):
                 received.extend(response.iter_lines())

@@ -36,7 +36,7 @@ fn http_append(bytes: &[u8]) {
     let headers: HeaderMap = head.lines().take(100).filter_map(header).collect();
     drop(append_options(&headers));
     let content = Bytes::copy_from_slice(rest.get(2..).unwrap_or_default());
-    let Ok(records) = body::parse(&headers, content) else { return };
+    let Ok(Some(records)) = body::parse(&headers, content) else { return };
     for record in records::Iter::new(records.bytes().clone()) {
         let record = record.expect("valid records can be decoded");
         let json = serde_json::to_vec(&JsonRecord::new(None, Offset::START, 0, &record));

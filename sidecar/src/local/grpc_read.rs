@@ -105,10 +105,6 @@ impl Format for GrpcFormat {
         encode(Item::CaughtUp(pb::CaughtUp { next_offset: next.get() }))
     }
 
-    fn keep_alive(self) -> Vec<u8> {
-        Vec::new()
-    }
-
     fn failure(self, refusal: Refusal) -> Vec<u8> {
         encode(Item::Refused(refusal))
     }

@@ -5,6 +5,7 @@
 //! request therefore needs [`VERSION_HEADER`] and a known `Host`.
 
 pub(crate) mod body;
+mod cloudevents;
 mod problem;
 mod read;
 
@@ -216,14 +217,17 @@ pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, P
 }
 
 /// Receives the records of an append, and reserves their memory.
-async fn receive(mut upload: Upload, headers: &HeaderMap) -> Result<(Records, Share), Problem> {
+async fn receive(
+    mut upload: Upload,
+    headers: &HeaderMap,
+) -> Result<(Option<Records>, Share), Problem> {
     let received = upload.receive_body().await;
-    if matches!(received, Err(upload::Error::Busy)) {
+    if matches!(received, Err(upload::Error::Busy | upload::Error::TooLarge)) {
         upload.discard().await;
     }
     let (bytes, share) = received?;
     let records = body::parse(headers, bytes.clone())?;
-    let len = records.bytes().len();
+    let len = records.as_ref().map_or(0, |records| records.bytes().len());
     if Upload::fits_records(&share, len) {
         return Ok((records, share));
     }
@@ -239,9 +243,12 @@ async fn append(
     request: Request,
 ) -> Result<Json<Value>, Problem> {
     let (stream, (head, body)) = (stream?.0, request.into_parts());
-    let AppendQuery {} = parse_query(&head.uri)?;
-    let options = append_options(&head.headers)?;
-    let upload = Upload::http(body, Arc::clone(&api.limits));
+    let mut upload = Upload::http(body, Arc::clone(&api.limits));
+    let options = parse_query(&head.uri).and_then(|AppendQuery {}| append_options(&head.headers));
+    if options.is_err() {
+        upload.discard().await;
+    }
+    let options = options?;
     let (records, _share) = receive(upload, &head.headers)
         .await
         .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
@@ -250,6 +257,14 @@ async fn append(
         .service
         .route(&stream)
         .inspect_err(|refusal| api.service.record_refusal(&stream, refusal))?;
+    let Some(records) = records else {
+        if options != pb::AppendRequest::default() {
+            return Err(Problem::invalid("an empty batch cannot have a condition or a producer"));
+        }
+        let nothing =
+            json!({ "first_offset": null, "next_offset": null, "next": null, "duplicate": false });
+        return Ok(Json(nothing));
+    };
     let (records_crc32c, records) = (Some(records.crc32c()), records.bytes().clone());
     let request = pb::AppendRequest { stream, records, records_crc32c, ..options };
     let appended = api.sessions.append(upstream, request).await.map_err(strip_redirect)?;

@@ -35,8 +35,6 @@ const CLIENT_WAIT_MAX: Duration = Duration::from_millis(500);
 const QUEUE_AFTER: Duration = Duration::from_millis(250);
 /// The time after which a read without records lets the next one in the queue start.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The idle time after which a keep-alive is sent, so that both sides notice a dead connection.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// The time without progress after which a read fails. Appends are retried for as long.
 const READ_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for a read with `follow`, whose caller expects to wait.
@@ -70,9 +68,6 @@ pub(super) trait Format: Copy + Send + Sync + 'static {
 
     /// Encodes that all records before `next` were sent. The result may be empty.
     fn caught_up(self, next: Offset) -> Vec<u8>;
-
-    /// Encodes a message without meaning. The result may be empty.
-    fn keep_alive(self) -> Vec<u8>;
 
     /// Encodes the last message of a read that has failed.
     fn failure(self, refusal: Refusal) -> Vec<u8>;
@@ -337,7 +332,7 @@ impl<F: Format> ResponseSender<F> {
             let wait = match (&turn, is_starting) {
                 (Some(_), _) => TURN_TIMEOUT,
                 (None, true) => QUEUE_AFTER,
-                (None, false) => KEEP_ALIVE,
+                (None, false) => Duration::MAX,
             };
             let event = timeout(wait, reader.next()).await;
             if event.is_err() && wait == QUEUE_AFTER && self.options.budget.is_contended() {
@@ -346,12 +341,7 @@ impl<F: Format> ResponseSender<F> {
             if !matches!(event, Ok(Some(Ok(ReadEvent::Started { .. })))) {
                 (turn, is_starting) = (None, false);
             }
-            let Ok(event) = event else {
-                if wait == KEEP_ALIVE {
-                    self.send_between_records(self.format.keep_alive()).await?;
-                }
-                continue;
-            };
+            let Ok(event) = event else { continue };
             let Some(event) = event else { break };
             match event.map_err(|error| Interruption::Failed(into_refusal(error)))? {
                 // The caller would store positions of the old epoch, which are refused later.

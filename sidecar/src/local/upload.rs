@@ -132,15 +132,15 @@ impl Upload {
         self.ensure_reserved(bytes, share).await
     }
 
-    /// Discards the rest of the body while it keeps arriving. Many clients read the response only
-    /// after they have sent everything, and would see a broken connection instead of the refusal.
+    /// Discards the rest of the body while it keeps arriving, for at most [`UPLOAD_TIMEOUT`]. Many
+    /// clients read the response only after they have sent everything, and would see a broken
+    /// connection instead of the refusal.
     pub(super) async fn discard(&mut self) {
         self.restart_timers();
-        let mut len = 0;
-        while len <= MESSAGE_BYTES_MAX
+        while Instant::now() < self.deadline
             && matches!(timeout(STALL_TIMEOUT, self.fill(None)).await, Ok(Ok(true)))
         {
-            len += take(&mut self.data).len();
+            self.data = Bytes::new();
         }
     }
 

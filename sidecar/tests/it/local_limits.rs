@@ -145,6 +145,39 @@ async fn unfinished_headers_are_limited_in_size() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn refusal_reaches_a_client_that_first_sends_everything() {
+    let (_writer, _application, pusher) = start().await;
+    let chunk = format!("100000\r\n{}\r\n", "x".repeat(1 << 20));
+    let chunked = format!(
+        "POST /v1/streams/b/records {HEADERS}Transfer-Encoding: chunked\r\n\r\n{}0\r\n\r\n",
+        chunk.repeat(20)
+    );
+    let invalid = post(20 << 20).replacen("records", "records?a=1", 1);
+    for (request, status) in
+        [(post((4 << 20) + 1), 413), (post(20 << 20), 413), (chunked, 413), (invalid, 400)]
+    {
+        let mut connection = send(&pusher, &request).await;
+        assert_eq!(response(&mut connection).await.0, status);
+        connection.write_all(post(1).as_bytes()).await.unwrap();
+        assert_eq!(response(&mut connection).await.0, 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn oversized_body_is_discarded_for_30_seconds() {
+    let (_writer, _application, pusher) = start().await;
+    let mut dripping = send(&pusher, &partial_post(5 << 20, 0)).await;
+    for _ in 0..59 {
+        sleep(STALL_TIMEOUT / 2).await;
+        dripping.write_u8(b'x').await.unwrap();
+    }
+    assert!(dripping.read_u8().now_or_never().is_none());
+    let last_byte_at = Instant::now();
+    assert_eq!(response(&mut dripping).await.0, 413);
+    assert!(last_byte_at.elapsed() < STALL_TIMEOUT - TICK, "it must not wait for a stall");
+}
+
+#[tokio::test(start_paused = true)]
 async fn announced_append_reserves_nothing() {
     let (_writer, _application, pusher) = start().await;
     let _announced = send(&pusher, &partial_post(4 << 20, 0)).await;

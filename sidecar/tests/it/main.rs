@@ -9,6 +9,7 @@ mod delivery;
 mod fake_application;
 mod halts;
 mod http;
+mod http_events;
 mod http_sessions;
 mod local;
 mod local_limits;

@@ -1,29 +1,24 @@
 //! Turns the body of an append into records. This module performs no I/O.
-//!
-//! A CloudEvent is stored in the same way in all three modes of its HTTP binding: the data is the
-//! value, `datacontenttype` is the header `content-type`, and other attributes are `ce-` headers.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
-use percent_encoding::percent_decode;
-use pyramid_protocol::json::{self, JsonRecord};
+use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Records, records};
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
+use super::cloudevents::{self, media_type};
 use super::problem::Problem;
 
 /// The request headers of W3C Trace Context, which are kept with each record.
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
 /// A request header with this prefix becomes a record header without it.
 const HEADER_PREFIX: &str = "pyramid-header-";
-const ATTRIBUTE_PREFIX: &str = "ce-";
 /// The content type that `curl --data` sends for any body. It is not stored.
 const CURL_DEFAULT_TYPE: &str = "application/x-www-form-urlencoded";
 
@@ -32,34 +27,40 @@ const FIELDS_MAX: usize = 1_000;
 
 type ParsedRecord = Result<pb::Record, String>;
 
-/// Returns the records of an append, in the format that its content type selects.
-pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Records, Problem> {
+/// Returns the records of an append, in the format that its content type selects. Only an empty
+/// batch of CloudEvents has none.
+pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>, Problem> {
     let unsupported =
         |text| Err(Problem::invalid(text).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
     if headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
         return unsupported("Content-Encoding is not supported; send the body uncompressed");
     }
     let content_type = headers.get(CONTENT_TYPE).map(|it| it.as_bytes()).unwrap_or_default();
-    let has_attributes = headers.keys().any(|name| name.as_str().starts_with(ATTRIBUTE_PREFIX));
     let shared = shared_headers(headers);
-    match media_type(content_type).as_str() {
+    let records = match media_type(content_type).as_str() {
         "application/cloudevents+json" => collect("event", [(1, structured_event(&body))], &shared),
         "application/cloudevents-batch+json" => {
-            let events = event_batch(&body)?.into_iter();
-            let events = events.map(|event| structured_event(event.get().as_bytes()));
+            let events = event_batch(&body)?;
+            if events.is_empty() {
+                return Ok(None);
+            }
+            let events = events.into_iter().map(|event| structured_event(event.get().as_bytes()));
             collect("event", (1..).zip(events), &shared)
         }
         other if other.starts_with("application/cloudevents") => {
-            unsupported("CloudEvents are supported only in binary mode and as JSON")
+            return unsupported("CloudEvents are supported only in binary mode and as JSON");
         }
-        "application/x-ndjson" | "application/jsonl" if !has_attributes => {
+        _ if cloudevents::is_binary(headers) => {
+            collect("event", [(1, cloudevents::parse_binary(headers, body))], &shared)
+        }
+        "application/x-ndjson" | "application/jsonl" => {
             let value = |line: &[u8]| {
                 serde_json::from_slice::<&RawValue>(line).map_err(|error| error.to_string())?;
                 Ok(pb::Record { value: body.slice_ref(line), headers: Vec::new() })
             };
             collect("line", lines(&body).map(|(number, line)| (number, value(line))), &shared)
         }
-        "application/vnd.pyramid.records+jsonl" if !has_attributes => {
+        "application/vnd.pyramid.records+jsonl" => {
             let record = |line| {
                 check_field_count(line)?;
                 JsonRecord::parse(line).map_err(|error| error.to_string())
@@ -67,38 +68,30 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Records, Problem
             collect("line", lines(&body).map(|(number, line)| (number, record(line))), &shared)
         }
         media_type => {
-            let mut record = pb::Record { value: body, headers: binary_attributes(headers) };
-            let checked = if has_attributes { check_event(&record.headers) } else { Ok(()) };
+            let mut record = pb::Record { value: body, headers: Vec::new() };
             if !["", CURL_DEFAULT_TYPE].contains(&media_type) {
                 record.headers.push(header(CONTENT_TYPE.as_str(), content_type));
             }
-            collect("event", [(1, checked.map(|()| record))], &shared)
+            collect("record", [(1, Ok(record))], &shared)
         }
-    }
-}
-
-/// Returns the type without its parameters, in lower case.
-fn media_type(content_type: &[u8]) -> String {
-    let text = String::from_utf8_lossy(content_type);
-    text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+    };
+    records.map(Some)
 }
 
 fn header(name: &str, value: &[u8]) -> pb::Header {
     pb::Header { name: name.to_owned(), value: Bytes::copy_from_slice(value) }
 }
 
-/// Sorts headers, so that a resent request yields the same bytes.
-fn sorted(headers: impl Iterator<Item = pb::Header>) -> Vec<pb::Header> {
-    let mut headers: Vec<_> = headers.collect();
-    headers.sort_by(|a, b| a.name.cmp(&b.name));
-    headers
-}
-
+/// Returns the headers for each record. They are sorted, so that a resent request yields the same
+/// bytes.
 fn shared_headers(headers: &HeaderMap) -> Vec<pb::Header> {
-    sorted(headers.iter().filter_map(|(name, value)| {
+    let shared = headers.iter().filter_map(|(name, value)| {
         let traced = TRACE_HEADERS.into_iter().find(|traced| name == traced);
         Some(header(name.as_str().strip_prefix(HEADER_PREFIX).or(traced)?, value.as_bytes()))
-    }))
+    });
+    let mut shared: Vec<_> = shared.collect();
+    shared.sort_by(|a, b| a.name.cmp(&b.name));
+    shared
 }
 
 /// Returns the lines that are not blank, with their numbers.
@@ -144,13 +137,6 @@ fn collect(
     })
 }
 
-fn binary_attributes(headers: &HeaderMap) -> Vec<pb::Header> {
-    let attributes = headers.iter().filter(|(name, _)| name.as_str().starts_with(ATTRIBUTE_PREFIX));
-    sorted(attributes.map(|(name, value)| {
-        header(name.as_str(), &percent_decode(value.as_bytes()).collect::<Vec<_>>())
-    }))
-}
-
 fn event_batch(body: &[u8]) -> Result<Vec<&RawValue>, Problem> {
     let invalid = |error| Problem::invalid(format!("expected a JSON array of events: {error}"));
     // Counting them takes no memory.
@@ -190,65 +176,9 @@ fn check_field_count(json: &[u8]) -> Result<(), String> {
     }
 }
 
-/// Parses the JSON event format of CloudEvents 1.0. JSON data keeps its exact bytes.
 fn structured_event(json: &[u8]) -> ParsedRecord {
     check_field_count(json)?;
-    let mut fields: BTreeMap<String, &RawValue> =
-        serde_json::from_slice(json).map_err(|error| error.to_string())?;
-    let data = fields.remove("data");
-    fields.retain(|_, value| value.get() != "null");
-    let base64 = fields.remove("data_base64").map(attribute_text).transpose()?;
-    let content_type = fields.remove("datacontenttype").map(attribute_text).transpose()?;
-    let data = data.filter(|data| base64.is_none() || data.get() != "null");
-    let content_type = content_type.or_else(|| data.map(|_| "application/json".to_owned()));
-    let media_type = media_type(content_type.as_deref().unwrap_or_default().as_bytes());
-    let is_json = media_type.ends_with("/json") || media_type.ends_with("+json");
-    let text = data.map(|data| {
-        let string = serde_json::from_str(data.get()).ok().filter(|_| !is_json);
-        string.unwrap_or_else(|| data.get().to_owned())
-    });
-    let value = match (text, base64) {
-        (None, None) => Bytes::new(),
-        (Some(_), Some(_)) => return Err("it has both `data` and `data_base64`".to_owned()),
-        (text, base64) => json::decode_value(text, base64).map_err(|error| error.to_string())?,
-    };
-    let attribute = |(name, value): (String, &RawValue)| {
-        Ok(header(&format!("{ATTRIBUTE_PREFIX}{name}"), attribute_text(value)?.as_bytes()))
-    };
-    let mut headers = fields.into_iter().map(attribute).collect::<Result<Vec<_>, String>>()?;
-    check_event(&headers)?;
-    headers.extend(content_type.map(|it| header(CONTENT_TYPE.as_str(), it.as_bytes())));
-    Ok(pb::Record { value, headers })
-}
-
-fn attribute_text(value: &RawValue) -> Result<String, String> {
-    match value.get() {
-        text if text.starts_with('"') => serde_json::from_str(text).map_err(|it| it.to_string()),
-        text if text.starts_with(['{', '[']) => {
-            Err("an attribute must be a string, a number or a boolean".to_owned())
-        }
-        text => Ok(text.to_owned()),
-    }
-}
-
-fn check_event(attributes: &[pb::Header]) -> Result<(), String> {
-    let value = |name: &str| attributes.iter().find(|it| it.name == name).map(|it| &it.value[..]);
-    if value("ce-specversion") != Some(b"1.0") {
-        return Err("the attribute `specversion` must be 1.0".to_owned());
-    }
-    for name in ["id", "source", "type"] {
-        if value(&format!("{ATTRIBUTE_PREFIX}{name}")).is_none_or(<[u8]>::is_empty) {
-            return Err(format!("the attribute `{name}` is required"));
-        }
-    }
-    for pb::Header { name, value } in attributes {
-        let name = name.strip_prefix(ATTRIBUTE_PREFIX).unwrap_or(name);
-        let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-        if name.is_empty() || !name.bytes().all(is_valid) || str::from_utf8(value).is_err() {
-            return Err(format!("attribute {name:?} needs a name of a-z and 0-9, and UTF-8 text"));
-        }
-    }
-    Ok(())
+    cloudevents::parse_structured(json)
 }
 
 #[cfg(test)]
@@ -260,13 +190,15 @@ mod tests {
     const LINES: (&str, &str) = ("content-type", "application/x-ndjson");
     const EVENT: (&str, &str) = ("content-type", "application/cloudevents+json; charset=utf-8");
     const BATCH: (&str, &str) = ("content-type", "application/cloudevents-batch+json");
-    const REQUIRED: &str = r#""specversion":"1.0","id":"1","source":"/a b","type":"t""#;
+    const REQUIRED: &str = r#""specversion":"1.0","id":"1","source":"/a%2Fb","type":"t""#;
 
     /// Returns each record as `value name=value …`, or the status.
     fn parsed(headers: &[(&str, &str)], body: &str) -> Result<Vec<String>, u16> {
         let header = |(name, value): &(&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
         let records = parse(&headers.iter().map(header).collect(), body.to_owned().into());
-        let records = records.map_err(|problem| problem.status.as_u16())?;
+        let Some(records) = records.map_err(|problem| problem.status.as_u16())? else {
+            return Ok(Vec::new());
+        };
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let describe = |record: pb::Record| {
             let headers =
@@ -304,7 +236,7 @@ mod tests {
 
     #[test]
     fn event_is_the_same_record_in_all_modes() {
-        let expected = "{\"n\": 1.0} ce-id=1 ce-source=/a b ce-specversion=1.0 ce-type=t \
+        let expected = "{\"n\": 1.0} ce-id=1 ce-source=/a%252Fb ce-specversion=1.0 ce-type=t \
                         content-type=application/json";
         let event = format!(r#"{{{REQUIRED},"subject":null,"data":{{"n": 1.0}}}}"#);
         assert_eq!(parsed(&[EVENT], &event).unwrap(), [expected]);
@@ -312,7 +244,7 @@ mod tests {
         let binary = [
             ("ce-specversion", "1.0"),
             ("ce-type", "t"),
-            ("ce-source", "/a%20b"),
+            ("ce-source", "/a%252Fb"),
             ("content-type", "application/json"),
             ("ce-id", "1"),
         ];
@@ -321,20 +253,8 @@ mod tests {
     }
 
     #[test]
-    fn event_data_follows_its_content_type() {
-        for (fields, expected) in [
-            (r#""data":"a""#, Some("\"a\" ")),
-            (r#""data":"a","datacontenttype":"text/plain""#, Some("a ")),
-            (r#""data_base64":"YQ==""#, Some("a ")),
-            (r#""count":3"#, Some(" ce-count=3 ")),
-            (r#""data":1,"data_base64":"YQ==""#, None),
-            (r#""Upper":1"#, None),
-            (r#""nested":{}"#, None),
-        ] {
-            let record = parsed(&[EVENT], &format!("{{{REQUIRED},{fields}}}")).ok();
-            let start = record.as_ref().and_then(|it| it[0].split("ce-id").next());
-            assert_eq!(start, expected, "{fields}");
-        }
+    fn empty_batch_has_no_records() {
+        assert_eq!(parsed(&[BATCH], " [ ] "), Ok(Vec::new()));
     }
 
     #[test]

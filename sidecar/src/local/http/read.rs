@@ -2,28 +2,45 @@
 //!
 //! The status is sent once the read has started. A later error is the last line or event, and a
 //! response with lines is then aborted, so that no client takes it for complete.
+//!
+//! A client of events gives up after any status but 200, and many give up after a few seconds of
+//! silence. A retryable error is therefore always an event, and the response never falls silent.
+
+use std::io;
+use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, Uri};
 use axum::response::{IntoResponse, Response};
-use futures::{StreamExt, stream};
+use futures::{FutureExt as _, Stream, StreamExt as _, future, stream};
 use prost::Message as _;
-use pyramid_protocol::json::JsonRecord;
+use pyramid_protocol::json::{JsonRecord, write_line};
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, PositionToken};
 use serde::Deserialize;
 use serde_json::json;
+use tokio::time::timeout;
 
 use super::problem::Problem;
 use super::{HttpApi, PathResult, parse_header, parse_query};
 use crate::local::read::{Format, LocalRead, Message, ReadLimit};
 
 const EVENT_STREAM: &str = "text/event-stream";
+/// Without the charset, some clients assume Latin-1 or guess.
+const EVENTS_TYPE: &str = "text/event-stream; charset=utf-8";
+const LINES_TYPE: &str = "application/x-ndjson; charset=utf-8";
 
-/// The response header with the position at which the read starts.
+/// The longest silence in a response with events. The default timeout of httpx is 5 s.
+const KEEP_ALIVE: Duration = Duration::from_secs(3);
+/// A comment. It has no blank line, which some clients would report as an empty event.
+const KEEP_ALIVE_LINE: &[u8] = b":\n";
+/// The shortest time that a client of events is asked to wait before it reconnects.
+const RETRY_MS_MIN: u32 = 1_000;
+
+/// The response header with the position at which a read of lines starts.
 const START_HEADER: HeaderName = HeaderName::from_static("pyramid-start");
 
 #[derive(Deserialize)]
@@ -60,17 +77,73 @@ pub(super) async fn read(
         follow: query.follow.unwrap_or(is_events),
         ..start_of(&query, resume_at)?
     };
-    let mut read = LocalRead::open(&api.service, request)?;
-    let (start, _) = read.start().await?;
     let limit = ReadLimit::new(query.max_records, query.max_bytes);
-    let parts = read.into_parts(start, limit, JsonFormat { start, is_events });
-    let start = PositionToken(start).to_string();
-    // With this id, a client that reconnects before the first record misses none.
-    let first = is_events.then(|| Ok(Bytes::from(format!("id: {start}\n\n"))));
-    let content_type = if is_events { EVENT_STREAM } else { "application/x-ndjson" };
+    let service = api.service;
+    let starting = Box::pin(async move {
+        let mut read = LocalRead::open(&service, request)?;
+        let (start, _) = read.start().await?;
+        let parts = read.into_parts(start, limit, JsonFormat { start, is_events });
+        Ok::<_, Refusal>((PositionToken(start), parts))
+    });
+    if is_events {
+        return respond_with_events(starting).await;
+    }
+    let (start, parts) = starting.await?;
+    let start = start.to_string();
     let headers =
-        [(CONTENT_TYPE, content_type), (CACHE_CONTROL, "no-store"), (START_HEADER, &start)];
-    Ok((headers, Body::from_stream(stream::iter(first).chain(parts))).into_response())
+        [(CONTENT_TYPE, LINES_TYPE), (CACHE_CONTROL, "no-store"), (START_HEADER, start.as_str())];
+    Ok((headers, Body::from_stream(parts)).into_response())
+}
+
+/// Responds within [`KEEP_ALIVE`], even if the read has not started by then.
+async fn respond_with_events<F, S>(mut starting: F) -> Result<Response, Problem>
+where
+    F: Future<Output = Result<(PositionToken, S), Refusal>> + Send + Unpin + 'static,
+    S: Stream<Item = io::Result<Bytes>> + Send + 'static,
+{
+    let early = timeout(KEEP_ALIVE, &mut starting).await;
+    let started = match early {
+        Ok(Err(refusal)) if !refusal.retry => return Err(refusal.into()),
+        Ok(started) => future::ready(started).left_future(),
+        Err(_elapsed) => starting.right_future(),
+    };
+    let events = started.map(|started| {
+        let (first, rest) = match started {
+            Ok((start, parts)) => (start_event(start), Some(parts)),
+            Err(refusal) => (error_event(refusal), None),
+        };
+        stream::iter([Ok::<_, io::Error>(Bytes::from(first))]).chain(stream::iter(rest).flatten())
+    });
+    let body = Body::from_stream(with_keep_alive(Box::pin(events.flatten_stream())));
+    Ok(([(CONTENT_TYPE, EVENTS_TYPE), (CACHE_CONTROL, "no-store")], body).into_response())
+}
+
+/// Fills each silence with comments, unless a line is unfinished.
+fn with_keep_alive<S>(parts: S) -> impl Stream<Item = io::Result<Bytes>> + Send
+where
+    S: Stream<Item = io::Result<Bytes>> + Send + Unpin,
+{
+    stream::unfold((parts, true), |(mut parts, is_line_start)| async move {
+        let part = if is_line_start {
+            let next = timeout(KEEP_ALIVE, parts.next()).await;
+            next.unwrap_or(Some(Ok(Bytes::from_static(KEEP_ALIVE_LINE))))?
+        } else {
+            parts.next().await?
+        };
+        let is_line_start = part.as_ref().is_ok_and(|bytes| bytes.ends_with(b"\n"));
+        Some((part, (parts, is_line_start)))
+    })
+}
+
+/// With this id, a client that reconnects before the first record misses none. Some clients ignore
+/// the id of an event without data.
+fn start_event(start: PositionToken) -> String {
+    format!("event: start\nid: {start}\ndata: {}\n\n", json!({ "position": start }))
+}
+
+fn error_event(refusal: Refusal) -> String {
+    let retry_ms = refusal.retry_after_ms.max(RETRY_MS_MIN);
+    format!("event: error\nretry: {retry_ms}\ndata: {}\n\n", Problem::from(refusal).to_json())
 }
 
 /// Returns a request with only the start. A client that reconnects repeats its query, so
@@ -104,7 +177,7 @@ impl JsonFormat {
             Some(next) => format!("id: {next}\ndata: ").into_bytes(),
             None => Vec::new(),
         };
-        serde_json::to_writer(&mut bytes, &record).ok()?;
+        write_line(&mut bytes, &record).ok()?;
         bytes.extend_from_slice(if self.is_events { b"\n\n" } else { b"\n" });
         Some(bytes)
     }
@@ -135,19 +208,32 @@ impl Format for JsonFormat {
         Vec::new()
     }
 
-    fn keep_alive(self) -> Vec<u8> {
-        if self.is_events { b":\n\n".to_vec() } else { Vec::new() }
-    }
-
     fn failure(self, refusal: Refusal) -> Vec<u8> {
-        let problem = Problem::from(refusal).to_json();
-        match self.is_events {
-            true => format!("event: error\ndata: {problem}\n\n").into_bytes(),
-            false => format!("{}\n", json!({ "error": problem })).into_bytes(),
-        }
+        let text = match self.is_events {
+            true => error_event(refusal),
+            false => format!("{}\n", json!({ "error": Problem::from(refusal).to_json() })),
+        };
+        text.into_bytes()
     }
 
     fn aborts_after_failure(self) -> bool {
         !self.is_events
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn comments_never_interrupt_a_line() {
+        let parts = stream::iter(["data: a", "b\n\n", "data: c\n\n"]).then(|text| async move {
+            sleep(KEEP_ALIVE * 3 / 2).await;
+            Ok::<_, io::Error>(Bytes::from_static(text.as_bytes()))
+        });
+        let sent: Vec<Bytes> = with_keep_alive(Box::pin(parts)).map(Result::unwrap).collect().await;
+        assert_eq!(sent.concat(), b":\ndata: ab\n\n:\ndata: c\n\n");
     }
 }

@@ -1,0 +1,147 @@
+//! Tests server-sent events as a standard client sees them.
+
+use std::time::Duration;
+
+use pyramid_client::fake_writer::FakeWriter;
+use pyramid_runtime::net::BoxIo;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::local_limits::send;
+use crate::{TestPusher, start_all};
+
+/// The default timeout of httpx.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A client that fails on silence and on any status but 200, and otherwise reconnects.
+struct EventSource<'a> {
+    pusher: &'a TestPusher,
+    query: &'static str,
+    response: Option<BufReader<BoxIo>>,
+    last_id: Option<String>,
+    /// The value of each record, and the name of each other event.
+    received: Vec<String>,
+}
+
+/// Returns the status and the rest of the response. With HTTP/1.0, the body is not chunked.
+async fn get(pusher: &TestPusher, query: &str, headers: &str) -> (String, BufReader<BoxIo>) {
+    let request = format!(
+        "GET /v1/streams/a/records?{query} HTTP/1.0\r\nHost: localhost\r\nPyramid-Version: 1\r\n\
+         Accept: text/event-stream\r\n{headers}\r\n"
+    );
+    let mut response = BufReader::new(send(pusher, &request).await);
+    let status = read_line(&mut response).await.unwrap()[9..12].to_owned();
+    while !read_line(&mut response).await.unwrap().is_empty() {}
+    (status, response)
+}
+
+async fn read_line(response: &mut BufReader<BoxIo>) -> Option<String> {
+    let mut line = String::new();
+    let read = timeout(READ_TIMEOUT, response.read_line(&mut line)).await;
+    (read.expect("the response is silent").unwrap() > 0).then(|| line.trim_end().to_owned())
+}
+
+impl<'a> EventSource<'a> {
+    fn new(pusher: &'a TestPusher, query: &'static str) -> Self {
+        Self { pusher, query, response: None, last_id: None, received: Vec::new() }
+    }
+
+    /// Receives events for at least this long.
+    async fn listen(&mut self, seconds: u64) {
+        let end = Instant::now() + Duration::from_secs(seconds);
+        while Instant::now() < end {
+            if self.response.is_none() {
+                let id = self.last_id.as_ref().map(|id| format!("Last-Event-ID: {id}\r\n"));
+                let (status, response) =
+                    get(self.pusher, self.query, &id.unwrap_or_default()).await;
+                assert_eq!(status, "200");
+                self.response = Some(response);
+            }
+            self.receive().await;
+        }
+    }
+
+    /// Receives one event or comment.
+    async fn receive(&mut self) {
+        let (mut name, mut id, mut data) = (None, None, None);
+        loop {
+            let Some(line) = read_line(self.response.as_mut().unwrap()).await else {
+                self.response = None;
+                sleep(Duration::from_secs(1)).await;
+                return;
+            };
+            match line.split_once(": ") {
+                Some(("event", text)) => name = Some(text.to_owned()),
+                Some(("id", text)) => id = Some(text.to_owned()),
+                Some(("data", text)) => data = Some(serde_json::from_str::<Value>(text).unwrap()),
+                Some(_) => {}
+                None => break,
+            }
+        }
+        // The client for Node.js ignores an event without data, and also its id.
+        let Some(data) = data else { return };
+        self.last_id = id.or(self.last_id.take());
+        self.received.push(name.unwrap_or_else(|| data["value"].as_str().unwrap().to_owned()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn break_before_the_first_record_loses_nothing() {
+    let (writer, _application, pusher) = start_all().await;
+    let mut source = EventSource::new(&pusher, "last=0");
+    source.listen(10).await;
+    source.response = None;
+    writer.append("a", &["during the break"]);
+    source.listen(10).await;
+    assert_eq!(source.received, ["start", "start", "during the break"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn response_stays_open_for_an_idle_hour() {
+    let (writer, _application, pusher) = start_all().await;
+    let mut source = EventSource::new(&pusher, "last=0");
+    source.listen(3_600).await;
+    writer.append("a", &["late"]);
+    source.listen(10).await;
+    assert_eq!(source.received, ["start", "late"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_outage_of_the_writer_loses_nothing() {
+    let (writer, _application, pusher) = start_all().await;
+    let mut before = EventSource::new(&pusher, "last=0");
+    before.listen(10).await;
+    let (id, values) = (writer.inspect(|state| state.streams["a"].id), writer.values("a"));
+    let address = writer.stop().await;
+    let mut during = EventSource::new(&pusher, "offset=40");
+    tokio::join!(before.listen(600), during.listen(600));
+    let writer = FakeWriter::start_at(address, &["a"]).await;
+    writer.change(|state| state.streams.get_mut("a").unwrap().id = id);
+    writer.append("a", &values);
+    writer.append("a", &["after the outage"]);
+    tokio::join!(before.listen(120), during.listen(120));
+    for mut source in [before, during] {
+        assert!(source.received.iter().any(|it| it == "error"));
+        source.received.retain(|it| it != "start" && it != "error");
+        assert_eq!(source.received, ["after the outage"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_final_refusal_has_an_error_status() {
+    let (writer, _application, pusher) = start_all().await;
+    let mut open = Vec::new();
+    for _ in 0..512 {
+        open.push(get(&pusher, "last=0", "").await);
+    }
+    let (status, mut response) = get(&pusher, "last=0", "").await;
+    let lines = [read_line(&mut response).await, read_line(&mut response).await];
+    assert_eq!(status, "200");
+    assert_eq!(lines.map(Option::unwrap), ["event: error", "retry: 1000"]);
+
+    drop(open);
+    sleep(READ_TIMEOUT).await;
+    writer.delete("a");
+    assert_eq!(get(&pusher, "last=0", "").await.0, "404");
+}
