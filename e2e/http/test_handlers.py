@@ -2,11 +2,14 @@
 
 import json
 import os
+import shutil
 import signal
 import sys
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from playwright.sync_api import sync_playwright
 
 from harness import RECIPES, TestCase
 
@@ -18,6 +21,9 @@ class Application:
 
     def __init__(self):
         self.lock, self.positions, self.applied = threading.Lock(), {}, 0
+
+    def allows(self, headers):
+        return "Origin" not in headers
 
     def matches(self, stored, base):
         return stored == base
@@ -95,18 +101,34 @@ class AppliesBeforeTheCheck(Application):
         return status, position
 
 
+class ChecksOnlyTheHost(Application):
+    def allows(self, headers):
+        return headers["Host"] == "127.0.0.1:8081"
+
+
+class ChecksOnlyTheContentType(Application):
+    def allows(self, headers):
+        return headers["Content-Type"] == "application/json"
+
+
+class AssumesJsonWithoutAType(ChecksOnlyTheHost):
+    def allows(self, headers):
+        return super().allows(headers) and headers["Content-Type"] in (None, "application/json")
+
+
 class Handlers(TestCase):
     def results(self, *flags):
         result = self.run_command(*TEST_APP, *flags)
         rules = [json.loads(line) for line in result.stdout.splitlines()]
-        self.assertEqual((len(rules), result.returncode), (13, int(any(rule["fix"] for rule in rules))), result)
+        self.assertEqual((len(rules), result.returncode), (14, int(any(rule["fix"] for rule in rules))), result)
         self.assertIn("warning: this writes", result.stderr)
         return {rule["rule"]: rule["result"] for rule in rules}
 
     def failed_rules(self, application):
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self):
-                status, position = application.handle(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+                push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                status, position = application.handle(push) if application.allows(self.headers) else (403, None)
                 self.respond(status, {"position": position})
 
             def do_GET(self):
@@ -140,6 +162,9 @@ class Handlers(TestCase):
             (DoesNotRollBack, "A push that fails has no effect"),
             (AppliesTenRecords, "Records are accepted"),
             (AppliesBeforeTheCheck, "An overlapping push has no effect"),
+            (ChecksOnlyTheHost, "A request from a web page has no effect"),
+            (ChecksOnlyTheContentType, "A request from a web page has no effect"),
+            (AssumesJsonWithoutAType, "A request from a web page has no effect"),
         ]:
             self.assertIn(rule, self.failed_rules(application()), application)
 
@@ -150,7 +175,26 @@ class Handlers(TestCase):
         self.run_command("sh", "-c", start)
         self.addCleanup(lambda: os.kill(int(pid_file.read_text()), signal.SIGKILL))
         results = self.results("--restart", f"{stop}; {start}")
-        self.assertEqual(list(results.values()), ["PASS"] * 9 + ["NOT SEEN"] * 3 + ["PASS"])
+        self.assertEqual(list(results.values()), ["PASS"] * 10 + ["NOT SEEN"] * 3 + ["PASS"])
         self.assertEqual(self.results("--restart", "true")["The position survives a restart"], "NOT SEEN")
         results = self.results("--restart", f"{stop}; rm consumer.db*; {start}")
         self.assertEqual(results["The position survives a restart"], "FAIL")
+
+    def test_browser_cannot_push_to_the_samples(self):
+        flags = ["--no-sandbox", "--host-resolver-rules=MAP attacker.test 127.0.0.1"]
+        chromium = self.enterContext(sync_playwright()).chromium
+        page = self.enterContext(chromium.launch(executable_path=shutil.which("chromium"), args=flags)).new_page()
+        push = {"subscription": "s", "stream": "forged", "base": None, "next": "1:0:0", "stream_next_offset": 0, "records": []}
+        request = {"method": "POST", "headers": {"Content-Type": "application/json"}, "body": json.dumps(push)}
+        for command in [[sys.executable, RECIPES / "consumer.py"], ["orders", "--http", "--listen=127.0.0.1:8081", "--database=db"]]:
+            sample = self.start(*command)
+            self.until("the sample listens", lambda: self.run_command("curl", "127.0.0.1:8081").returncode == 0)
+            if page.url == "about:blank":
+                # Flask's error page stands for a page whose name leads to the handler, as after DNS rebinding.
+                page.goto("http://attacker.test:8081/page")
+            for policy in ["", "no-referrer"]:
+                status = page.evaluate("it => fetch('/', it).then(it => it.status)", request | {"referrerPolicy": policy})
+                self.assertEqual(status, 403, command)
+            self.assertEqual(self.api.post("http://127.0.0.1:8081/", json=push).status_code, 200)
+            sample.kill()
+            sample.wait()

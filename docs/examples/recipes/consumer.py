@@ -9,6 +9,8 @@ db.execute("CREATE TABLE IF NOT EXISTS positions (stream TEXT PRIMARY KEY, posit
 
 @app.post("/")
 def handle():
+    if "Origin" in request.headers:
+        return {}, 403  # Only a web page sends this header.
     push = request.json
     with db:  # The records and the position are stored in one transaction.
         db.execute("BEGIN IMMEDIATE")

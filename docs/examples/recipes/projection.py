@@ -4,7 +4,7 @@ import json
 import os
 
 import uvicorn
-from fastapi import FastAPI
+from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 from psycopg import DataError
 from psycopg_pool import ConnectionPool
@@ -22,7 +22,9 @@ ADD = "INSERT INTO totals VALUES (%s, %s) ON CONFLICT (customer) DO UPDATE SET c
 
 
 @pushes.post("/")
-def handle(push: dict):
+def handle(push: dict, request: Request):
+    if "Origin" in request.headers:
+        return JSONResponse({}, 403)  # Only a web page sends this header.
     with pool.connection() as db:
         # This compares the position, and locks it until the commit at the end of the block.
         if db.execute(ADVANCE if push["base"] else START, push).rowcount == 0:

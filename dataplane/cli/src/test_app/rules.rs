@@ -6,9 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use futures::future::{LocalBoxFuture, join_all};
+use pyramid_protocol::json::{JsonPush, VERSION, VERSION_HEADER};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
-use pyramid_pusher::application::Error;
+use pyramid_pusher::application::{Error, Target};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::probe::{Failure, Probe, Reply, TestStream, position};
 use super::{Args, shell};
@@ -21,6 +25,9 @@ const LARGE_PUSH_RECORDS: u64 = 256;
 
 /// Pushes are cancelled after these times, which cover the duration of a usual transaction.
 const CANCEL_AFTER_MS: [u64; 12] = [0, 0, 1, 1, 1, 2, 2, 3, 5, 8, 15, 30];
+
+/// The site of the web page that forges pushes.
+const FOREIGN_HOST: &str = "attacker.example";
 
 /// The result of a rule that was not violated.
 pub(super) enum Verdict {
@@ -43,7 +50,7 @@ const LOCK: &str = "Compare the position inside the transaction that applies the
                     it: UPDATE … WHERE position = base, and INSERT … ON CONFLICT DO NOTHING for the \
                     first push.";
 
-pub(super) const RULES: [Rule; 13] = [
+pub(super) const RULES: [Rule; 14] = [
     Rule {
         name: "The first push stores a position, once",
         fix: "Without `base`, store `next` only if the stream has no position yet. With `base` and \
@@ -90,6 +97,12 @@ pub(super) const RULES: [Rule; 13] = [
         name: "Large offsets are exact",
         fix: "Use 64-bit integers for offsets, or text for the position.",
         check: |probe, _| Box::pin(large_offsets(probe)),
+    },
+    Rule {
+        name: "A request from a web page has no effect",
+        fix: "Return 403 if the request has the header `Origin`. Browsers send it with every POST, \
+              and the pusher never does.",
+        check: |probe, args| Box::pin(web_page(probe, &args.target)),
     },
     Rule {
         name: "A push that fails has no effect",
@@ -190,6 +203,50 @@ async fn two_streams(probe: &mut Probe) -> Checked {
 async fn large_offsets(probe: &mut Probe) -> Checked {
     let mut stream = probe.started_stream(0).await?;
     move_to(probe, "a move to offset 2^40", &mut stream, position(1 << 40)).await
+}
+
+/// Posts pushes in the ways that a page can without the handler's consent: to its own name, which
+/// it has pointed at the handler, and to the handler's address, with a type that needs no preflight.
+async fn web_page(probe: &mut Probe, target: &Target) -> Checked {
+    // Browsers cannot speak gRPC.
+    let Some(path) = &target.http_path else { return Ok(Verdict::Pass) };
+    let address = target.address.as_str();
+    let own_host = format!("{FOREIGN_HOST}:{}", address.rsplit(':').next().unwrap_or_default());
+    let any_headers = format!("Content-Type: application/json\r\n{VERSION_HEADER}: {VERSION}\r\n");
+    for (what, host, headers) in [
+        ("to a foreign host name", own_host.as_str(), any_headers.as_str()),
+        ("as text/plain", address, "Content-Type: text/plain;charset=UTF-8\r\n"),
+        ("without a content type", address, ""),
+    ] {
+        let stream = probe.started_stream(0).await?;
+        let push = probe.records(&stream, stream.at, 1)?;
+        let push = JsonPush::try_from(&push).context("encode a push")?;
+        let body = serde_json::to_string(&push).context("encode a push")?;
+        let request = format!(
+            "POST {path} HTTP/1.1\r\nHost: {host}\r\nOrigin: http://{own_host}\r\n{headers}\
+             Connection: close\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        send_raw(address, &request, probe.timeout).await?;
+        let check = probe.empty(&stream, Some(stream.at), stream.at);
+        if probe.send("a check of the position", &check).await? != Reply::Accepted(check.next) {
+            return Err(Failure::Broken(format!("a push that a page posted {what} was applied")));
+        }
+    }
+    Ok(Verdict::Pass)
+}
+
+/// Sends a request, and waits until the application has responded and closed the connection.
+async fn send_raw(address: &str, request: &str, wait: Duration) -> anyhow::Result<()> {
+    let connection = TcpStream::connect(address).await;
+    let mut connection = connection.with_context(|| format!("connect to {address}"))?;
+    let exchange = async {
+        connection.write_all(request.as_bytes()).await?;
+        connection.read_to_end(&mut Vec::new()).await
+    };
+    // A refusal can take any form, so only the position shows the effect.
+    drop(timeout(wait, exchange).await);
+    Ok(())
 }
 
 async fn rejection(probe: &mut Probe, bad: Option<&str>) -> Checked {

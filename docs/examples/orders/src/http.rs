@@ -1,7 +1,8 @@
 //! The flag `--http`, which serves the same handler over HTTP.
 
 use axum::extract::{DefaultBodyLimit, State};
-use axum::http::StatusCode;
+use axum::http::header::ORIGIN;
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use axum::{Json, Router};
 use pyramid_protocol::PositionToken;
@@ -19,8 +20,13 @@ pub(crate) fn router(service: ConsumerService) -> Router {
 
 async fn push(
     State(service): State<ConsumerService>,
+    headers: HeaderMap,
     Json(push): Json<JsonPush>,
 ) -> (StatusCode, Json<Value>) {
+    // Browsers send this header with every POST, and the pusher never does.
+    if headers.contains_key(ORIGIN) {
+        return (StatusCode::FORBIDDEN, Json(json!({ "error": "web pages may not push" })));
+    }
     let stored = |at: Option<pb::Position>| json!({ "position": at.and_then(|at| at.try_into().ok()).map(PositionToken) });
     let result = async { service.handle(push.try_into()?).await };
     let (status, body) = match result.await {
