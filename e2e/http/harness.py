@@ -37,9 +37,10 @@ class TestCase(unittest.TestCase):
     def start_python(self, program, *arguments):
         return self.start(sys.executable, program, *arguments)
 
-    def start_dev(self, *flags):
-        dev = self.start("pyramid", "dev", "--segment-bytes=16MiB", "--output=json", *flags, stdout=subprocess.PIPE)
+    def start_dev(self, *flags, **options):
+        dev = self.start("pyramid", "dev", "--segment-bytes=16MiB", "--output=json", *flags, stdout=subprocess.PIPE, **options)
         self.dev = json.loads(dev.stdout.readline() or self.fail(self.logged()))
+        return dev
 
     def run_command(self, *command, **options):
         return subprocess.run(command, cwd=self.directory, capture_output=True, text=True, **options)

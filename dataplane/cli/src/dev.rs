@@ -684,7 +684,7 @@ async fn provision(
             .with_context(|| format!("remove {}", dir.grants_pending.display()))?;
     }
     let leader = admin.leader_info().await?.node_id;
-    let created = subscriptions::apply(admin, plan, &Plan::default(), pusher_identity).await?;
+    let created = subscriptions::apply(admin, plan, None, pusher_identity).await?;
     Ok(ProvisionResult { cluster_id, leader, created })
 }
 

@@ -49,6 +49,13 @@ async fn wrong_handlers_fail_the_conformance_test() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn dev_reads_and_reloads_manifests() {
+    if network::isolate().await.unwrap() {
+        run_python("test_manifests", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn example_proxy_forwards_only_appends_with_a_token() {
     if network::isolate().await.unwrap() {
         run_python("test_proxy", "").await;

@@ -3,11 +3,11 @@
 //! Permissions, `writerRef` and `skips` are ignored: all local applications share one identity and
 //! one Writer, and skips name the stream ids of another Writer.
 
-use std::collections::BTreeSet;
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
 use pyramid_crds::subscription::{DeliveryMode, StartPosition, State, StreamRef};
@@ -19,6 +19,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::plan::{Delivery, Plan, PlanArgs};
+use crate::output::print_notice;
+
+/// The files that kubectl reads in a directory.
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 /// The manifest files, as they were last read.
 #[derive(Debug)]
@@ -27,8 +31,17 @@ pub(super) struct Manifests {
     /// The namespace of the local applications. It is fixed at the start, so that a reload renames
     /// nothing.
     namespace: Option<String>,
-    /// The text of each file, or why one cannot be read.
-    texts: Result<Vec<(PathBuf, String)>, String>,
+    /// The files, or why one cannot be read.
+    files: Result<Files, String>,
+    /// The text of standard input and of other pipes, which can be read only once.
+    piped: BTreeMap<PathBuf, String>,
+}
+
+#[derive(Debug, Default, PartialEq)]
+struct Files {
+    texts: Vec<(PathBuf, String)>,
+    /// Descriptions of the directory entries that may have manifests, but were not read.
+    ignored: BTreeSet<String>,
 }
 
 #[derive(Default)]
@@ -37,23 +50,26 @@ struct Objects {
     subscriptions: Vec<Subscription>,
     /// The namespaces of the objects. It is empty for an object that has none.
     namespaces: BTreeSet<String>,
+    /// Descriptions of the files and kinds that have no effect.
+    ignored: BTreeSet<String>,
 }
 
 impl Manifests {
     pub(super) fn new(args: &PlanArgs) -> Self {
         let (paths, namespace) = (args.files.clone(), args.namespace.clone());
-        let mut manifests = Self { paths, namespace, texts: Ok(Vec::new()) };
+        let mut manifests =
+            Self { paths, namespace, files: Ok(Files::default()), piped: BTreeMap::new() };
         manifests.reread();
         manifests
     }
 
     /// Reads the files again. Returns whether they have changed.
     pub(super) fn reread(&mut self) -> bool {
-        let texts = read_files(&self.paths).map_err(|error| format!("{error:#}"));
-        if texts == self.texts {
+        let files = read_files(&self.paths, &mut self.piped).map_err(|error| format!("{error:#}"));
+        if files == self.files {
             return false;
         }
-        self.texts = texts;
+        self.files = files;
         if self.namespace.is_none() {
             self.namespace = self.objects().ok().and_then(|objects| objects.local_namespace());
         }
@@ -61,15 +77,21 @@ impl Manifests {
     }
 
     fn objects(&self) -> anyhow::Result<Objects> {
-        let mut objects = Objects::default();
-        for (path, text) in self.texts.clone().map_err(anyhow::Error::msg)? {
-            objects.parse(&text).with_context(|| path.display().to_string())?;
+        let files = self.files.as_ref().map_err(|error| anyhow!("{error}"))?;
+        let mut objects = Objects { ignored: files.ignored.clone(), ..Objects::default() };
+        for (path, text) in &files.texts {
+            objects.parse(text).with_context(|| path.display().to_string())?;
         }
         Ok(objects)
     }
 
+    /// Returns what the manifests declare, and prints what is ignored.
     pub(super) fn plan(&self) -> anyhow::Result<Plan> {
         let objects = self.objects()?;
+        if !objects.ignored.is_empty() {
+            let ignored: Vec<_> = objects.ignored.iter().map(String::as_str).collect();
+            print_notice(&format!("ignored in the manifests: {}", ignored.join(", ")));
+        }
         ensure!(
             self.paths.is_empty() || !objects.namespaces.is_empty(),
             "the manifests contain no Stream and no Subscription of {GROUP}/{VERSION}"
@@ -82,28 +104,70 @@ impl Manifests {
     }
 }
 
-fn read_files(paths: &[PathBuf]) -> anyhow::Result<Vec<(PathBuf, String)>> {
-    let mut texts = Vec::new();
+fn read_files(paths: &[PathBuf], piped: &mut BTreeMap<PathBuf, String>) -> anyhow::Result<Files> {
+    let mut files = Files::default();
     for path in paths {
-        for file in list(path).with_context(|| format!("list {}", path.display()))? {
-            let text = fs::read_to_string(&file);
-            let text = text.with_context(|| format!("read {}", file.display()))?;
-            texts.push((file, text));
+        ensure!(
+            !path.starts_with("http:") && !path.starts_with("https:"),
+            "-f cannot fetch a URL; use `curl URL | pyramid dev -f -`"
+        );
+        let listed = list(path, &mut files.ignored);
+        for file in listed.with_context(|| format!("list {}", path.display()))? {
+            let text = read(&file, piped).with_context(|| format!("read {}", file.display()))?;
+            files.texts.push((file, text));
         }
     }
-    Ok(texts)
+    Ok(files)
+}
+
+fn read(path: &Path, piped: &mut BTreeMap<PathBuf, String>) -> io::Result<String> {
+    if let Some(text) = piped.get(path) {
+        return Ok(text.clone());
+    }
+    let text = if path == Path::new("-") {
+        io::read_to_string(io::stdin())?
+    } else if fs::metadata(path)?.is_file() {
+        return fs::read_to_string(path);
+    } else {
+        fs::read_to_string(path)?
+    };
+    piped.insert(path.to_owned(), text.clone());
+    Ok(text)
 }
 
 /// Returns the file itself, or the manifests directly in a directory.
-fn list(path: &Path) -> std::io::Result<Vec<PathBuf>> {
+fn list(path: &Path, ignored: &mut BTreeSet<String>) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let files = fs::read_dir(path)?.map(|entry| entry.map(|entry| entry.path()));
-    let mut files = files.collect::<Result<Vec<_>, _>>()?;
-    files.retain(|file| file.extension().is_some_and(|it| it == "yaml" || it == "yml"));
+    let mut files = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        let file = entry.path();
+        // Editors keep their locks and copies in hidden files.
+        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+        let is_manifest =
+            file.extension().is_some_and(|own| EXTENSIONS.iter().any(|it| own == *it));
+        match (file.is_dir(), is_manifest, is_hidden) {
+            (false, true, false) => files.push(file),
+            (false, true, true) => ignored.extend([format!("hidden file {}", file.display())]),
+            (true, _, false) => ignored.extend([format!("directory {}", file.display())]),
+            (true, _, true) | (false, false, _) => {}
+        }
+    }
     files.sort();
     Ok(files)
+}
+
+/// Parses YAML documents, or JSON objects that follow each other.
+fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
+    let text = text.trim_start_matches('\u{feff}');
+    let as_json: Result<Vec<Value>, _> =
+        serde_json::Deserializer::from_str(text).into_iter::<Value>().collect();
+    as_json.or_else(|_| serde_saphyr::from_multiple::<Value>(text)).map_err(|error| {
+        // The rest of the message is a drawing of several lines.
+        anyhow!("{}", error.to_string().lines().next().unwrap_or_default())
+    })
 }
 
 /// Parses an object. An unknown field of its spec is an error, as it is for kubectl.
@@ -150,29 +214,36 @@ impl Objects {
         self.namespaces.first().filter(|it| it.is_empty() || self.namespaces.len() == 1).cloned()
     }
 
-    fn parse(&mut self, yaml: &str) -> anyhow::Result<()> {
-        let documents = serde_saphyr::from_multiple::<Value>(yaml);
-        // The rest of the message is a drawing of several lines.
-        let first_line =
-            |error: serde_saphyr::Error| error.to_string().lines().next().map(str::to_owned);
-        for document in
-            documents.map_err(|it| anyhow::Error::msg(first_line(it).unwrap_or_default()))?
-        {
-            let text =
-                |pointer| document.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-            let (kind, namespace) =
-                (text("/kind").to_owned(), text("/metadata/namespace").to_owned());
-            let label = format!("{kind} {}", text("/metadata/name"));
-            let Some((GROUP, version)) = text("/apiVersion").split_once('/') else { continue };
-            ensure!(version == VERSION, "{label}: unknown apiVersion; expected {GROUP}/{VERSION}");
-            match kind.as_str() {
-                "Stream" => self.streams.push(parse_strictly(document).context(label)?),
-                "Subscription" => self.subscriptions.push(parse_strictly(document).context(label)?),
-                "Writer" => continue,
-                _ => bail!("{label}: unknown kind; expected Stream, Subscription or Writer"),
-            }
-            self.namespaces.insert(namespace);
+    fn parse(&mut self, text: &str) -> anyhow::Result<()> {
+        parse_documents(text)?.iter().try_for_each(|document| self.add(document))
+    }
+
+    /// Adds an object, or the items of a list.
+    fn add(&mut self, document: &Value) -> anyhow::Result<()> {
+        let text = |pointer| document.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+        let (kind, api_version) = (text("/kind"), text("/apiVersion"));
+        if let Some(items) = document.get("items").and_then(Value::as_array) {
+            return items.iter().try_for_each(|item| self.add(item));
         }
+        let version = api_version.strip_prefix(GROUP).and_then(|it| it.strip_prefix('/'));
+        let Some(version) = version.filter(|_| kind != "Writer") else {
+            if kind.is_empty() && !document.is_null() {
+                self.ignored.insert("a document without a kind".to_owned());
+            } else if !kind.is_empty() {
+                self.ignored.insert(format!("{kind} of apiVersion {api_version:?}"));
+            }
+            return Ok(());
+        };
+        let label = format!("{kind} {}", text("/metadata/name"));
+        ensure!(version == VERSION, "{label}: unknown apiVersion; expected {GROUP}/{VERSION}");
+        match kind {
+            "Stream" => self.streams.push(parse_strictly(document.clone()).context(label)?),
+            "Subscription" => {
+                self.subscriptions.push(parse_strictly(document.clone()).context(label)?);
+            }
+            _ => bail!("{label}: unknown kind; expected Stream, Subscription or Writer"),
+        }
+        self.namespaces.insert(text("/metadata/namespace").to_owned());
         Ok(())
     }
 
@@ -306,6 +377,30 @@ mod tests {
         assert_eq!(subscription.streams, ["bank/rates", "orders"]);
         assert_eq!(target.to_string(), "http://127.0.0.1:8081/push");
         assert_eq!(target.limits, PushLimits { push_records_max: Some(5), push_bytes_max: None });
+    }
+
+    #[test]
+    fn lists_and_json_are_read_and_the_rest_is_named() {
+        let object = |api_version: &str, kind: &str, name: &str| {
+            let metadata = serde_json::json!({ "name": name });
+            serde_json::json!({ "apiVersion": api_version, "kind": kind, "metadata": metadata })
+        };
+        let ours = format!("{GROUP}/{VERSION}");
+        let [a, b, c] = ["a", "b", "c"].map(|name| object(&ours, "Stream", name));
+        let (typo, writer) = (object("pyramid.io/v1", "Stream", "d"), object(&ours, "Writer", "w"));
+        let mut objects = Objects::default();
+        objects.parse(&format!("\u{feff}{a}\n{b}{typo}")).unwrap();
+        let list =
+            format!("apiVersion: v1\nkind: List\nitems:\n- {c}\n- {writer}\n---\nx: 1\n---\n");
+        objects.parse(&list).unwrap();
+        let names: Vec<_> = objects.streams.iter().map(ResourceExt::name_any).collect();
+        assert_eq!(names, ["a", "b", "c"]);
+        let expected = [
+            "Stream of apiVersion \"pyramid.io/v1\"".to_owned(),
+            format!("Writer of apiVersion {ours:?}"),
+            "a document without a kind".to_owned(),
+        ];
+        assert_eq!(objects.ignored, BTreeSet::from(expected));
     }
 
     #[test]

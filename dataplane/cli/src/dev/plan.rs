@@ -30,9 +30,10 @@ pub(super) struct PlanArgs {
     #[command(flatten)]
     parking: ParkingArgs,
 
-    /// Run the Streams and Subscriptions in this YAML file or directory, and reload them when they
-    /// change. Other kinds are ignored. Can be repeated.
-    #[arg(short, long = "filename", value_name = "PATH")]
+    /// Run the Streams and Subscriptions in this YAML or JSON file or directory, and reload them
+    /// when they change. A reload never shortens a retention. `-` is standard input. Other kinds
+    /// are listed and ignored. Can be repeated.
+    #[arg(short, long = "filename", value_name = "PATH", value_delimiter = ',')]
     pub(super) files: Vec<PathBuf>,
 
     /// Namespace whose objects keep their plain names. All others are named NAMESPACE/NAME.

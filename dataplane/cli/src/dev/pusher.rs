@@ -82,7 +82,7 @@ impl Reloader {
             print_notice(&format!("warning: {error}"));
         }
         let applied =
-            subscriptions::apply(&mut self.admin, &plan, &self.plan, &self.pusher_identity);
+            subscriptions::apply(&mut self.admin, &plan, Some(&self.plan), &self.pusher_identity);
         for stream in applied.await? {
             let is_declared = plan.streams.get(&stream).is_some_and(Option::is_some);
             let note = if is_declared { "" } else { ", which no manifest declares" };

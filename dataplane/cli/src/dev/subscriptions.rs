@@ -2,6 +2,9 @@
 //!
 //! No stream is ever deleted. A subscription of an earlier plan is, unless it has skips or is paused.
 //! Those are decisions of the user, which one start with other flags must not discard.
+//!
+//! Only a start shortens a retention. A reload may see an unfinished edit, such as 6 on the way to
+//! 604800.
 
 use anyhow::{Context, bail};
 use pyramid_protocol::StreamName;
@@ -15,16 +18,17 @@ use crate::sub::writer;
 /// The start of the uid that distinguishes these subscriptions from those of `pyramid sub create`.
 const UID_PREFIX: &str = "dev:";
 
-/// Applies `plan` for the identity `pusher`, after `previous`. Returns the streams that it created.
+/// Applies `plan` for the identity `pusher`, and returns the streams that it created. A reload
+/// has a `previous` plan.
 pub(super) async fn apply(
     admin: &mut AdminConnection,
     plan: &Plan,
-    previous: &Plan,
+    previous: Option<&Plan>,
     pusher: &str,
 ) -> anyhow::Result<Vec<StreamName>> {
     let mut created = Vec::new();
     for (stream, settings) in &plan.streams {
-        let declared = declare_stream(admin, stream, *settings).await;
+        let declared = declare_stream(admin, stream, *settings, previous.is_some()).await;
         if declared.with_context(|| format!("declare stream {stream}"))? {
             created.push(stream.clone());
         }
@@ -39,7 +43,8 @@ pub(super) async fn apply(
         };
         writer::declare(admin, &wanted).await?;
         // `pyramid sub pause` and `resume` hold until the next start, or until the manifest changes.
-        let mut before = previous.deliveries.iter().map(|it| &it.subscription);
+        let mut before =
+            previous.into_iter().flat_map(|it| &it.deliveries).map(|it| &it.subscription);
         if *has_manifest && !before.any(|it| it.name == *name && it.paused == subscription.paused) {
             writer::set_paused(admin, name, subscription.paused).await?;
         }
@@ -64,12 +69,19 @@ async fn declare_stream(
     admin: &mut AdminConnection,
     stream: &StreamName,
     settings: Option<pb::StreamSettings>,
+    is_reload: bool,
 ) -> anyhow::Result<bool> {
     let put = match (admin.stream_config(stream).await?, settings) {
         (Some(_), None) => return Ok(false),
         (Some(config), Some(pb::StreamSettings { retention_ms, retention_bytes, .. })) => {
             let old = config.stream.and_then(|it| it.settings).unwrap_or_default();
-            let new = pb::StreamSettings { retention_ms, retention_bytes, ..old };
+            let mut new = pb::StreamSettings { retention_ms, retention_bytes, ..old };
+            if is_reload && let Some(records) = keep_longer_retention(&mut new, &old) {
+                print_notice(&format!(
+                    "warning: a reload does not shorten the retention of stream {stream}; a \
+                     restart would delete its records {records}"
+                ));
+            }
             if new == old {
                 return Ok(false);
             }
@@ -99,6 +111,22 @@ async fn declare_stream(
     }
 }
 
+/// Restores each limit of `old` that `new` lowers, and describes the records that this saves.
+fn keep_longer_retention(new: &mut pb::StreamSettings, old: &pb::StreamSettings) -> Option<String> {
+    // Zero means no limit.
+    let is_lower = |new: u64, old: u64| new != 0 && (old == 0 || new < old);
+    let mut saved = Vec::new();
+    if is_lower(new.retention_ms, old.retention_ms) {
+        saved.push(format!("older than {} s", new.retention_ms / 1_000));
+        new.retention_ms = old.retention_ms;
+    }
+    if is_lower(new.retention_bytes, old.retention_bytes) {
+        saved.push(format!("beyond the newest {} bytes", new.retention_bytes));
+        new.retention_bytes = old.retention_bytes;
+    }
+    (!saved.is_empty()).then(|| saved.join(" or "))
+}
+
 async fn remove_earlier(
     admin: &mut AdminConnection,
     plan: &Plan,
@@ -126,4 +154,29 @@ async fn remove_earlier(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reload_only_lengthens_each_limit() {
+        let settings = |(retention_ms, retention_bytes): (u64, u64)| pb::StreamSettings {
+            retention_ms,
+            retention_bytes,
+            ..pb::StreamSettings::default()
+        };
+        for (old, wanted, kept, saved) in [
+            ((0, 0), (6_000, 9), (0, 0), Some("older than 6 s or beyond the newest 9 bytes")),
+            ((6_001, 9), (6_000, 10), (6_001, 10), Some("older than 6 s")),
+            ((6_000, 9), (0, 8), (0, 9), Some("beyond the newest 8 bytes")),
+            ((6_000, 9), (6_000, 9), (6_000, 9), None),
+            ((6_000, 9), (7_000, 0), (7_000, 0), None),
+        ] {
+            let mut new = settings(wanted);
+            assert_eq!(keep_longer_retention(&mut new, &settings(old)).as_deref(), saved);
+            assert_eq!(new, settings(kept));
+        }
+    }
 }

@@ -1,0 +1,49 @@
+"""Checks what `pyramid dev -f` reads, and that a reload deletes no records."""
+
+import json
+import subprocess
+
+from harness import TestCase
+
+
+def stream(name, **retention):
+    return {"apiVersion": "pyramid.dev/v1alpha1", "kind": "Stream", "metadata": {"name": name}, "spec": {"retention": retention}}
+
+
+class Manifests(TestCase):
+    def streams(self):
+        return [json.loads(line)["name"] for line in self.pyramid("stream", "ls", "--output=json").splitlines()]
+
+    def retention_ms(self):
+        return json.loads(self.pyramid("stream", "info", "orders", "--output=json"))["settings"]["retention_ms"]
+
+    def save(self, name, document):
+        count = self.logged().count("reloaded the manifests")
+        (self.directory / name).write_text(json.dumps(document))
+        self.until("the manifests are reloaded", lambda: self.logged().count("reloaded the manifests") > count)
+
+    def test_all_input_is_applied_or_named(self):
+        (self.directory / "deploy/more").mkdir(parents=True)
+        (self.directory / "deploy/.#list.yaml").symlink_to("editor@host.1")
+        items = [stream("listed"), {"apiVersion": "apps/v1", "kind": "Deployment"}]
+        (self.directory / "deploy/list.json").write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
+        rendered = self.start("echo", json.dumps(stream("piped")), stdout=subprocess.PIPE)
+        self.start_dev("-f", "deploy,-", stdin=rendered.stdout)
+        self.assertIn('ignored in the manifests: Deployment of apiVersion "apps/v1", directory deploy/more, '
+                      "hidden file deploy/.#list.yaml\n", self.logged())
+        self.save("deploy/new.yml", stream("added"))
+        self.assertIn("reloaded the manifests: 3 streams", self.logged())
+        self.assertEqual(self.streams(), ["added", "listed", "piped"])
+        self.assertIn("curl URL | pyramid dev -f -", self.run_command("pyramid", "dev", "-f", "https://example.org/a.yaml").stderr)
+
+    def test_only_a_restart_shortens_the_retention(self):
+        (self.directory / "orders.yaml").write_text(json.dumps(stream("orders", maxAgeSeconds=3600)))
+        dev = self.start_dev("-f", "orders.yaml")
+        for seconds, expected in [(6, 3600), (604800, 604800), (60, 604800)]:
+            self.save("orders.yaml", stream("orders", maxAgeSeconds=seconds))
+            self.assertEqual(self.retention_ms(), expected * 1000)
+        self.assertIn("a restart would delete its records older than 6 s\n", self.logged())
+        dev.kill()
+        dev.wait()
+        self.start_dev("-f", "orders.yaml")
+        self.assertEqual(self.retention_ms(), 60_000)
