@@ -23,7 +23,7 @@ include e2e/release/release.mk
 .DEFAULT_GOAL := help
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
 	examples examples-all generate test test-crates test-servers test-cli test-processes sim torture fuzz canaries \
-	monitoring-test stores-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
+	monitoring-test stores-test clients-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
 	bench bench-publish bench-failover bench-handover bench-history bench-soak bench-operator
 
 help:
@@ -187,6 +187,15 @@ monitoring-test: build monitoring-tools ## test alerts, and every query of the d
 
 stores-test: build stores-tools ## test the object stores against MinIO, Garage and emulators of Azure and Google Cloud
 	$(CARGO) test --workspace --locked --test s3 -- --ignored stores::
+
+# The tests use the ports of the documentation, so they run in a private network.
+clients-test: build $(PYTHON_CLIENTS) $(NODE_CLIENTS) $(CLOUDEVENTS_CONFORMANCE) ## test the HTTP API with well-known clients for Python, Go and JavaScript
+	$(require_go)
+	CGO_ENABLED=0 go build -C e2e/clients/go -o $(abspath $(TARGET))/go-client .
+	cd e2e/clients && PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=../http NO_PROXY='*' no_proxy='*' \
+		GO_CLIENT=$(abspath $(TARGET))/go-client NODE_PATH=$(NODE_CLIENTS)/node_modules \
+		CLOUDEVENTS_CONFORMANCE=$(CLOUDEVENTS_CONFORMANCE) \
+		unshare --map-root-user --net sh -c 'ip link set lo up && $(PYTHON_CLIENTS)/bin/python -B -m unittest $(TESTS)'
 
 ##@ Kubernetes on this machine (needs Linux and root)
 

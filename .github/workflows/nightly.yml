@@ -31,6 +31,7 @@ jobs:
           - {id: torture, command: make torture, minutes: 180, tools: true, root: true}
           - {id: monitoring, command: make monitoring-test, minutes: 60, tools: true}
           - {id: stores, command: make stores-test, minutes: 60, tools: true}
+          - {id: clients, command: make clients-test, minutes: 60, tools: true, root: true}
           - {id: sim, command: make sim, minutes: 240}
           - {id: fuzz, command: make fuzz, minutes: 75}
           - {id: canaries, command: make canaries, minutes: 75}

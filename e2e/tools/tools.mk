@@ -16,6 +16,9 @@ PYRAMID_TOOLS ?= $(CURDIR)/.tools
 
 # Later versions of Azurite need Node.js 22.
 AZURITE_VERSION := 3.35.0
+# A commit of the branch format-tests, which has the cases for JSON.
+CLOUDEVENTS_CONFORMANCE_COMMIT := c5bcce28fa078aeef41e5b1998a7c01270d62d35
+CLOUDEVENTS_CONFORMANCE_URL := https://github.com/cloudevents/conformance
 FAKE_GCS_VERSION := 1.56.1
 KAFKA_VERSION := 4.4.0
 NATS_VERSION := 2.15.1
@@ -33,6 +36,9 @@ CONDA := $(PYRAMID_TOOLS)/conda-$(call checksum,e2e/tools/environment.yml)
 ETCD := $(PYRAMID_TOOLS)/etcd-$(call checksum,e2e/tools/etcd/go.mod)/etcd
 COREDNS := $(PYRAMID_TOOLS)/coredns-$(call checksum,e2e/tools/coredns/*)/coredns
 PYTHON := $(PYRAMID_TOOLS)/python-$(call checksum,$(REQUIREMENTS))
+PYTHON_CLIENTS := $(PYRAMID_TOOLS)/python-clients-$(call checksum,e2e/clients/requirements.txt)
+NODE_CLIENTS := $(PYRAMID_TOOLS)/node-clients-$(call checksum,e2e/clients/package.json)
+CLOUDEVENTS_CONFORMANCE := $(PYRAMID_TOOLS)/cloudevents-conformance-$(CLOUDEVENTS_CONFORMANCE_COMMIT)
 KAFKA := $(PYRAMID_TOOLS)/kafka-$(KAFKA_VERSION)
 NATS_SERVER := $(PYRAMID_TOOLS)/nats-$(NATS_VERSION)/nats-server
 PROMETHEUS := $(PYRAMID_TOOLS)/prometheus-$(PROMETHEUS_MODULE_VERSION)
@@ -144,10 +150,25 @@ $(TS_PROTO):
 	npm install --silent --no-audit --no-fund --prefix $@.part ts-proto@$(TS_PROTO_VERSION)
 	mv $@.part $@
 
-# The virtual environments of the Python examples and of the cross compiler.
+$(NODE_CLIENTS):
+	$(call require,npm,install Node.js from https://nodejs.org)
+	rm -rf $@.part
+	mkdir -p $@.part
+	cp e2e/clients/package.json $@.part
+	npm install --silent --no-audit --no-fund --ignore-scripts --prefix $@.part
+	mv $@.part $@
+
+$(CLOUDEVENTS_CONFORMANCE):
+	rm -rf $@.part
+	git clone --quiet --no-checkout $(CLOUDEVENTS_CONFORMANCE_URL) $@.part
+	git -C $@.part checkout --quiet $(CLOUDEVENTS_CONFORMANCE_COMMIT) -- format/json features
+	mv $@.part $@
+
+# The virtual environments of the Python examples, the HTTP clients and the cross compiler.
 $(PYTHON): PIP_PACKAGES := $(REQUIREMENTS:%=--requirement %)
+$(PYTHON_CLIENTS): PIP_PACKAGES := --requirement e2e/clients/requirements.txt
 $(ZIGBUILD): PIP_PACKAGES := cargo-zigbuild==$(ZIGBUILD_VERSION) ziglang==$(ZIG_VERSION)
-$(PYTHON) $(ZIGBUILD):
+$(PYTHON) $(PYTHON_CLIENTS) $(ZIGBUILD):
 	@python3 -m pip --version >/dev/null 2>&1 || { \
 		echo "python3 with pip is missing (on Debian: apt-get install python3-pip)" >&2; exit 1; }
 	rm -rf $@.part
