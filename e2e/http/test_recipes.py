@@ -6,16 +6,19 @@ import re
 import runpy
 import sqlite3
 import sys
+import threading
 from base64 import b64decode
 from contextlib import closing
+from unittest import mock
 
+import duckdb
 import psycopg
 import yaml
 from confluent_kafka import Producer
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
-from harness import RECIPES, ROOT, TestCase
+from harness import DEADLINE_SECONDS, RECIPES, ROOT, TestCase
 
 ORDERS = [json.dumps({"customer": f"c{n % 7}", "cents": n * 37 % 10_000, "n": n}) for n in range(2000)]
 PUSH_OVER_HTTP = "--subscribe=orders=http://127.0.0.1:8081/"
@@ -24,7 +27,7 @@ PUSH_OVER_HTTP = "--subscribe=orders=http://127.0.0.1:8081/"
 class Recipes(TestCase):
     def database(self):
         db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
-        db.execute("DROP TABLE IF EXISTS positions, totals, outbox, missed, orders")
+        db.execute("DROP TABLE IF EXISTS positions, totals, invoices, outbox, missed, orders")
         return db
 
     def append_orders(self, orders):
@@ -179,6 +182,97 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         headers = {header["name"]: header for header in self.records("orders")[-1]["headers"]}
         self.assertEqual(list(headers), ["kafka-offset", "kafka-time-ms", "kafka-key", "kafka-tombstone", "source"])
         self.assertEqual(b64decode(headers["kafka-key"]["value_base64"]), b"\xff")
+
+    def test_parallel_handler_is_exact_and_in_order(self):
+        db = self.database()
+        self.start_dev(PUSH_OVER_HTTP, "--park-to=parked")
+
+        def invoices():
+            exists = db.execute("SELECT to_regclass('invoices')").fetchone()[0]
+            return [it for (it,) in db.execute("SELECT invoice FROM invoices ORDER BY id")] if exists else []
+
+        def by_customer(rows):
+            return sorted(((it["customer"], it["cents"]) for it in rows), key=lambda it: it[0])
+
+        # The conformance test sends thousands of orders of one customer.
+        source = (RECIPES / "parallel.py").read_text().replace("sleep(0.02)", "sleep(0.0002)")
+        self.crash_while_working(["-c", source], self.append_orders, lambda: len(invoices()))
+        self.append_orders(["bad"])
+        self.wait_applied("orders")
+        self.assertEqual(by_customer(invoices()), by_customer(map(json.loads, ORDERS)))
+        self.assertEqual(self.values("parked"), ["bad"])
+        count = f"""{sys.executable} -c 'import os, psycopg; db = psycopg.connect(os.environ["DATABASE_URL"])
+print(db.execute("SELECT FROM invoices").rowcount)'"""
+        self.pyramid("test-app", "http://127.0.0.1:8081/", "--record", '{"customer":"a","cents":1}', "--count-command", count,
+                     "--bad-record", "bad")
+
+    def test_parallel_handler_overlaps_customers_and_commits_once(self):
+        db = self.database()
+        with mock.patch("uvicorn.run"):
+            recipe = runpy.run_path(RECIPES / "parallel.py")
+        self.addCleanup(recipe["pool"].close)
+        push = {"stream": "orders", "base": None, "next": "end", "records": [{"value": it} for it in ORDERS[:21]]}
+        all_customers = threading.Barrier(7, timeout=DEADLINE_SECONDS)
+
+        def handle(failing):
+            def price(customer, cents):
+                all_customers.wait()
+                if cents == failing:
+                    raise ConnectionError
+                return "{}"
+
+            with mock.patch.dict(recipe["handle"].__globals__, price=price):
+                recipe["handle"](push, mock.Mock(headers={}))
+
+        def row_counts():
+            return [db.execute(f"SELECT FROM {table}").rowcount for table in ["positions", "invoices"]]
+
+        self.assertRaises(ConnectionError, handle, failing=json.loads(ORDERS[20])["cents"])
+        self.assertEqual(row_counts(), [0, 0])
+        handle(failing=None)
+        self.assertEqual(row_counts(), [1, 21])
+
+    def test_parquet_export(self):
+        self.start_dev()
+        self.pyramid("stream", "create", "orders")
+        source = (RECIPES / "parquet_export.py").read_text().replace("100_000_000", "10_000")
+        crash = "os.kill(os.getpid(), 9); "
+
+        def export(source=source):
+            return self.run_command(sys.executable, "-c", source, "orders", "lake/orders")
+
+        def exported():
+            query = 'SELECT "offset", epoch_ms(time), next, value, value_base64, headers FROM read_parquet(?) ORDER BY 1'
+            return duckdb.execute(query, [f"{self.directory}/lake/orders/*.parquet"]).fetchall()
+
+        self.assertEqual(export().returncode, 0)
+        # Each run is killed at another step of writing a file.
+        for start, step in zip(range(0, len(ORDERS), 500), ["os.fsync(directory_fd)", "duckdb.execute(CONVERT)", "os.rename("]):
+            self.append_orders(ORDERS[start:start + 500])
+            self.assertEqual(export(source.replace(step, crash + step)).returncode, -9)
+        self.append_orders(ORDERS[1500:])
+        self.pyramid("stream", "seal", "orders", "--wait")
+        odd = [{"value_base64": "AP8=", "headers": [{"name": "a", "value_base64": "/w=="}]}, {"value": ""}, {"value": "a\u2028\n"}]
+        self.pyramid("stream", "append", "orders", "--import", input="\n".join(map(json.dumps, odd)))
+        runs = [self.start_python("-c", source, "orders", "lake/orders") for _ in range(2)]
+        self.assertEqual([run.wait() for run in runs], [0, 0], self.logged())
+        blank = {"value": None, "value_base64": None}
+        expected = [(it["offset"], it["time_ms"], it["next"], it.get("value"), it.get("value_base64"), [blank | header for header in it["headers"]])
+                    for it in map(json.loads, self.api.get("/streams/orders/records").content.splitlines())]
+        self.assertEqual((len(expected), exported()), (len(ORDERS) + len(odd), expected))
+        query = re.search("(?s)```sql\n(SELECT[^`]*parquet[^`]*)```", (ROOT / "docs/recipes.md").read_text())[1]
+        totals = duckdb.execute(query.replace("'lake/", f"'{self.directory}/lake/")).fetchall()
+        self.assertEqual(sum(cents for _, cents in totals), sum(json.loads(it)["cents"] for it in ORDERS))
+
+        # It stops instead of leaving a gap, or of mixing two streams.
+        self.append_orders(ORDERS)
+        self.pyramid("stream", "trim", "orders", "3000", "--yes")
+        self.assertIn("TRIMMED", export().stderr)
+        self.pyramid("stream", "rm", "orders", "--yes")
+        self.pyramid("stream", "create", "orders")
+        self.append_orders(ORDERS * 2)
+        self.assertIn("STREAM_RECREATED", export().stderr)
+        self.assertEqual(exported(), expected)
 
     def test_tracing(self):
         trace.set_tracer_provider(TracerProvider())

@@ -4,14 +4,12 @@ import json
 import os
 
 import uvicorn
-from fastapi import FastAPI
-from fastapi.middleware.trustedhost import TrustedHostMiddleware
+from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 from psycopg import DataError
 from psycopg_pool import ConnectionPool
 
 pushes = FastAPI()
-pushes.add_middleware(TrustedHostMiddleware, allowed_hosts=["127.0.0.1"])
 pool = ConnectionPool(os.environ["DATABASE_URL"], open=True)
 with pool.connection() as db:
     db.execute("""CREATE TABLE IF NOT EXISTS positions (stream text PRIMARY KEY, position text NOT NULL);
@@ -36,7 +34,9 @@ def may_reach(position, original):
 
 
 @pushes.post("/")
-def handle(push: dict):
+def handle(push: dict, request: Request):
+    if "Origin" in request.headers:
+        return JSONResponse({}, 403)  # Only a web page sends this header.
     with pool.connection() as db:
         if db.execute(ADVANCE if push["base"] else START, push).rowcount == 0:
             return JSONResponse({"position": stored(db, push["stream"])}, 409)

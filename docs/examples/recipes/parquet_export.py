@@ -1,0 +1,51 @@
+"""Adds the new records of a stream to a directory of Parquet files. Usage: parquet_export.py STREAM DIRECTORY"""
+
+import fcntl
+import os
+import sys
+from pathlib import Path
+from urllib.parse import quote
+
+import duckdb
+import httpx
+
+FILE_BYTES_MAX = 100_000_000  # The size of one file's records, before compression.
+CONVERT = """COPY (SELECT "offset", to_timestamp(time_ms / 1000) AS time, next, value, value_base64, headers
+                   FROM read_ndjson('.new.jsonl', columns = {
+                       "offset": 'bigint', time_ms: 'bigint', next: 'text', value: 'text', value_base64: 'text',
+                       headers: 'struct(name text, value text, value_base64 text)[]'}))
+             TO '.new' (FORMAT parquet, COMPRESSION zstd)"""
+
+stream, directory = f"/streams/{quote(sys.argv[1], safe='')}", sys.argv[2]
+pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Version": "1"}, timeout=60)
+os.makedirs(directory, exist_ok=True)
+os.chdir(directory)
+directory_fd = os.open(".", os.O_RDONLY)
+fcntl.flock(directory_fd, fcntl.LOCK_EX)  # Another run waits here.
+
+
+def last_record(file):
+    return duckdb.execute('SELECT max("offset"), arg_max(next, "offset") FROM read_parquet(?)', [file]).fetchone()
+
+
+# The newest file holds the position, so records and position are stored in one step.
+newest = max(Path().glob("*.parquet"), default=None)
+position = newest and last_record(newest.name)[1]
+end = pyramid.get(stream).raise_for_status().json()["next_offset"]
+while True:
+    query = {"max_bytes": FILE_BYTES_MAX} | ({"from": position} if position else {})
+    with pyramid.stream("GET", f"{stream}/records", params=query) as response, open(".new.jsonl", "wb") as lines:
+        if response.is_error:
+            sys.exit(response.read().decode())
+        lines.writelines(response.iter_bytes())
+    if os.path.getsize(".new.jsonl") == 0:
+        break
+    duckdb.execute(CONVERT)
+    offset, position = last_record(".new")
+    with open(".new", "rb") as file:
+        os.fsync(file)
+    os.rename(".new", f"{offset:020}.parquet")
+    os.fsync(directory_fd)
+    if offset + 1 >= end:
+        break
+os.remove(".new.jsonl")
