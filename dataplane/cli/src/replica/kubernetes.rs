@@ -72,18 +72,16 @@ impl Cluster {
     pub(crate) async fn replica_report(&self, name: Option<&str>) -> anyhow::Result<WriterReport> {
         let writer = self.select_writer(name).await?;
         let status = writer.status.unwrap_or_default();
-        let store = find(&status.conditions, types::OBJECT_STORAGE_READY);
-        let store = store.filter(|it| it.status != "Unknown");
         let mut notes = problems(&status);
         let drained = find(&status.conditions, types::DRAINED).filter(|it| it.status == "True");
         notes.extend(drained.map(format_condition));
         Ok(WriterReport {
             replicas: status.members.iter().map(member_json).collect(),
             notes,
+            append_error: condition_error(&status, types::READY),
             warnings: warnings(&status),
             store: Some(format!("bucket {}", writer.spec.object_storage.bucket)),
-            store_error: store
-                .map(|it| if it.status == "True" { String::new() } else { format_condition(it) }),
+            store_error: condition_error(&status, types::OBJECT_STORAGE_READY),
             tenants: status
                 .tenants
                 .iter()
@@ -239,6 +237,12 @@ impl Cluster {
     }
 }
 
+/// Returns why a condition is false. The text is empty if it is true, and `None` if it is unknown.
+fn condition_error(status: &WriterStatus, kind: &str) -> Option<String> {
+    let condition = find(&status.conditions, kind).filter(|it| it.status != "Unknown")?;
+    Some(if condition.status == "True" { String::new() } else { format_condition(condition) })
+}
+
 fn problems(status: &WriterStatus) -> Vec<String> {
     let mut notes: Vec<_> = status
         .members
@@ -325,18 +329,31 @@ fn choose_successor(members: &[Member], to: Option<u64>) -> anyhow::Result<(&Mem
 mod tests {
     use super::*;
 
+    /// Returns a status whose conditions have these types, statuses and reasons.
+    fn status_with(conditions: &[[&str; 3]]) -> WriterStatus {
+        let conditions = conditions.iter().map(|[kind, status, reason]| {
+            let condition = json!({
+                "type": kind, "status": status, "reason": reason, "message": "",
+                "lastTransitionTime": "2030-01-01T00:00:00Z",
+            });
+            serde_json::from_value(condition).unwrap()
+        });
+        WriterStatus { conditions: conditions.collect(), ..WriterStatus::default() }
+    }
+
+    #[test]
+    fn unknown_condition_is_neither_healthy_nor_failing() {
+        let error =
+            |status| condition_error(&status_with(&[["Ready", status, "Why"]]), types::READY);
+        let expected = [Some(String::new()), Some("Why".to_owned()), None];
+        assert_eq!(["True", "False", "Unknown"].map(error), expected);
+        assert_eq!(condition_error(&status_with(&[]), types::READY), None);
+    }
+
     #[test]
     fn each_condition_that_needs_attention_is_reported_once() {
         let report = |conditions: &[[&str; 3]]| {
-            let conditions = conditions.iter().map(|[kind, status, reason]| {
-                let condition = json!({
-                    "type": kind, "status": status, "reason": reason, "message": "",
-                    "lastTransitionTime": "2030-01-01T00:00:00Z",
-                });
-                serde_json::from_value(condition).unwrap()
-            });
-            let status =
-                WriterStatus { conditions: conditions.collect(), ..WriterStatus::default() };
+            let status = status_with(conditions);
             json!([problems(&status), warnings(&status)])
         };
         let (ready, stalled) = (["Ready", "True", "Ready"], ["Stalled", "True", "KeyLost"]);

@@ -47,6 +47,8 @@ pub(crate) struct WriterReport {
     pub(crate) replicas: Value,
     /// The problems that follow its table.
     pub(crate) notes: Vec<String>,
+    /// Why all appends fail. It is empty if they work, and `None` if that is unknown.
+    pub(crate) append_error: Option<String>,
     /// The title and text of each other condition that needs attention, on Kubernetes.
     pub(crate) warnings: Vec<(&'static str, String)>,
     pub(crate) store: Option<String>,
@@ -66,13 +68,8 @@ pub(super) async fn run(target: &WriterTarget, output: &mut Output) -> anyhow::R
 }
 
 pub(crate) async fn report(target: &WriterTarget) -> anyhow::Result<WriterReport> {
-    let (replicas, mut notes, leader) = fetch(target).await?;
-    if leader.is_none() && notes.is_empty() {
-        notes.push("there is no leader".to_owned());
-    }
-    if leader.as_ref().is_some_and(|it| it.drain_state() != pb::DrainState::Unspecified) {
-        notes.push("it is drained, and refuses appends; see `pyramid drain --help`".to_owned());
-    }
+    let (replicas, notes, leader) = fetch(target).await?;
+    let append_error = append_error(&replicas, leader.as_ref());
     let shares = leader.iter().flat_map(|it| &it.tenant_shares);
     let tenants =
         shares.map(|it| share_json(&it.tenant, &it.pool, it.used_percent.into())).collect();
@@ -80,11 +77,24 @@ pub(crate) async fn report(target: &WriterTarget) -> anyhow::Result<WriterReport
     Ok(WriterReport {
         replicas: json!(replicas),
         notes,
+        append_error,
         warnings: Vec::new(),
         store,
         store_error,
         tenants,
     })
+}
+
+fn append_error(
+    replicas: &[ReplicaStatus],
+    leader: Option<&pb::GetInfoResponse>,
+) -> Option<String> {
+    match leader {
+        Some(leader) => Some(leader.append_refusal.clone()),
+        // A follower has a leader, which producers may be able to reach.
+        None if replicas.iter().any(|replica| replica.role == "follower") => None,
+        None => Some("the Writer has no leader".to_owned()),
+    }
 }
 
 pub(super) fn share_json(tenant: &str, pool: &str, used_percent: i64) -> Value {
@@ -312,6 +322,19 @@ mod tests {
         let expected =
             ["1 h1:1 unknown - - - - -", "2 h2:1 leaderless 7 - - - -", "3 h3:1 unknown - - - - -"];
         assert_eq!(lines(&[member(2, 0, 7)]), expected);
+    }
+
+    #[test]
+    fn appends_work_only_if_a_leader_reports_no_refusal() {
+        let error = |only: pb::GetInfoResponse| {
+            let replicas = statuses(std::slice::from_ref(&only), true);
+            append_error(&replicas, only.leader.then_some(&only))
+        };
+        let full = pb::GetInfoResponse { append_refusal: "full".to_owned(), ..member(1, 1, 7) };
+        assert_eq!(error(member(1, 1, 7)).as_deref(), Some(""));
+        assert_eq!(error(full).as_deref(), Some("full"));
+        assert_eq!(error(member(1, 2, 7)), None);
+        assert_eq!(error(member(1, 0, 7)).as_deref(), Some("the Writer has no leader"));
     }
 
     #[test]
