@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 from base64 import b64encode
+from datetime import UTC, datetime, timedelta, timezone
 
 import httpx
 from playwright.sync_api import expect, sync_playwright
@@ -26,13 +27,14 @@ class Console(TestCase):
         self.assertTrue(chromium, "Chromium is missing; on Debian: apt-get install chromium")
         browser = self.enterContext(sync_playwright()).chromium.launch(executable_path=chromium)
         self.addCleanup(browser.close)
-        self.page = browser.new_page(viewport={"width": 1100, "height": 760})
+        self.page = browser.new_page(viewport={"width": 1100, "height": 760}, timezone_id="America/New_York",
+                                     permissions=["clipboard-read", "clipboard-write"])
         self.page.set_default_timeout(DEADLINE_SECONDS * 1000)
         self.incidents = []
         self.page.on("dialog", lambda dialog: (self.incidents.append(dialog.message), dialog.dismiss()))
         self.page.on("pageerror", lambda error: self.incidents.append(error.stack))
         self.page.on("console", lambda it: "Policy" in it.text and self.incidents.append(it.text))
-        self.page.on("request", lambda it: it.url.startswith(url) or self.incidents.append(it.url))
+        self.page.on("request", lambda it: it.url.startswith(url.partition("#")[0]) or self.incidents.append(it.url))
         self.addCleanup(lambda: self.assertEqual(self.incidents, []))
         self.page.goto(url)
         self.main = self.page.locator("main")
@@ -43,10 +45,10 @@ class Console(TestCase):
     def shows(self, text):
         expect(self.main).to_contain_text(text)
 
-    def screenshot(self, name):
+    def screenshot(self, name, **options):
         if directory := os.environ.get("SCREENSHOTS"):
             self.page.wait_for_timeout(5000)
-            self.page.screenshot(path=f"{directory}/{name}.png")
+            self.page.screenshot(path=f"{directory}/{name}.png", **options)
 
     def test_poison_is_found_and_records_are_followed_through_a_failover(self):
         self.start("orders", "--database=billing.db", f"--reject={POISON}")
@@ -64,6 +66,7 @@ class Console(TestCase):
         self.shows('"order": 12345678901234567890,')
         self.shows("4,000 shipped to the object store")
         self.shows(re.compile(r"Compression\d+\.\d×"))
+        expect(self.main.locator("tr", has_text="halted: rejected")).to_contain_text(re.compile("dev-orders.*4000901"))
         self.screenshot("stream")
 
         self.page.keyboard.press("/")
@@ -74,13 +77,19 @@ class Console(TestCase):
         self.check_filters()
         self.click("Subscriptions")
         self.shows('"total_cents": "free"')
-        self.screenshot("subscriptions")
+        expect(self.main.locator("h2")).to_have_text(["dev-orders halted"])
+        expect(self.main.locator("table").last.locator("a")).to_have_text(["dev-orders", "dev-orders-2"])
+        top, middle, bottom = (int(it.replace(",", "")) for it in self.main.locator(".y-axis span").all_inner_texts())
+        self.assertEqual((1000 <= top <= 6000, 2 * middle, bottom), (True, top, 0))
+        expect(self.main.locator("svg title").last).to_have_text(re.compile(r" UTC: ([\d,]+ records|unknown)$"))
+        self.screenshot("subscriptions", full_page=True)
         suggested = self.main.locator("pre", has_text="pyramid sub skip").inner_text()
         self.pyramid(*suggested.replace("TEXT", "poison").split()[1:], "--yes")
         self.click("Overview")
         self.shows("Everything is well")
 
         self.click("Streams")
+        expect(self.main.locator("tbody td").nth(6)).to_have_text("2")
         self.screenshot("streams")
         self.click("orders")
         self.click("Follow live", "button")
@@ -112,6 +121,89 @@ class Console(TestCase):
         self.click("Cancel", "button")
         self.shows("Cancelled.")
         self.page.unroute("**/api/records?*")
+
+    def test_overview_leads_with_the_impact(self):
+        self.start_dev("--replicas=3")
+        self.open(self.dev["console"])
+        first = self.main.locator("h2").first
+        expect(first).to_have_text("Everything is well")
+        self.pyramid("drain")
+        expect(first).to_have_text("Appends are failing")
+        self.shows("pyramid drain --undo")
+        self.pyramid("drain", "--undo")
+        expect(first).to_have_text("Everything is well")
+        replicas = map(json.loads, self.pyramid("replica", "list", "--output=json").splitlines())
+        titles = ["Appends work, but a replica needs attention", "Appends are failing", "Appends may be failing"]
+        for number, (replica, title) in enumerate(zip(sorted(replicas, key=lambda it: it["role"] == "leader"), titles), 1):
+            os.kill(replica["pid"], signal.SIGSTOP)
+            self.addCleanup(os.kill, replica["pid"], signal.SIGCONT)
+            expect(first).to_have_text(title)
+            self.screenshot(f"frozen-{number}")
+
+    def test_stream_shows_its_rate_and_times_in_utc(self):
+        self.start_dev("--subscribe=orders=50051")
+        self.open(self.dev["console"] + "#stream?name=orders")
+        expect(self.main.locator("table a")).to_have_text(["dev-orders"])
+        rate = self.main.locator(".tiles strong").first
+        expect(rate).to_have_text("0/s")
+        self.until("the rate rises", lambda: self.api.post("/streams/orders/records", content="tea").is_success
+                   and re.search("[1-9]", rate.inner_text()))
+        self.pyramid("stream", "append", "orders", "last")
+        records = self.records("orders")
+        time_ms = records[-1]["time_ms"]
+        appended = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)
+        shown = f"{appended:%F %T}.{time_ms % 1000:03} UTC"
+        offset = next(it["offset"] for it in records if it["time_ms"] == time_ms)
+        in_tokyo = appended.astimezone(timezone(timedelta(hours=9))).isoformat(timespec="milliseconds")
+        for start in [shown, shown.removesuffix(" UTC"), in_tokyo]:
+            self.page.get_by_label("Start at").fill(start)
+            with self.page.expect_request(f"**/api/records?*time_ms={time_ms}"):
+                self.click("Show", "button")
+            expect(self.main.locator("summary").first).to_contain_text(f"{offset}{shown}")
+
+    def test_records_are_copied_downloaded_and_decoded(self):
+        self.start_dev()
+        self.pyramid("stream", "create", "orders")
+        message = b"\x08\x96\x01\x12\x02hi\x1a\x0b\x08" + b"\xff" * 9 + b"\x01\x25\x00\x00\xc0\x3f\x2a\x02\xff\x00"
+        large = "\ufeff" + "é" * 100_000
+        values = [(message, "bin"), (POISON.encode(), "json"), (large.encode(), "txt"), (b"", "txt")]
+        lines = [json.dumps({"value_base64": b64encode(value).decode(), "headers": [{"name": "a", "value": "b"}]}) for value, _ in values]
+        self.pyramid("stream", "append", "orders", "--import", input="\n".join(lines))
+        self.open(self.dev["console"] + "#stream?name=orders")
+
+        def clipboard():
+            return self.page.evaluate("navigator.clipboard.readText()")
+
+        for record, (value, extension) in zip(self.records("orders"), values, strict=True):
+            row = self.main.locator("details").nth(record["offset"])
+            row.locator("summary").click()
+            with self.page.expect_download() as saved:
+                row.get_by_role("button", name="Download value").click()
+            self.assertEqual((saved.value.suggested_filename, saved.value.path().read_bytes()), (f"record-{record['offset']}.{extension}", value))
+            for label, parse, expected in [("Copy value", str, record.get("value", record.get("value_base64"))), ("Copy record", json.loads, record)]:
+                self.page.evaluate("navigator.clipboard.writeText('old')")
+                row.get_by_role("button", name=label).click()
+                self.until("it is copied", lambda: clipboard() != "old")
+                self.assertEqual(parse(clipboard()), expected)
+        fields = '1: 150\n2: "hi"\n3 {\n  1: -1\n}\n4: 1069547520 (as float: 1.5)\n5: hex ff 00'
+        self.assertEqual(self.main.locator("details pre").first.text_content(), fields)
+        self.main.locator("details").first.scroll_into_view_if_needed()
+        self.screenshot("records")
+
+        def decode(data, length=10_000):
+            script = "async ([data, length]) => (await import('./protobuf.js')).decode(Uint8Array.from(data), length)"
+            return self.page.evaluate(script, [list(data), length])
+
+        def nested(depth):
+            return b"\x12" + bytes([2 * depth]) + nested(depth - 1) if depth else b"\x08\x01"
+
+        invalid = [message[:-1], b"\x00\x01", b"\x0b", b"\x08\x80", b"\x08" + b"\xff" * 9 + b"\x02", b"\x80\x80\x80\x80\x10\x01"]
+        self.assertEqual(list(map(decode, invalid)), [None] * len(invalid))
+        self.assertEqual(decode(b"\xf8\xff\xff\xff\x0f\x01"), "536870911: 1")
+        self.assertEqual(decode(b"\x09" + bytes(6) + b"\xf8\x3f"), "1: 4609434218613702656 (as double: 1.5)")
+        self.assertEqual(decode(b"\x0a\x0c\x0a\x0a0123456789"), '1 {\n  1: "0123456789"\n}')
+        self.assertEqual([decode(b"\x08\x01", length) for length in [4, 3]], ["1: 1", "1: …"])
+        self.assertEqual(["hex 08 01" in decode(nested(depth)) for depth in [32, 33]], [False, True])
 
     def test_hostile_records_are_only_text(self):
         self.start("orders", "--database=orders.db", f"--reject={HOSTILE}")

@@ -45,11 +45,12 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       trusted-types 'none'";
 
 /// The files of the page, with their paths and types.
-const FILES: [(&str, &str, &str); 6] = [
+const FILES: [(&str, &str, &str); 7] = [
     ("", "text/html; charset=utf-8", include_str!("console/index.html")),
     ("style.css", "text/css", include_str!("console/style.css")),
     ("icon.svg", "image/svg+xml", include_str!("console/icon.svg")),
     ("app.js", "text/javascript", include_str!("console/app.js")),
+    ("protobuf.js", "text/javascript", include_str!("console/protobuf.js")),
     ("stream.js", "text/javascript", include_str!("console/stream.js")),
     ("view.js", "text/javascript", include_str!("console/view.js")),
 ];

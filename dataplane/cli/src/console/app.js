@@ -2,14 +2,14 @@
 //
 // The part of the address after `#` names the page and holds all of its state, so each view has a link.
 
-import { streamPage } from "./stream.js";
+import { consumersOf, streamPage } from "./stream.js";
 import {
   address, ago, api, badge, bytes, command, count, duration, h, link, live, number, rate, ratio,
   recordBody, rememberFocus, restoreFocus, status, table, tile, time, tone, unavailable,
 } from "./view.js";
 
 /** The number of subscriptions that a page shows in detail. */
-const CARDS_MAX = 30;
+const CARDS_MAX = 10;
 /** The age from which the oldest unread record is a problem. */
 const LAG_SECONDS_MAX = 60;
 /** How long a parked record counts as a problem. */
@@ -74,6 +74,27 @@ function advice(it) {
   return [loss, failing ? failure(it, failing) : h("p", text), command("sub status", name)];
 }
 
+const card = (kind, title, ...content) => h(`section.card.${kind}`, h("h2", title), content);
+const moreProblems = (problems) => problems.length > CARDS_MAX &&
+  card("warn", link(`${count(problems.length - CARDS_MAX, "more subscription")} with a problem`, "subscriptions"));
+
+/** Says what the state of the Writer means for producers, and then why. */
+function impact({ error, append_error, notes }) {
+  // A missing role says nothing about the Writer.
+  if (error?.includes("kubectl create")) return unavailable("The replicas", error);
+  const causes = error ? [error] : notes.filter((it) => !append_error || !it.endsWith(append_error));
+  const details = [causes.map((it) => h("p.muted", it)), command("replica list")];
+  if (append_error) return card("bad", "Appends are failing", h("p", append_error[0].toUpperCase(), append_error.slice(1)), details);
+  if (append_error == null) return card("bad", "Appends may be failing", h("p", "The state of the leader is unknown."), details);
+  return notes.length > 0 && card("warn", "Appends work, but a replica needs attention", details);
+}
+
+/** Shows whether something works, from an error that is empty if it does and null if that is unknown. */
+function healthTile(label, error, note) {
+  const [text, kind] = error == null ? ["unknown", ""] : error ? ["failing", ".bad"] : ["working", ".good"];
+  return tile(label, text, note, `div.card${kind}`);
+}
+
 function overview(_, signal) {
   // A long list of streams must not hold back the news about everything else.
   const totals = () => Promise.race([
@@ -81,34 +102,34 @@ function overview(_, signal) {
     new Promise((resolve) => setTimeout(resolve, 3000, { error: "They are still being listed." })),
   ]);
   return [h("h1", "Overview"), live(signal, async () => {
-    const [{ writer, subscriptions }, streams] = await Promise.all([status(signal), totals()]);
+    const [{ error, writer, subscriptions }, streams] = await Promise.all([status(signal), totals()]);
+    if (error) return unavailable("The overview", error);
     const all = subscriptions.error ? [] : worstFirst(subscriptions);
     const archiveSeconds = streams.recovery_point_ms ? (Date.now() - streams.recovery_point_ms) / 1000 : 0;
-    const card = (kind, title, ...content) => h(`section.card.${kind}`, h("h2", title), content);
     const shares = (writer.tenants ?? []).filter((it) => it.used_percent > 0).toSorted((a, b) => b.used_percent - a.used_percent);
     const problems = [
-      writer.notes?.length && card("bad", "The Writer needs attention", writer.notes.map((it) => h("p", it)), command("replica list")),
-      writer.store_error && card("bad", "The object store is failing", h("p", writer.store_error), h("p", "Appends stop when the log is full.")),
+      impact(writer),
+      writer.store_error && card("bad", "Records are not reaching the object store", h("p", writer.store_error), h("p", "Appends stop when the log is full.")),
       writer.warnings?.map(([title, text]) => card("warn", title, h("p", text))),
       archiveSeconds > RECOVERY_POINT_SECONDS_MAX && card("warn", "The archive is behind", h("p", `A loss of all volumes would lose the last ${duration(archiveSeconds)}. Check the Writer's log.`)),
       shares.filter((it) => it.used_percent >= SHARE_PERCENT_MAX).map((it) =>
         card("warn", `Tenant ${it.tenant} is at its limit`, h("p", `It uses ${it.used_percent}% of its share of the pool ${it.pool}. At 100%:`), h("p", POOL_ADVICE[it.pool] ?? CALLS_ADVICE))),
       all.filter(problem).slice(0, CARDS_MAX).map((it) =>
         card(severity(it) > 1 ? "bad" : "warn", [link(it.name, "subscriptions", { name: it.name }), ` ${problem(it)}`], advice(it))),
+      moreProblems(all.filter(problem)),
       streams.notes?.length && card("warn", "Some streams are not shown", streams.notes.map((it) => h("p", it))),
-      writer.error && unavailable("The replicas", writer.error),
       subscriptions.error && unavailable("The subscriptions", subscriptions.error),
       streams.error && unavailable("The streams", streams.error),
-    ].flat().filter(Boolean);
+    ].flat().filter(Boolean).toSorted((a, b) => b.matches(".bad") - a.matches(".bad"));
     const known = (value) => (streams.error || streams.age_ms > LIST_AGE_MS_MAX || (!streams.count && streams.notes.length) ? "unknown" : value);
-    const storeState = writer.store_error == null ? ["unknown", ""] : writer.store_error ? ["failing", ".bad"] : ["healthy", ".good"];
     return [
-      problems.length ? problems : card("good", "Everything is well", h("p.muted", "The replicas are healthy, and no subscription needs attention.")),
+      problems.length ? problems : card("good", "Everything is well", h("p.muted", "Appends work, the replicas are healthy, and no subscription needs attention.")),
       h("div.tiles",
-        tile("Records appended", known(rate(streams.rate)), "in all streams"),
+        healthTile("Appends", writer.append_error),
+        tile("Rate", known(rate(streams.rate)), "records, in all streams"),
         tile("Streams", known(link(number(streams.count), "streams")), known(`${bytes(streams.bytes ?? 0)} stored`)),
         tile("Recovery point", known(duration(archiveSeconds)), known(archiveSeconds ? "of appends are not archived yet" : "everything is archived")),
-        tile("Object store", storeState[0], writer.store, `div.card${storeState[1]}`)),
+        healthTile("Object store", writer.store_error, writer.store)),
       writer.replicas && h("section.card", h("h2", "Replicas"), table(["Replica", "Role", "Address", ">Log entries behind"],
         writer.replicas.map((it) => [it.id, badge(it.role), it.address ?? it.pod, number(it.lag)]))),
       shares.length > 0 && h("section.card", h("h2", "Tenants"), table(["Tenant", "Pool", ">Share used"],
@@ -124,6 +145,15 @@ function subscriptionTable(all) {
   return table(["Name", "State", ">Pushers", ">Records behind", ">Oldest unread", ">Parked"], all.map(row));
 }
 
+/** Returns the number of a stream's subscriptions, and their largest lag. */
+function consumerCells(name, subscriptions) {
+  const { found, unsure } = subscriptions.error ? { found: [], unsure: [subscriptions] } : consumersOf(name, subscriptions);
+  if (!found.length) return unsure.length ? ["unknown", "unknown"] : [0, "–"];
+  const lags = found.flatMap((it) => it.streams).filter((row) => row.state !== "STANDBY").map((row) => row.lag_records);
+  const bound = unsure.length ? "≥ " : "";
+  return [bound + found.length, lags.includes(null) || !lags.length ? "unknown" : bound + number(Math.max(...lags))];
+}
+
 function streams(query, signal) {
   const page = Number(query.page ?? 0);
   const oninput = ({ target }) => {
@@ -134,12 +164,12 @@ function streams(query, signal) {
     shown.replaceChildren(list(AbortSignal.any([signal, typing.signal]), 0));
   };
   const sorted = (label, sort) => Object.assign(link(label, "streams", { ...query, sort, page: null }), { ariaCurrent: (query.sort ?? "name") === sort || null });
-  const row = ({ info, ...it }) => [
+  const row = ({ info, ...it }, subscriptions) => [
     [link(info.name, "stream", { name: info.name }), info.closed && " (closed)"], rate(it.rate), number(info.next_offset - info.first_offset),
-    bytes(it.bytes), ratio(it.compression), ago(info.last_time_ms), it.retention,
+    bytes(it.bytes), ratio(it.compression), ago(info.last_time_ms), ...consumerCells(info.name, subscriptions), it.retention,
   ];
   const list = (signal, page) => live(signal, async () => {
-    const found = await api("streams", { search: query.search, sort: query.sort, page }, signal);
+    const [found, { subscriptions }] = await Promise.all([api("streams", { search: query.search, sort: query.sort, page }, signal), status(signal)]);
     if (found.error) return unavailable("The streams", found.error);
     const notes = found.notes.map((it) => h("p.muted", it));
     if (!found.count) return h("section.card", h("p", "There is no stream that you may see. Create one:"), command("stream create", ["orders"]), notes);
@@ -148,7 +178,8 @@ function streams(query, signal) {
     const [first, last] = [page * found.page_len, page * found.page_len + found.streams.length];
     const numbers = [["Rate", "rate"], ["Records", "records"], ["Size", "size"]].map((it) => ({ number: sorted(...it) }));
     return h("section.card",
-      table([sorted("Name", "name"), ...numbers, ">Compression", { number: sorted("Last append", "recent") }, "Retention"], found.streams.map(row)),
+      table([sorted("Name", "name"), ...numbers, ">Compression", { number: sorted("Last append", "recent") }, ">Subscriptions", ">Records behind", "Retention"],
+        found.streams.map((it) => row(it, subscriptions))),
       h("div.row", h("span.muted", `${number(first + 1)} to ${number(last)} of ${number(found.matches)}`),
         page > 0 && link("Previous", "streams", { ...query, page: page - 1 }),
         last < found.matches && link("Next", "streams", { ...query, page: page + 1 })),
@@ -160,23 +191,39 @@ function streams(query, signal) {
   return [h("h1", "Streams"), h("div.row", search), shown];
 }
 
+function svg(tag, attributes, ...children) {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  Object.entries(attributes).forEach(([name, value]) => element.setAttribute(name, value));
+  element.append(...children);
+  return element;
+}
+
+/** Returns the top of an axis that holds `peak`. Its half is a round, whole number. */
+function axisTop(peak) {
+  const unit = 10 ** Math.floor(Math.log10(Math.max(1, peak / 2)));
+  return 2 * unit * Math.max(1, Math.ceil(peak / 2 / unit));
+}
+
 /** Draws the lag. An unknown one leaves a gap. */
 function chart(points) {
-  const [start, end] = [points[0][0], points.at(-1)[0]];
-  const peak = Math.max(0, ...points.map(([, lag]) => lag));
-  const runs = [[]];
-  for (const [ms, lag] of points) {
-    if (lag == null) runs.push([]);
-    else runs.at(-1).push([(1000 * (ms - start)) / (end - start || 1), 96 - (80 * lag) / (peak || 1)]);
-  }
-  const [svg, path] = ["svg", "path"].map((tag) => document.createElementNS("http://www.w3.org/2000/svg", tag));
-  path.setAttribute("d", runs.filter((it) => it.length).map((it) => `M${it[0][0]},110 L${it.join(" ")} V110`).join(" "));
-  const attributes = { class: "chart", viewBox: "2 0 996 100", preserveAspectRatio: "none", role: "img", "aria-label": "Lag over time" };
-  Object.entries(attributes).forEach(([name, value]) => svg.setAttribute(name, value));
-  svg.append(path);
-  const isKnown = points.some(([, lag]) => lag != null);
-  const title = h("p.muted", isKnown ? `Lag over time, at most ${count(peak, "record")}` : "The lag is unknown");
-  return [title, svg, h("div.spread.muted", h("span", time(start)), h("span", "now"))];
+  if (points.every(([, lag]) => lag == null)) return h("p.muted", "The lag is unknown.");
+  const [start, end] = [points[0][0], Math.max(Date.now(), points.at(-1)[0] + 1)];
+  const top = axisTop(Math.max(...points.map(([, lag]) => lag)));
+  const x = (ms) => (1000 * (ms - start)) / (end - start);
+  // A point lasts until the next one.
+  const steps = points.map(([ms, lag], index) => ({ ms, lag, left: x(ms), right: x(points[index + 1]?.[0] ?? end), y: 100 - (100 * lag) / top }));
+  const known = steps.filter((it) => it.lag != null);
+  const line = steps.map((it, index) => (it.lag == null ? "" : `${steps[index - 1]?.lag == null ? "M" : "L"}${it.left},${it.y} H${it.right}`));
+  const hover = (it) => svg("rect", { x: it.left, width: it.right - it.left, height: 100 },
+    svg("title", {}, `${time(it.ms)}: ${it.lag == null ? "unknown" : count(it.lag, "record")}`));
+  return [h("p.muted", "Records behind"), h("div.chart.muted",
+    h("div.y-axis", [top, top / 2, 0].map((it) => h("span", number(it)))),
+    svg("svg", { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "img", "aria-label": "Records behind, over time" },
+      svg("path", { class: "grid", d: "M0,0 H1000 M0,50 H1000 M0,100 H1000" }),
+      svg("path", { class: "area", d: known.map((it) => `M${it.left},100 V${it.y} H${it.right} V100`).join(" ") }),
+      svg("path", { class: "line", d: line.join(" ") }),
+      ...steps.map(hover)),
+    h("div.spread", h("span", time(start)), h("span", time((start + end) / 2).slice(11)), h("span", "now")))];
 }
 
 async function subscriptionCard(it, signal) {
@@ -204,8 +251,9 @@ function subscriptions({ name }, signal) {
     if (subscriptions.error) return unavailable("The subscriptions", subscriptions.error);
     const all = worstFirst(subscriptions).filter((it) => name == null || it.name === name);
     if (!all.length) return h("section.card", h("p", name ? `There is no subscription named ${name}.` : "There is no subscription yet. Create a Subscription, or start `pyramid dev` with --subscribe."));
-    const cards = await Promise.all(all.slice(0, CARDS_MAX).map((it) => subscriptionCard(it, signal)));
-    return [cards, all.length > CARDS_MAX && h("section.card", subscriptionTable(all.slice(CARDS_MAX)))];
+    if (name != null) return subscriptionCard(all[0], signal);
+    const cards = await Promise.all(all.filter(problem).slice(0, CARDS_MAX).map((it) => subscriptionCard(it, signal)));
+    return [h("div", cards), h("section.card", subscriptionTable(all))];
   })];
 }
 

@@ -1,54 +1,89 @@
 // The page of one stream: its ranges, its consumers and its records.
 
 import {
-  address, ago, api, badge, bytes, command, count, h, link, live, number, pause, preview, ratio,
-  recordBody, restoreFocus, run, status, tile, time, tone, unavailable,
+  address, ago, api, badge, bytes, command, count, duration, h, link, live, number, pause, preview, rate,
+  ratio, recordBody, restoreFocus, run, status, table, tile, time, tone, unavailable,
 } from "./view.js";
 
 /** The number of records on a page, and the most that are kept while following. */
 const PAGE_LEN = 50;
 const FOLLOW_MS = 500;
 const RETRY_MS = 2000;
+/** The time over which the rate of a stream is averaged. */
+const RATE_WINDOW_MS = 10000;
 const NO_LEADER = "The Writer has no leader, so newer records may exist.";
 
-/** Shows the trimmed, shipped and live offsets, and below them how far each consumer has come. */
-function ranges(info, subscriptions) {
+/** Returns an element whose width is the part of the stream that these records are. */
+function sized(selector, records, info) {
+  const element = h(selector);
+  element.style.width = `${(100 * Math.min(records, info.next_offset)) / (info.next_offset || 1)}%`;
+  return element;
+}
+
+/** Shows the trimmed, shipped and live offsets. */
+function ranges(info) {
   const shipped = Math.max(info.first_offset, info.shipped_offset);
   const parts = [
     ["trimmed", info.first_offset, "trimmed"],
     ["shipped", shipped - info.first_offset, "shipped to the object store"],
     ["live", info.next_offset - shipped, "live in the log"],
   ];
-  const sized = (selector, records) => {
-    const element = h(selector);
-    element.style.width = `${(100 * Math.min(records, info.next_offset)) / (info.next_offset || 1)}%`;
-    return element;
-  };
-  const consumer = (it) => it.streams.filter((row) => row.stream === info.name && row.state !== "STANDBY").map((row) => [
-    sized(`div.reader.${tone(row.state ?? it.state)}`, row.accepted_offset ?? 0),
-    h("div", link(it.name, "subscriptions", { name: it.name }), " ", badge(row.state ?? it.state),
-      h("span.muted", ` at offset ${row.accepted_offset ?? "unknown"}, ${row.pod ? `pusher ${row.pod}` : "no pusher"}`),
-      row.accepted_offset != null && row.accepted_offset < info.first_offset && h("span.badge.bad", `${number(info.first_offset - row.accepted_offset)} unread records were trimmed`)),
-  ]);
-  const consumers = subscriptions.error ? [] : subscriptions.flatMap(consumer);
-  const isPartial = !subscriptions.error && subscriptions.some((it) => it.streams_omitted > 0);
   return h("section.card",
     h("div.spread.muted", h("span", "offset 0"), h("span", info.next_offset)),
-    h("div.bar", parts.map(([kind, records]) => records > 0 && sized(`span.${kind}`, records))),
-    h("div.row", parts.map(([kind, records, label]) => h("span", h(`span.swatch.${kind}`), `${number(records)} ${label}`))),
-    consumers,
-    subscriptions.error && h("p.muted", `The consumers cannot be shown: ${subscriptions.error}`),
-    isPartial ? h("p.muted", "Subscriptions with many streams appear only if this one is among their worst.")
-      : !subscriptions.error && !consumers.length && h("p.muted", "No subscription delivers this stream."));
+    h("div.bar", parts.map(([kind, records]) => records > 0 && sized(`span.${kind}`, records, info))),
+    h("div.row", parts.map(([kind, records, label]) => h("span", h(`span.swatch.${kind}`), `${number(records)} ${label}`))));
+}
+
+/**
+ * Returns each subscription of a stream with its rows, and the `unsure` ones, which may have the stream
+ * among the rows that their status omits.
+ */
+export function consumersOf(name, subscriptions) {
+  const all = subscriptions.map((it) => ({ ...it, streams: it.streams.filter((row) => row.stream === name) }));
+  return { found: all.filter((it) => it.streams.length), unsure: all.filter((it) => !it.streams.length && it.streams_omitted > 0) };
+}
+
+function consumers(info, subscriptions) {
+  if (subscriptions.error) return unavailable("The consumers", subscriptions.error);
+  const { found, unsure } = consumersOf(info.name, subscriptions);
+  const name = (it) => link(it.name, "subscriptions", { name: it.name });
+  const rows = found.flatMap((it) => it.streams.filter((row) => row.state !== "STANDBY" || it.streams.every((other) => other.state === "STANDBY")).map((row) => [
+    name(it), row.pod ?? "none",
+    [badge(row.state ?? it.state), row.accepted_offset != null && row.accepted_offset < info.first_offset &&
+      [" ", h("span.badge.bad", `${number(info.first_offset - row.accepted_offset)} unread records were trimmed`)]],
+    h("div.track", sized(`div.${tone(row.state ?? it.state)}`, row.accepted_offset ?? 0, info)),
+    row.accepted_offset ?? "unknown", number(row.lag_records), duration(row.lag_seconds),
+  ]));
+  return h("section.card", h("h2", "Consumers"),
+    rows.length > 0 && table(["Subscription", "Pusher", "State", "Progress", ">At offset", ">Records behind", ">Oldest unread"], rows),
+    unsure.length ? h("p.muted", "These subscriptions report only their worst streams, and may have this one too:", unsure.map((it) => [" ", name(it)]))
+      : !rows.length && h("p.muted", "No subscription delivers this stream."));
+}
+
+/** Returns a function that takes each new description of a stream, and returns its records per second. */
+function rateMeter() {
+  let samples = [];
+  return (info) => {
+    const now = performance.now();
+    samples = samples.filter((it) => now - it.ms <= RATE_WINDOW_MS && it.stream_id === info.stream_id && it.epoch === info.epoch);
+    const [oldest] = samples;
+    samples.push({ ...info, ms: now });
+    return oldest && (1000 * Math.max(0, info.next_offset - oldest.next_offset)) / (now - oldest.ms);
+  };
 }
 
 function recordRow(name, record, open) {
-  const stamp = `${time(record.time_ms)}.${String(record.time_ms % 1000).padStart(3, "0")}`;
-  const element = h("details", h("summary", h("span", record.offset), h("time.muted", stamp), h("span", preview(record, 200))));
+  const element = h("details", h("summary", h("span", record.offset), h("time.muted", time(record.time_ms, true)), h("span", preview(record, 200))));
   const body = () => h("div", recordBody(record), h("p", link("Link to this record", "stream", { name, record: record.offset })));
   element.ontoggle = () => element.childElementCount === 1 && element.append(body());
   element.open = open;
   return element;
+}
+
+/** Parses a date, with an optional time and zone. Without a zone it is UTC, like the times that are shown. */
+function parseTime(text) {
+  const [, date, clock = "00:00", zone = "Z"] = /^(\d{4}-\d\d-\d\d)(?:[ T](\d\d:[\d:.]+))? ?(?:UTC|(Z|[+-]\d\d:\d\d))?$/.exec(text.trim()) ?? [];
+  return date ? Date.parse(`${date}T${clock}${zone}`) : NaN;
 }
 
 /** Returns where the records start. Without a start, a search covers the whole stream. */
@@ -57,7 +92,7 @@ function startOf({ record, start, follow, header, text }) {
   if (record ?? /^\d+$/.test(start)) return { offset: record ?? start };
   if (!start) return header || text ? {} : { last: PAGE_LEN };
   const [, amount, unit] = /^(\d+) ?([smhd])$/.exec(start) ?? [];
-  const time_ms = unit ? Date.now() - amount * { s: 1e3, m: 6e4, h: 36e5, d: 864e5 }[unit] : Date.parse(start.length === 10 ? `${start} 00:00` : start);
+  const time_ms = unit ? Date.now() - amount * { s: 1e3, m: 6e4, h: 36e5, d: 864e5 }[unit] : parseTime(start);
   return Number.isNaN(time_ms) ? null : { time_ms: Math.max(0, time_ms) };
 }
 
@@ -69,7 +104,7 @@ async function browse(query, { rows, state }, signal) {
   const note = h("span.muted", "Reading…");
   state.replaceChildren(progress, note, h("button", { onclick: () => cancelled.abort() }, "Cancel"));
   let [start, first, page] = [startOf(query), null, null];
-  if (!start) return state.replaceChildren("Start at an offset, an age such as 15m, or a time such as 2026-11-24 18:30.");
+  if (!start) return state.replaceChildren("Start at an offset, an age such as 15m, or a time such as 2026-11-24 18:30 UTC.");
   try {
     do {
       const limit = PAGE_LEN - rows.childElementCount;
@@ -143,22 +178,26 @@ function filters(query) {
     location.hash = target;
   };
   return h("form.row", { onsubmit },
-    field("Start at", "start", "offset, 15m or local time"), field("Header", "header", "name=value"), field("Value contains", "text", "text", "search"),
+    field("Start at", "start", "offset, 15m or time in UTC"), field("Header", "header", "name=value"), field("Value contains", "text", "text", "search"),
     h("button", "Show"), h("button", { name: "follow", value: "1" }, "Follow live"));
 }
 
 export function streamPage(query, signal) {
+  const measureRate = rateMeter();
   const summary = live(signal, async () => {
-    const [stream, { subscriptions }] = await Promise.all([api("stream", { stream: query.name }, signal), status(signal)]);
+    const { subscriptions } = await status(signal);
+    const stream = await api("stream", { stream: query.name }, signal);
     if (stream.error) return unavailable("The stream", stream.error);
     const { info } = stream;
     return [
       h("div.tiles",
+        tile("Rate", rate(measureRate(info)), "records appended"),
         tile("Records", number(info.next_offset - info.first_offset), info.closed ? "closed for appends" : `last append ${ago(info.last_time_ms)}`),
         tile("Size", bytes(stream.bytes), count(info.chunk_count, "chunk")),
         tile("Compression", ratio(stream.compression), "of the newest chunk"),
         tile("Retention", ...stream.retention.split(", "))),
-      info.next_offset > 0 && ranges(info, subscriptions),
+      info.next_offset > 0 && ranges(info),
+      consumers(info, subscriptions),
     ];
   });
   const parts = { rows: h("div"), state: h("div.row", { role: "status" }) };

@@ -3,6 +3,8 @@
 // Names, records and messages are hostile. They reach the document only as text nodes, and the
 // content security policy forbids every way to parse a string as markup.
 
+import { decode, hex } from "./protobuf.js";
+
 const POLL_MS = 2000;
 /** The time after which a frozen console is reported. It is longer than its own timeouts. */
 const TIMEOUT_MS = 17000;
@@ -44,7 +46,7 @@ let connectionFlags = [];
 export const status = (signal) => api("status", {}, signal).then((it) => {
   document.getElementById("source").textContent = it.source ?? "";
   connectionFlags = it.flags ?? connectionFlags;
-  return it.error ? { writer: it, subscriptions: it } : it;
+  return it.error ? { ...it, subscriptions: it } : it;
 });
 
 export async function pause(ms, signal) {
@@ -90,6 +92,8 @@ function patch(shown, next) {
   before.slice(after.length).forEach((node) => node.remove());
   after.forEach((node, index) => {
     const old = before[index];
+    // A button that stays must act on the record that is shown now.
+    if (old && node.onclick) old.onclick = node.onclick;
     if (!old) shown.append(node);
     else if (node.hasChildNodes() && old.cloneNode().isEqualNode(node.cloneNode())) patch(old, node);
     else if (!old.isEqualNode(node)) old.replaceWith(node);
@@ -101,7 +105,8 @@ export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "
 export const rate = (value) => (value == null ? "…" : `${number(+value.toFixed(value < 10 ? 1 : 0))}/s`);
 export const ratio = (value) => (value == null ? "–" : `${value.toFixed(1)}×`);
 export const ago = (ms) => (ms ? `${duration((Date.now() - ms) / 1000)} ago` : "never");
-export const time = (ms) => new Date(ms).toLocaleString("sv-SE");
+/** Times are in UTC, as in the CLI and the logs. */
+export const time = (ms, hasMillis) => `${new Date(ms).toISOString().slice(0, hasMillis ? 23 : 19).replace("T", " ")} UTC`;
 
 export function bytes(value) {
   const power = Math.min(5, Math.floor(Math.log2(value || 1) / 10));
@@ -154,25 +159,39 @@ export function command(name, values = [], flags = {}) {
 const visible = (text) =>
   text.replace(/[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g, (it) => `\\u${it.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
-const hex = (binary) => [...binary].map((it) => it.charCodeAt(0).toString(16).padStart(2, "0")).join(" ");
+const bytesOf = ({ value, value_base64 }) =>
+  value == null ? Uint8Array.from(atob(value_base64), (it) => it.charCodeAt(0)) : new TextEncoder().encode(value);
 
-/** Returns the start of a value or a header, on one line. */
-export const preview = ({ value, value_base64 }, length) =>
-  value == null ? `hex ${hex(atob(value_base64).slice(0, length / 3))}` : value.slice(0, length);
+/** Returns the fields of a value that may be Protobuf. A message can be valid text if it has only strings. */
+function protobuf(record, length) {
+  const isDeclared = record.headers.some((it) => it.name.toLowerCase() === "content-type" && /proto/i.test(it.value));
+  return record.value == null || record.value.startsWith("\n") || isDeclared ? decode(bytesOf(record), length) : null;
+}
 
-function hexDump(binary) {
-  const line = (part, index) =>
-    `${(index * 16).toString(16).padStart(6, "0")}  ${hex(part).padEnd(47)}  ${part.replace(/[^ -~]/g, ".")}`;
-  return binary.match(/[^]{1,16}/g).map(line).join("\n");
+/** Returns the start of a value or a header. */
+const start = (it, length) => it.value?.slice(0, length) ?? `hex ${hex(bytesOf(it).subarray(0, length / 3))}`;
+export const preview = (record, length) => protobuf(record, length) ?? start(record, length);
+
+function hexDump(data) {
+  const line = (_, index) => {
+    const part = data.subarray(16 * index, 16 * index + 16);
+    return `${(16 * index).toString(16).padStart(6, "0")}  ${hex(part).padEnd(47)}  ${String.fromCharCode(...part).replace(/[^ -~]/g, ".")}`;
+  };
+  return Array.from({ length: Math.ceil(data.length / 16) }, line).join("\n");
+}
+
+function isJson(text) {
+  try {
+    JSON.parse(text);
+    return true;
+  } catch {
+    return false;
+  }
 }
 
 /** Indents JSON without converting it, because that would round large numbers. */
 function indent(text) {
-  try {
-    JSON.parse(text);
-  } catch {
-    return text;
-  }
+  if (!isJson(text)) return text;
   let depth = 0;
   const newline = (change) => `\n${"  ".repeat(Math.min((depth += change), 40))}`;
   const layout = { "{": 1, "[": 1, ",": 0 };
@@ -182,14 +201,35 @@ function indent(text) {
   });
 }
 
-/** Shows the headers and the value of a record. */
+const copyButton = (label, text) => h("button", {
+  onclick: async ({ target }) => {
+    await navigator.clipboard.writeText(text());
+    target.textContent = "Copied";
+    setTimeout(() => (target.textContent = label), POLL_MS);
+  },
+}, label);
+
+/** Saves the exact bytes of a value. Their type keeps the browser from ever rendering them. */
+function download(record) {
+  const href = URL.createObjectURL(new Blob([bytesOf(record)], { type: "application/octet-stream" }));
+  const extension = record.value == null ? "bin" : isJson(record.value) ? "json" : "txt";
+  h("a", { href, download: `record-${record.offset}.${extension}` }).click();
+  URL.revokeObjectURL(href);
+}
+
+/** Shows the headers and the value of a record, and buttons that copy or save all of it. */
 export function recordBody(record) {
-  const whole = record.value ?? atob(record.value_base64);
-  const shown = whole.slice(0, VALUE_LEN_MAX);
-  const header = (it) => h("p", h("code.muted", `${it.name}: `), h("code", preview(it, 3 * VALUE_LEN_MAX)));
+  const whole = record.value ?? bytesOf(record);
+  const [shown, fields] = [whole.slice(0, VALUE_LEN_MAX), protobuf(record, VALUE_LEN_MAX)];
+  const header = (it) => h("p", h("code.muted", `${it.name}: `), h("code", start(it, 3 * VALUE_LEN_MAX)));
   return [
     record.headers.map(header),
-    whole ? h("pre", { tabIndex: 0 }, record.value == null ? hexDump(shown) : indent(shown)) : h("p.muted", "The value is empty."),
-    shown !== whole && h("p.muted", "Only the first 64 KiB are shown. `pyramid stream read` prints the whole value."),
+    fields && [h("p.muted", "As Protobuf, by field number. Without the schema, the types are guesses."), h("pre", { tabIndex: 0 }, fields)],
+    whole.length ? h("pre", { tabIndex: 0 }, record.value == null ? hexDump(shown) : indent(shown)) : h("p.muted", "The value is empty."),
+    shown.length < whole.length && h("p.muted", "Only the first 64 KiB are shown. A copy or a download has the whole value."),
+    h("div.row",
+      copyButton(record.value == null ? "Copy value as Base64" : "Copy value", () => record.value ?? record.value_base64),
+      copyButton("Copy record as JSON", () => JSON.stringify(record)),
+      h("button", { onclick: () => download(record) }, "Download value")),
   ];
 }
