@@ -31,7 +31,11 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let mut opaque = unmodified.clone();
     make_opaque(&mut opaque);
-    tonic_prost_build::configure().bytes(".").skip_debug(SECRET).compile_fds(opaque)?;
+    tonic_prost_build::configure()
+        .bytes(".")
+        .btree_map(".pyramid.v1.PushRequest")
+        .skip_debug(SECRET)
+        .compile_fds(opaque)?;
 
     let out = std::path::PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR")?);
     let mut local = protox::Compiler::new(["proto"])?;

@@ -45,6 +45,7 @@ mod operator_term;
 pub mod pb;
 pub mod records;
 pub mod refusal;
+pub mod shard;
 mod spiffe_id;
 pub mod stream_name;
 
@@ -55,6 +56,7 @@ pub use log_id::LogId;
 pub use offset::{Offset, Position, PositionToken, StreamId};
 pub use operator_term::{OperatorTerm, ParseOperatorTermError};
 pub use records::Records;
+pub use shard::{Cursor, KeyHash, Shard, ShardCount};
 pub use spiffe_id::{Grantee, ParseGranteeError, ParseSpiffeIdError, SpiffeId};
 pub use stream_name::StreamName;
 

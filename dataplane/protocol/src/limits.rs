@@ -31,7 +31,13 @@ pub const STREAM_NAME_BYTES_MAX: usize = 512;
 /// The maximum length of a producer or subscription name, in bytes of UTF-8.
 pub const NAME_BYTES_MAX: usize = 256;
 
-/// The maximum number of streams in one subscription.
+/// The maximum length of a record's key, in bytes.
+pub const KEY_BYTES_MAX: usize = 256;
+
+/// The maximum number of shards of a stream.
+pub const SHARDS_MAX: u32 = 64;
+
+/// The maximum number of streams in one subscription, multiplied by their number of shards.
 pub const SUBSCRIPTION_STREAMS_MAX: usize = 1024;
 
 /// The offset in `base` and `next` of a probe, which is a push that only tests whether the

@@ -1,0 +1,274 @@
+//! Divides the records of a stream by key, and names the position of each part.
+
+use std::fmt;
+
+use sha2::{Digest, Sha256};
+
+use crate::limits::SHARDS_MAX;
+use crate::pb::v1 as pb;
+use crate::{Offset, Position, StreamName};
+
+/// The offset of a seal is this number plus the number of shards. No stream reaches it, and it fits
+/// the numbers of JavaScript and SQL.
+const SEAL_OFFSET: u64 = 9_007_199_254_740_000;
+
+/// The first 8 bytes of a key's SHA-256, as a little-endian number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyHash(u64);
+
+impl KeyHash {
+    /// Hashes `key`. A record without a key has the empty one.
+    #[must_use]
+    pub fn of(key: &[u8]) -> Self {
+        let mut first = [0; 8];
+        first.copy_from_slice(&Sha256::digest(key)[..8]);
+        Self(u64::from_le_bytes(first))
+    }
+}
+
+/// A number of shards: a power of two, up to [`SHARDS_MAX`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ShardCount(u32);
+
+/// A number is not a [`ShardCount`], or an index is not below it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The number is not a power of two, or is too large.
+    #[error("the number of shards must be a power of two up to {SHARDS_MAX}, not {0}")]
+    Count(u32),
+    /// The index is too large.
+    #[error("shard {index} does not exist, because there are {count} shards")]
+    Index {
+        /// The index of the shard.
+        index: u32,
+        /// The number of shards.
+        count: u32,
+    },
+}
+
+impl ShardCount {
+    /// The number of a stream that is not divided.
+    pub const ONE: Self = Self(1);
+
+    /// Validates `count`. 0, the value of an unset field, means 1.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Count`].
+    pub fn new(count: u32) -> Result<Self, Error> {
+        match count {
+            0 => Ok(Self::ONE),
+            1..=SHARDS_MAX if count.is_power_of_two() => Ok(Self(count)),
+            _ => Err(Error::Count(count)),
+        }
+    }
+
+    /// Returns the number, which is at least 1.
+    #[must_use]
+    pub const fn get(self) -> u32 {
+        self.0
+    }
+
+    /// Returns all shards, in the order of their indexes.
+    pub fn shards(self) -> impl Iterator<Item = Shard> {
+        Shard::WHOLE.split(self)
+    }
+
+    /// Returns the shard that receives the records with this hash.
+    #[must_use]
+    pub fn shard_of(self, hash: KeyHash) -> Shard {
+        let [lowest, ..] = hash.0.to_le_bytes();
+        Shard { count: self, index: u32::from(lowest) % self.0 }
+    }
+
+    /// Returns the value that replaces `position` when it is split for this number of shards.
+    #[must_use]
+    pub fn seal(self, position: Position) -> Position {
+        Position { offset: Offset::new(SEAL_OFFSET + u64::from(self.0)), ..position }
+    }
+
+    /// Returns the number of shards for which `position` was sealed, or `None` if it is not a seal.
+    #[must_use]
+    pub fn of_seal(position: Position) -> Option<Self> {
+        let count = u32::try_from(position.offset.get().checked_sub(SEAL_OFFSET)?).ok()?;
+        Self::new(count).ok().filter(|count| *count > Self::ONE)
+    }
+}
+
+impl fmt::Display for ShardCount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The records of a stream whose [`KeyHash`], modulo the number of shards, equals the index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Shard {
+    count: ShardCount,
+    index: u32,
+}
+
+impl Shard {
+    /// The only shard of a stream that is not divided.
+    pub const WHOLE: Self = Self { count: ShardCount::ONE, index: 0 };
+
+    /// Returns shard `index` of `count`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the number is invalid, or the index is not below it.
+    pub fn new(index: u32, count: u32) -> Result<Self, Error> {
+        let count = ShardCount::new(count)?;
+        if index >= count.0 {
+            return Err(Error::Index { index, count: count.0 });
+        }
+        Ok(Self { count, index })
+    }
+
+    /// Validates a field of a message. An unset one is [`Shard::WHOLE`].
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Shard::new`].
+    pub fn from_field(field: Option<pb::Shard>) -> Result<Self, Error> {
+        field.map_or(Ok(Self::WHOLE), |shard| Self::new(shard.index, shard.count))
+    }
+
+    /// Returns the field of a message, which is unset for [`Shard::WHOLE`].
+    #[must_use]
+    pub fn to_field(self) -> Option<pb::Shard> {
+        (self != Self::WHOLE).then_some(pb::Shard { index: self.index, count: self.count.0 })
+    }
+
+    /// Returns the index, which is below the number of shards.
+    #[must_use]
+    pub const fn index(self) -> u32 {
+        self.index
+    }
+
+    /// Returns the number of shards of the stream.
+    #[must_use]
+    pub const fn count(self) -> ShardCount {
+        self.count
+    }
+
+    /// Returns whether the records with this hash belong to the shard.
+    #[must_use]
+    pub fn contains(self, hash: KeyHash) -> bool {
+        self.count.shard_of(hash) == self
+    }
+
+    /// Returns the shards that divide this one's records if the stream has `count` shards, which
+    /// must be at least its own number.
+    pub fn split(self, count: ShardCount) -> impl Iterator<Item = Self> {
+        let shards = (0..count.0).map(move |index| Self { count, index });
+        shards.filter(move |shard| shard.ancestor(self.count) == self)
+    }
+
+    /// Returns the shard that has this one's records if the stream has only `count` shards. A higher
+    /// number than its own gives the shard itself.
+    #[must_use]
+    pub fn ancestor(self, count: ShardCount) -> Self {
+        let count = count.min(self.count);
+        Self { count, index: self.index % count.0 }
+    }
+}
+
+impl fmt::Display for Shard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.index, self.count)
+    }
+}
+
+/// Names one position of an application: `orders` for a whole stream, and `orders#5/32` for a shard.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Cursor {
+    /// The stream.
+    pub stream: StreamName,
+    /// The part of its records.
+    pub shard: Shard,
+}
+
+impl From<StreamName> for Cursor {
+    fn from(stream: StreamName) -> Self {
+        Self { stream, shard: Shard::WHOLE }
+    }
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&cursor_name(self.stream.as_str(), self.shard.to_field()))
+    }
+}
+
+/// Returns the name of a [`Cursor`] from the fields of a message.
+#[must_use]
+pub fn cursor_name(stream: &str, shard: Option<pb::Shard>) -> String {
+    match shard {
+        Some(pb::Shard { index, count }) => format!("{stream}#{index}/{count}"),
+        None => stream.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::StreamId;
+    use crate::limits::PROBE_OFFSET;
+
+    fn count(count: u32) -> ShardCount {
+        ShardCount::new(count).unwrap()
+    }
+
+    #[test]
+    fn hash_matches_the_published_vectors() {
+        for (key, hash, index) in [
+            ("", 0x141c_fc98_42c4_b0e3, 3),
+            ("a", 0xcabd_1bca_1281_97ca, 10),
+            ("customer-17", 0x83bb_a81d_ab1a_2fdb, 27),
+            ("Zürich", 0x35b6_ca06_5e68_5142, 2),
+        ] {
+            assert_eq!(KeyHash::of(key.as_bytes()), KeyHash(hash));
+            assert_eq!(count(32).shard_of(KeyHash(hash)).index(), index);
+        }
+    }
+
+    #[test]
+    fn count_is_a_power_of_two_up_to_the_limit() {
+        let valid: Vec<u32> = (1..=256).filter(|n| ShardCount::new(*n).is_ok()).collect();
+        assert_eq!(valid, [1, 2, 4, 8, 16, 32, SHARDS_MAX]);
+        assert_eq!(Shard::new(4, 4), Err(Error::Index { index: 4, count: 4 }));
+    }
+
+    #[test]
+    fn only_seals_are_read_as_seals() {
+        let stream_id = StreamId::new(7).unwrap();
+        let at = |offset| Position { stream_id, epoch: 1, offset: Offset::new(offset) };
+        assert_eq!(count(32).seal(at(5)), at(9_007_199_254_740_032));
+        assert_eq!(ShardCount::of_seal(count(64).seal(at(5))), Some(count(64)));
+        for offset in [0, 32, SEAL_OFFSET, SEAL_OFFSET + 1, PROBE_OFFSET, u64::MAX] {
+            assert_eq!(ShardCount::of_seal(at(offset)), None);
+        }
+    }
+
+    #[test]
+    fn whole_stream_is_named_like_the_stream() {
+        let whole = Cursor::from("shop/orders".parse::<StreamName>().unwrap());
+        assert_eq!(whole.to_string(), "shop/orders");
+        let shard = Cursor { shard: Shard::new(5, 32).unwrap(), ..whole };
+        assert_eq!(shard.to_string(), "shop/orders#5/32");
+    }
+
+    proptest! {
+        #[test]
+        fn split_gives_each_key_to_one_child(hash: u64, few in 0..=3_u32, more in 0..=3_u32) {
+            let (hash, few, many) = (KeyHash(hash), count(1 << few), count(1 << (few + more)));
+            let children = few.shard_of(hash).split(many);
+            let owners: Vec<Shard> = children.filter(|child| child.contains(hash)).collect();
+            prop_assert_eq!(owners, [many.shard_of(hash)]);
+            prop_assert_eq!(u64::from(many.shard_of(hash).index()), hash.0 % u64::from(many.get()));
+        }
+    }
+}
