@@ -204,7 +204,7 @@ mod tests {
     fn record(value_bytes: usize, headers: &[&str]) -> pb::Record {
         let header = |name: &&str| pb::Header { name: (*name).to_owned(), value: "v".into() };
         let headers = headers.iter().map(header).collect();
-        pb::Record { value: vec![b'x'; value_bytes].into(), headers }
+        pb::Record { value: vec![b'x'; value_bytes].into(), headers, ..pb::Record::default() }
     }
 
     /// Returns the size of the encoded copy.

@@ -401,7 +401,7 @@ mod tests {
     /// Returns a batch of `count` records with an encoded size of about `bytes`.
     fn batch(base: u64, count: usize, bytes: usize) -> Batch {
         let value = vec![b'x'; bytes / count];
-        let record = pb::Record { value: value.into(), headers: vec![] };
+        let record = pb::Record { value: value.into(), ..pb::Record::default() };
         let records = Records::encode(&vec![record; count]).unwrap();
         Batch::new(Offset::new(base), 1, &records)
     }

@@ -18,7 +18,7 @@ use tokio::process::Command;
 use self::probe::{Failure, Probe};
 use self::rules::{RULES, Rule, Verdict};
 use crate::output::{Output, OutputFormat, ignore_closed, pluralize, print_notice};
-use crate::stream::input::{InputSource, LineFormat, LineRules, LineStream};
+use crate::stream::input::{InputLine, InputSource, LineFormat, LineRules, LineStream};
 
 /// The number of samples that are read. The rules push fewer records than this.
 const SAMPLES_MAX: usize = 1_000;
@@ -167,7 +167,11 @@ async fn read_samples(args: &Args) -> anyhow::Result<Vec<pb::Record>> {
         && let Some(lines) = input.next().await
     {
         let lines = lines?.into_iter().filter(|line| args.file.is_none() || !line.value.is_empty());
-        samples.extend(lines.map(|line| pb::Record { value: line.value, headers: line.headers }));
+        samples.extend(lines.map(|InputLine { key, value, headers, .. }| pb::Record {
+            key,
+            value,
+            headers,
+        }));
     }
     ensure!(!samples.is_empty(), "there is no sample record");
     Ok(samples)

@@ -28,7 +28,8 @@
 //! let options = append::Options::default();
 //! let mut producer =
 //!     Producer::open(&client, stream.clone(), "shop", ResumeState::New, options).await?;
-//! let records = Records::encode(&[Record { value: "order 1".into(), headers: vec![] }])?;
+//! let record = Record { key: "customer-17".into(), value: "order 1".into(), headers: vec![] };
+//! let records = Records::encode(&[record])?;
 //! // The first await queues the append. The second waits until it is durable.
 //! let appended = producer.append(&records).await.await.map_err(|refusal| refusal.message)?;
 //! println!("appended at {:?}", appended.first_offset);
@@ -40,7 +41,7 @@
 //!     for batch in &item.batches {
 //!         for record in batch.iter() {
 //!             let (offset, record) = record?;
-//!             println!("{offset}: {:?}", record.value);
+//!             println!("{offset}: {:?} {:?}", record.key, record.value);
 //!         }
 //!     }
 //! }

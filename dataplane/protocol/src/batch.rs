@@ -219,6 +219,16 @@ impl Batch {
             .zip(offsets)
             .map(|(record, offset)| Ok((offset, record?)))
     }
+
+    /// Returns the offset and the key of each record, without copying or allocating. A record
+    /// without a key has the empty one. No item after an [`Error::Malformed`] may be used.
+    pub fn keys(&self) -> impl Iterator<Item = Result<(Offset, &[u8]), Error>> {
+        let mut rest: &[u8] = &self.records;
+        (self.base_offset.get()..self.next_offset().get()).map(move |offset| {
+            let key = records::take_key(&mut rest).ok_or(Error::Malformed)?;
+            Ok((Offset::new(offset), key))
+        })
+    }
 }
 
 fn tagged_u64(bytes: &mut Bytes, tag: u8) -> Option<u64> {
@@ -266,6 +276,19 @@ mod tests {
     }
 
     #[test]
+    fn keys_are_found_in_any_order_of_fields() {
+        let encoded = b"\x2a\x06\x0a\x01v\x1a\x01a\x2a\x00\x2a\x06\x1a\x01b\x0a\x01v";
+        let records = Records::check(Bytes::from_static(encoded)).unwrap();
+        let batch = Batch::new(Offset::new(7), 0, &records);
+        let expected = [(7, "a"), (8, ""), (9, "b")];
+        let expected =
+            expected.map(|(offset, key)| Ok::<_, Error>((Offset::new(offset), key.as_bytes())));
+        assert_eq!(batch.keys().collect::<Vec<_>>(), expected);
+        let truncated = Batch { records: batch.records.slice(..11), ..batch.clone() };
+        assert_eq!(truncated.keys().nth(2), Some(Err(Error::Malformed)));
+    }
+
+    #[test]
     fn zero_fixed_fields_are_encoded() {
         let first = Batch::new(Offset::START, 0, &records(&["a"]));
         assert_eq!(first.encode().len(), FIXED_LEN + 5);
@@ -283,7 +306,10 @@ mod tests {
         let Some(unmodified::read_response::Item::Batches(batches)) = theirs.item else {
             panic!("unexpected item: {theirs:?}");
         };
-        let record = |value: &str| unmodified::Record { value: value.into(), headers: vec![] };
+        let record = |value: &str| unmodified::Record {
+            value: value.into(),
+            ..unmodified::Record::default()
+        };
         assert_eq!(
             batches.batches,
             [unmodified::RecordBatch {
@@ -298,7 +324,10 @@ mod tests {
 
     #[test]
     fn standard_client_appends_pass_validation() {
-        let record = |value: &str| unmodified::Record { value: value.into(), headers: vec![] };
+        let record = |value: &str| unmodified::Record {
+            value: value.into(),
+            ..unmodified::Record::default()
+        };
         let theirs = unmodified::AppendRequest {
             stream: "orders".into(),
             records: Some(unmodified::Records { records: vec![record("a"), record("bb")] }),

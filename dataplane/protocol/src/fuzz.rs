@@ -23,12 +23,15 @@ pub const TARGETS: [(&str, FuzzTarget); 4] = [
     ("refusal", fuzz_refusal),
 ];
 
-/// Checks that validated records decode to the same count and pass validation again.
+/// Checks that validated records decode to the same count and keys, and pass validation again.
 fn fuzz_records(bytes: &[u8]) {
     let Ok(checked) = Records::check(Bytes::copy_from_slice(bytes)) else { return };
     let decoded: Result<Vec<_>, _> = records::Iter::new(checked.bytes().clone()).collect();
     let decoded = decoded.expect("validated records must decode");
     assert_eq!(u32::try_from(decoded.len()), Ok(checked.count()), "records were miscounted");
+    let batch = Batch::new(Offset::START, 0, &checked);
+    let keys = batch.keys().map(|found| found.ok().map(|(_, key)| key));
+    assert!(keys.eq(decoded.iter().map(|record| Some(&*record.key))), "the keys differ");
     let again = Records::encode(&decoded).expect("validated records must stay within the limits");
     assert_eq!(again.count(), checked.count(), "a record was lost");
     assert!(again.bytes().len() <= checked.bytes().len(), "re-encoding grew the records");

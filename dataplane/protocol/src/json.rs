@@ -1,11 +1,11 @@
 //! The JSON form of a record and of a push, which the CLI and the pusher's HTTP API share.
 //!
 //! ```json
-//! {"offset":7,"time_ms":1790000000000,"next":"4711:0:8","value":"tea","headers":[]}
+//! {"offset":7,"time_ms":1790000000000,"next":"4711:0:8","key":"ann","value":"tea","headers":[]}
 //! ```
 //!
-//! Text is written as `value`, and anything else as `value_base64`. `docs/http.md` describes the
-//! form for users.
+//! Text is written as `value`, and anything else as `value_base64`. The same holds for the key,
+//! which is left out if it is empty. `docs/http.md` describes the form for users.
 
 use std::io;
 
@@ -35,6 +35,10 @@ pub struct JsonRecord {
     /// The position after the record.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<PositionToken>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -111,7 +115,10 @@ pub enum Error {
     /// A record or a header has no value, or two.
     #[error("expected either `value` or `value_base64`")]
     Value,
-    /// A binary value is not padded standard Base64.
+    /// A record has two keys.
+    #[error("expected only one of `key` and `key_base64`")]
+    Key,
+    /// A binary key or value is not padded standard Base64.
     #[error("invalid Base64")]
     Base64,
     /// A record exceeds a limit.
@@ -144,9 +151,11 @@ impl JsonRecord {
             JsonHeader { name: name.clone(), value, value_base64 }
         };
         let headers = record.headers.iter().map(header).collect();
+        let (key, key_base64) =
+            if record.key.is_empty() { (None, None) } else { encode_value(&record.key) };
         let (value, value_base64) = encode_value(&record.value);
         let (offset, time_ms) = (Some(offset.get()), Some(time_ms));
-        Self { offset, time_ms, next, value, value_base64, headers }
+        Self { offset, time_ms, next, key, key_base64, value, value_base64, headers }
     }
 
     /// Returns the position after the record, if it is known.
@@ -155,11 +164,11 @@ impl JsonRecord {
         self.next
     }
 
-    /// Parses the value and the headers of a record. Its limits are not checked.
+    /// Parses the key, the value and the headers of a record. Its limits are not checked.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Syntax`], [`Error::Value`] or [`Error::Base64`].
+    /// Returns [`Error::Syntax`], [`Error::Key`], [`Error::Value`] or [`Error::Base64`].
     pub fn parse(json: &[u8]) -> Result<pb::Record, Error> {
         serde_json::from_slice::<Self>(json)?.into_record()
     }
@@ -168,7 +177,13 @@ impl JsonRecord {
         let header = |JsonHeader { name, value, value_base64 }| {
             Ok(pb::Header { name, value: decode_value(value, value_base64)? })
         };
+        let key = match (self.key, self.key_base64) {
+            (None, None) => Bytes::new(),
+            (Some(_), Some(_)) => return Err(Error::Key),
+            (text, base64) => decode_value(text, base64)?,
+        };
         Ok(pb::Record {
+            key,
             value: decode_value(self.value, self.value_base64)?,
             headers: self.headers.into_iter().map(header).collect::<Result<_, Error>>()?,
         })
@@ -294,7 +309,7 @@ mod tests {
 
     fn record(value: &[u8], header: &[u8]) -> pb::Record {
         let header = pb::Header { name: "h".to_owned(), value: header.to_vec().into() };
-        pb::Record { value: value.to_vec().into(), headers: vec![header] }
+        pb::Record { value: value.to_vec().into(), headers: vec![header], ..pb::Record::default() }
     }
 
     #[test]
@@ -350,6 +365,19 @@ mod tests {
     }
 
     #[test]
+    fn key_is_text_or_base64_or_absent() {
+        for (key, field) in
+            [("", ""), ("Zürich", r#""key":"Zürich","#), ("\0", r#""key_base64":"AA==","#)]
+        {
+            let record = pb::Record { key: key.into(), ..pb::Record::default() };
+            let line = format!(r#"{{"offset":0,"time_ms":1,{field}"value":"","headers":[]}}"#);
+            let json = JsonRecord::new(None, Offset::START, 1, &record);
+            assert_eq!(serde_json::to_string(&json).unwrap(), line);
+            assert_eq!(JsonRecord::parse(line.as_bytes()).unwrap(), record);
+        }
+    }
+
+    #[test]
     fn ambiguous_records_are_refused() {
         assert_eq!(JsonRecord::parse(br#"{"value":""}"#).unwrap(), pb::Record::default());
         for text in [
@@ -357,6 +385,8 @@ mod tests {
             r#"{"value":1}"#,
             r#"{"value":"a","value_base64":"YQ=="}"#,
             r#"{"value_base64":"YQ"}"#,
+            r#"{"value":"a","key":1}"#,
+            r#"{"value":"a","key":"a","key_base64":"YQ=="}"#,
             r#"{"value":"a","header":[]}"#,
             r#"{"value":"a","headers":[{"name":"h"}]}"#,
         ] {
@@ -375,6 +405,7 @@ mod tests {
         #[test]
         fn every_record_survives(bytes: Vec<u8>, text: String) {
             for record in [record(&bytes, text.as_bytes()), record(text.as_bytes(), &bytes)] {
+                let record = pb::Record { key: record.value.clone(), ..record };
                 let mut line = Vec::new();
                 write_line(&mut line, &JsonRecord::new(None, Offset::START, 1, &record)).unwrap();
                 prop_assert_eq!(JsonRecord::parse(&line).unwrap(), record);

@@ -9,7 +9,7 @@
 //! ```
 //! use pyramid_protocol::{Batch, Offset, Records, pb::v1::Record};
 //!
-//! let record = |value: &'static str| Record { value: value.into(), headers: vec![] };
+//! let record = |value: &'static str| Record { value: value.into(), ..Record::default() };
 //! let records = Records::encode(&[record("created"), record("paid")])?;
 //!
 //! // The Writer assigns the offset and the time.

@@ -7,7 +7,7 @@ pub const VOTERS_MAX: usize = 5;
 /// once.
 pub const MEMBERS_MAX: usize = 2 * VOTERS_MAX;
 
-/// The maximum size of an encoded `Record`, including its headers.
+/// The maximum size of an encoded `Record`, including its key and headers.
 pub const RECORD_BYTES_MAX: usize = 1 << 20;
 
 /// The maximum size of an append's encoded `records` field, including tags.

@@ -7,8 +7,8 @@ use prost::Message;
 
 use crate::checksum::crc32c;
 use crate::limits::{
-    APPEND_BYTES_MAX, APPEND_RECORDS_MAX, HEADER_BYTES_MAX, HEADERS_MAX, RECORD_BYTES_MAX,
-    RESERVED_HEADER_PREFIX,
+    APPEND_BYTES_MAX, APPEND_RECORDS_MAX, HEADER_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX,
+    RECORD_BYTES_MAX, RESERVED_HEADER_PREFIX,
 };
 use crate::pb::v1 as pb;
 
@@ -18,6 +18,8 @@ const RECORDS_TAG: u8 = 5 << 3 | 2;
 /// in `Header`.
 const FIELD_1_TAG: u8 = 1 << 3 | 2;
 const FIELD_2_TAG: u8 = 2 << 3 | 2;
+/// The tag of `key` in `Record`.
+const KEY_TAG: u8 = 3 << 3 | 2;
 
 /// The maximum size of a length varint. Five bytes cover every valid length. The decoders of some
 /// languages reject longer varints, so their applications would be stuck at such a record.
@@ -54,7 +56,18 @@ pub enum Error {
     RecordTooLong {
         /// The zero-based index of the record.
         record: u32,
-        /// The length of the record, including headers.
+        /// The length of the record, including its key and headers.
+        len_bytes: usize,
+    },
+    /// A key exceeds [`KEY_BYTES_MAX`].
+    #[error(
+        "the key of record {record} has {len_bytes} bytes, but the limit is {KEY_BYTES_MAX} bytes; \
+         use a hash of it"
+    )]
+    KeyTooLong {
+        /// The zero-based index of the record.
+        record: u32,
+        /// The length of the key.
         len_bytes: usize,
     },
     /// A record exceeds [`HEADERS_MAX`] or [`HEADER_BYTES_MAX`].
@@ -130,14 +143,16 @@ impl Records {
         prost::encoding::message::encode(5, record, bytes);
     }
 
-    /// Encodes and validates one record without headers per value.
+    /// Encodes and validates one record per value, without a key or headers.
     ///
     /// # Errors
     ///
     /// Fails like [`Records::check`].
     pub fn from_values(values: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Self, Error> {
         let values = values.into_iter().map(|value| Bytes::copy_from_slice(value.as_ref()));
-        Self::encode(&values.map(|value| pb::Record { value, headers: vec![] }).collect::<Vec<_>>())
+        Self::encode(
+            &values.map(|value| pb::Record { value, ..pb::Record::default() }).collect::<Vec<_>>(),
+        )
     }
 
     /// Returns a request that appends the records to `stream`, without a producer or a condition.
@@ -173,11 +188,18 @@ fn check_record(mut rest: &[u8], record: u32) -> Result<(), Error> {
     }
     let mut headers = 0;
     let mut header_bytes = 0;
-    let mut has_value = false;
+    let (mut has_value, mut has_key) = (false, false);
     while let Some(&tag) = rest.first() {
         let content = take_field(&mut rest, tag).ok_or(malformed.clone())?;
         match tag {
             FIELD_1_TAG if !has_value => has_value = true,
+            // With two keys, readers could disagree on the shard of the record.
+            KEY_TAG if !has_key => {
+                has_key = true;
+                if content.len() > KEY_BYTES_MAX {
+                    return Err(Error::KeyTooLong { record, len_bytes: content.len() });
+                }
+            }
             FIELD_2_TAG => {
                 headers += 1;
                 header_bytes += check_header(content, record)?;
@@ -213,6 +235,18 @@ fn check_header(mut rest: &[u8], record: u32) -> Result<usize, Error> {
         return Err(Error::HeaderName { record });
     }
     Ok(name.len() + value.unwrap_or_default().len())
+}
+
+/// Consumes one record and returns its key, which is empty if it has none.
+pub(crate) fn take_key<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let mut fields = take_field(rest, RECORDS_TAG)?;
+    while let Some(&tag) = fields.first() {
+        let content = take_field(&mut fields, tag)?;
+        if tag == KEY_TAG {
+            return Some(content);
+        }
+    }
+    Some(&[])
 }
 
 /// Consumes one length-delimited field with the given one-byte tag.
@@ -293,6 +327,7 @@ mod tests {
                     value: Bytes::copy_from_slice(value),
                 })
                 .collect(),
+            ..pb::Record::default()
         }
     }
 
@@ -344,6 +379,24 @@ mod tests {
     }
 
     #[test]
+    fn a_key_holds_256_bytes_and_no_more() {
+        let keyed = |len: usize| pb::Record { key: vec![0xff; len].into(), ..record(b"x", &[]) };
+        assert_eq!(
+            Records::encode(&[keyed(256), keyed(257)]),
+            Err(Error::KeyTooLong { record: 1, len_bytes: 257 })
+        );
+    }
+
+    #[test]
+    fn key_counts_towards_the_size_of_a_record() {
+        let keyed = |len| pb::Record { key: "k".into(), ..record_of_len(len) };
+        assert_eq!(
+            Records::encode(&[keyed(RECORD_BYTES_MAX - 3), keyed(RECORD_BYTES_MAX - 2)]),
+            Err(Error::RecordTooLong { record: 1, len_bytes: RECORD_BYTES_MAX + 1 })
+        );
+    }
+
+    #[test]
     fn headers_are_limited_to_64_and_32_kib() {
         let headers: Vec<(&str, &[u8])> = vec![("k", b""); 65];
         assert!(Records::encode(&[record(b"", &headers[..64])]).is_ok());
@@ -381,7 +434,9 @@ mod tests {
         for bytes in [
             &[0x08, 1][..],               // another field
             &[0x2a, 5, 0x0a],             // truncated
-            &[0x2a, 2, 0x18, 1],          // an unknown field in the record
+            &[0x2a, 2, 0x22, 0],          // an unknown field in the record
+            &[0x2a, 2, 0x18, 0],          // a key that is a number
+            &[0x2a, 4, 0x1a, 0, 0x1a, 0], // two keys
             &[0x2a, 4, 0x0a, 0, 0x0a, 0], // two values
             &[0x2a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1],
         ] {
@@ -410,7 +465,8 @@ mod tests {
     proptest! {
         #[test]
         fn validated_records_always_decode(bytes in prop::collection::vec(
-            prop_oneof![Just(0x2au8), Just(0x0a), Just(0x12), 0u8..8, any::<u8>()], 0..40)
+            prop_oneof![Just(0x2au8), Just(0x0a), Just(0x12), Just(0x1a), 0u8..8, any::<u8>()],
+            0..40)
         ) {
             if let Ok(records) = Records::check(bytes.into()) {
                 let decoded: Result<Vec<_>, _> = Iter::new(records.bytes().clone()).collect();

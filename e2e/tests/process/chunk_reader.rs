@@ -72,7 +72,7 @@ async fn append(env: &TestEnv) -> anyhow::Result<()> {
         name: "source".to_owned(),
         value: Bytes::from_static(value),
     };
-    let record = |value: Vec<u8>| Record { value: value.into(), headers: vec![] };
+    let record = |value: Vec<u8>| Record { value: value.into(), ..Record::default() };
     let mut noise = vec![0; 200 << 10];
     SystemEntropy.fill(&mut noise);
     let appends = [

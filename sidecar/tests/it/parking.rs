@@ -32,7 +32,11 @@ fn record(headers: &[(&str, &'static str)]) -> pb::Record {
         name: (*name).to_owned(),
         value: (*value).into(),
     };
-    pb::Record { value: "bad".into(), headers: headers.iter().map(header).collect() }
+    pb::Record {
+        value: "bad".into(),
+        headers: headers.iter().map(header).collect(),
+        ..pb::Record::default()
+    }
 }
 
 fn append_record(writer: &FakeWriter, record: pb::Record) {

@@ -132,7 +132,8 @@ impl Workload {
         let count = (UNIQUE_BYTES / append_bytes).clamp(1, 4096).min(count_max);
         let append = |_| {
             let values = std::iter::repeat_with(|| value(self.record_bytes));
-            let records = values.map(|value| pb::Record { value: value.into(), headers: vec![] });
+            let records =
+                values.map(|value| pb::Record { value: value.into(), ..pb::Record::default() });
             let records: Vec<_> = records.take(self.records_per_append).collect();
             Records::encode(&records).context("invalid append size")
         };

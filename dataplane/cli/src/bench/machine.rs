@@ -118,7 +118,7 @@ fn measure_round_trips() -> std::io::Result<LatencySummary> {
 
 /// Returns the throughput of sealing and of opening chunks, in MB/s of records.
 fn measure_chunk_throughput() -> anyhow::Result<(f64, f64)> {
-    let record = || pb::Record { value: value(RECORD_BYTES).into(), headers: Vec::new() };
+    let record = || pb::Record { value: value(RECORD_BYTES).into(), ..pb::Record::default() };
     let batches = (0..BATCHES_PER_CHUNK).map(|number| {
         let records: Vec<_> = std::iter::repeat_with(record).take(RECORDS_PER_BATCH).collect();
         let records = Records::encode(&records)?;

@@ -164,7 +164,7 @@ async fn append_all(
     record_bytes: usize,
     progress: &ProgressIndicator,
 ) -> anyhow::Result<Vec<Duration>> {
-    let record = pb::Record { value: value(record_bytes).into(), headers: Vec::new() };
+    let record = pb::Record { value: value(record_bytes).into(), ..pb::Record::default() };
     let request = pb::AppendRequest {
         stream: temp.stream.to_string(),
         records: Records::encode(&[record])?.bytes().clone(),

@@ -576,7 +576,7 @@ impl RecordHeaders {
 
     /// Builds a record with these headers.
     pub(super) fn record(&self, value: bytes::Bytes) -> pb::Record {
-        pb::Record { value, headers: self.0.clone() }
+        pb::Record { value, headers: self.0.clone(), ..pb::Record::default() }
     }
 
     /// Returns the maximum length of a value that fits into a record with these headers.
@@ -599,6 +599,7 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
     let record = pb::Record {
         value: Vec::new().into(),
         headers: vec![pb::Header { name: name.to_owned(), value: value.to_owned().into() }],
+        ..pb::Record::default()
     };
     match Records::encode(&[record]) {
         Ok(_) => Ok(header),

@@ -75,6 +75,7 @@ pub(crate) struct LineRules {
 pub(crate) struct InputLine {
     /// The line number, starting at 1.
     pub(crate) number: u64,
+    pub(crate) key: Bytes,
     pub(crate) value: Bytes,
     /// The headers, in the format [`LineFormat::Records`].
     pub(crate) headers: Vec<pb::Header>,
@@ -242,9 +243,9 @@ impl LineRules {
             return Err(anyhow!("line {number} is not JSON: {reason}, at column {column}"));
         }
         let input_len = line.len() + 1;
-        let pb::Record { value, headers } = match self.format {
+        let pb::Record { key, value, headers } = match self.format {
             LineFormat::Binary | LineFormat::Text | LineFormat::Json => {
-                pb::Record { value: line, headers: Vec::new() }
+                pb::Record { value: line, ..pb::Record::default() }
             }
             LineFormat::Records => parse_record(&line).map_err(|error| {
                 anyhow!(
@@ -254,7 +255,7 @@ impl LineRules {
                 )
             })?,
         };
-        Ok(InputLine { number, value, headers, input_len })
+        Ok(InputLine { number, key, value, headers, input_len })
     }
 }
 
@@ -365,7 +366,8 @@ mod tests {
 
     fn line(number: u64, value: &[u8]) -> InputLine {
         let input_len = value.len() + 1;
-        InputLine { number, value: Bytes::copy_from_slice(value), headers: Vec::new(), input_len }
+        let (key, value) = (Bytes::new(), Bytes::copy_from_slice(value));
+        InputLine { number, key, value, headers: Vec::new(), input_len }
     }
 
     #[test]

@@ -150,8 +150,11 @@ mod tests {
 
     fn lines(value: &str, header: &str, header_count: usize) -> Vec<String> {
         let header = pb::Header { name: header.to_owned(), value: header.to_owned().into() };
-        let record =
-            pb::Record { value: value.to_owned().into(), headers: vec![header; header_count] };
+        let record = pb::Record {
+            value: value.to_owned().into(),
+            headers: vec![header; header_count],
+            ..pb::Record::default()
+        };
         describe(at(3), 0, &record)
     }
 

@@ -45,7 +45,7 @@ fn stream_key() -> StreamKey {
 
 fn record(value: Vec<u8>, header: &str) -> pb::Record {
     let header = pb::Header { name: header.to_owned(), value: Bytes::from_static(b"\x00\xff") };
-    pb::Record { value: value.into(), headers: vec![header] }
+    pb::Record { value: value.into(), headers: vec![header], ..pb::Record::default() }
 }
 
 /// Returns batches for three frames: many small batches, one oversized batch and one incompressible

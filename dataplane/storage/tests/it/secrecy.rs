@@ -26,7 +26,7 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
     let kek_file = Keks::generate("k1", &entropy);
     let keks = Keks::parse(&kek_file).unwrap();
     let (stream_id, stream_key) = (StreamId::new(77).unwrap(), StreamKey::random(&entropy));
-    let record = pb::Record { value: Bytes::from_static(MARKER), headers: Vec::new() };
+    let record = pb::Record { value: Bytes::from_static(MARKER), ..pb::Record::default() };
     let records = Records::encode(&[record]).unwrap();
     let batch = Batch::new(Offset::START, 1_000, &records);
     let identity = ChunkIdentity {

@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     fn batch_of(value_bytes: usize) -> Bytes {
-        let record = pb::Record { value: vec![0; value_bytes].into(), headers: vec![] };
+        let record = pb::Record { value: vec![0; value_bytes].into(), ..pb::Record::default() };
         let records = Records::encode(&[record]).unwrap();
         Batch::new(Offset::START, 1, &records).encode()
     }
@@ -343,7 +343,7 @@ mod tests {
     #[test]
     fn small_batch_does_not_pin_its_entry() {
         let appends = [100, 10_000].map(|value_bytes| {
-            let record = pb::Record { value: vec![0; value_bytes].into(), headers: vec![] };
+            let record = pb::Record { value: vec![0; value_bytes].into(), ..pb::Record::default() };
             let records = Records::encode(&[record]).unwrap();
             let stream_id = id(ORDERS);
             Append { stream_id, stream_revision: 1, expectation: None, producer: None, records }

@@ -189,9 +189,10 @@ async fn invalid_appends_are_refused_on_admission() {
         ..good.clone()
     };
     let one = Bytes::from(vec![0; 1 << 20]);
-    let large = pb::Record { value: one.clone(), headers: vec![] };
+    let large = pb::Record { value: one.clone(), ..pb::Record::default() };
     let mut three =
-        encode_unchecked(pb::Record { value: one.slice(..1_000_000), headers: vec![] }).to_vec();
+        encode_unchecked(pb::Record { value: one.slice(..1_000_000), ..pb::Record::default() })
+            .to_vec();
     three.extend(three.clone());
     three.extend(three.clone());
     let many = encode_unchecked(pb::Record::default()).repeat(APPEND_RECORDS_MAX as usize + 1);
@@ -202,7 +203,11 @@ async fn invalid_appends_are_refused_on_admission() {
         with_records(many.into()),
         with_records(encode_unchecked(large)),
         with_records(three.into()),
-        with_records(encode_unchecked(pb::Record { value: Bytes::new(), headers: vec![reserved] })),
+        with_records(encode_unchecked(pb::Record {
+            value: Bytes::new(),
+            headers: vec![reserved],
+            ..pb::Record::default()
+        })),
         pb::AppendRequest { records_crc32c: Some(1), ..good.clone() },
         pb::AppendRequest { stream: String::new(), ..good.clone() },
         pb::AppendRequest { stream: "n".repeat(513), ..good.clone() },

@@ -823,7 +823,7 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
             stream_key: &key,
             digest_before,
         };
-        let record = pb::Record { value: intent.to_string().into(), headers: Vec::new() };
+        let record = pb::Record { value: intent.to_string().into(), ..pb::Record::default() };
         let records = Records::encode(&[record]).unwrap();
         let batches = [Batch::new(Offset::new(intent), 1_000 + intent, &records)];
         let sealed = chunk::seal(&identity, &batches, &entropy).unwrap();

@@ -228,7 +228,7 @@ impl ProducerSession {
         let order = Order { producer: &args.producer, number, item: "tea", quantity: 1, note };
         let body = serde_json::to_string(&order)?;
         let sequence = number - self.progress.first;
-        let record = Record { value: body.into_bytes().into(), headers: Vec::new() };
+        let record = Record { value: body.into_bytes().into(), ..Record::default() };
         let request = AppendRequest {
             stream: args.stream.clone(),
             records: Records::encode(&[record])?.bytes().clone(),
@@ -498,7 +498,7 @@ mod tests {
             assert_eq!(request.into_inner(), expected);
             let bodies = self.0.lock().unwrap().bodies.clone();
             let batch = |(offset, body): (usize, String)| {
-                let record = Record { value: body.into_bytes().into(), headers: Vec::new() };
+                let record = Record { value: body.into_bytes().into(), ..Record::default() };
                 let offset = Offset::new(u64::try_from(offset).unwrap());
                 Batch::new(offset, 0, &Records::encode(&[record]).unwrap()).encode()
             };

@@ -167,7 +167,10 @@ mod tests {
     fn batch(base: u64, bodies: &[&str]) -> Bytes {
         let records: Vec<Record> = bodies
             .iter()
-            .map(|body| Record { value: Bytes::copy_from_slice(body.as_bytes()), headers: vec![] })
+            .map(|body| Record {
+                value: Bytes::copy_from_slice(body.as_bytes()),
+                ..Record::default()
+            })
             .collect();
         Batch::new(Offset::new(base), 1, &Records::encode(&records).unwrap()).encode()
     }

@@ -173,7 +173,7 @@ pub(super) async fn append_through(
     value_bytes: usize,
 ) -> anyhow::Result<u64> {
     let record =
-        |number| Record { value: record_body(number, value_bytes).into(), headers: vec![] };
+        |number| Record { value: record_body(number, value_bytes).into(), ..Record::default() };
     let records = Records::encode(&numbers.map(record).collect::<Vec<_>>())?.bytes().clone();
     let request = AppendRequest { stream: stream.to_owned(), records, ..AppendRequest::default() };
     let responses = client.append(tokio_stream::iter([request])).await?;

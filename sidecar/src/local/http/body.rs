@@ -56,7 +56,7 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
         "application/x-ndjson" | "application/jsonl" => {
             let value = |line: &[u8]| {
                 serde_json::from_slice::<&RawValue>(line).map_err(|error| error.to_string())?;
-                Ok(pb::Record { value: body.slice_ref(line), headers: Vec::new() })
+                Ok(pb::Record { value: body.slice_ref(line), ..pb::Record::default() })
             };
             collect("line", lines(&body).map(|(number, line)| (number, value(line))), &shared)
         }
@@ -68,7 +68,7 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
             collect("line", lines(&body).map(|(number, line)| (number, record(line))), &shared)
         }
         media_type => {
-            let mut record = pb::Record { value: body, headers: Vec::new() };
+            let mut record = pb::Record { value: body, ..pb::Record::default() };
             if !["", CURL_DEFAULT_TYPE].contains(&media_type) {
                 record.headers.push(header(CONTENT_TYPE.as_str(), content_type));
             }
@@ -131,6 +131,7 @@ fn collect(
             Problem::too_large(error.to_string())
         }
         records::Error::Empty
+        | records::Error::KeyTooLong { .. }
         | records::Error::TooManyHeaders { .. }
         | records::Error::HeaderName { .. }
         | records::Error::Malformed { .. } => Problem::invalid(error.to_string()),

@@ -125,7 +125,7 @@ fn into_record(
         let value = Bytes::copy_from_slice(content_type);
         headers.push(pb::Header { name: CONTENT_TYPE.as_str().to_owned(), value });
     }
-    Ok(pb::Record { value, headers })
+    Ok(pb::Record { value, headers, ..pb::Record::default() })
 }
 
 fn check_attribute(name: &str, encoded: &str) -> Result<(), String> {

@@ -520,7 +520,7 @@ mod tests {
     use super::*;
 
     fn batches(value: &'static str) -> Vec<Batch> {
-        let records = Records::encode(&[Record { value: value.into(), headers: Vec::new() }]);
+        let records = Records::encode(&[Record { value: value.into(), ..Record::default() }]);
         vec![Batch::new(Offset::START, 1, &records.unwrap())]
     }
 
