@@ -25,6 +25,7 @@ paths:
       description: The headers `Pyramid-Header-NAME` and `ce-NAME` are stored with the records too.
       parameters:
         - {name: If-Match, in: header, schema: {type: string}, description: Append only if the stream ends at this position.}
+        - {name: Pyramid-Key, in: header, schema: {type: string}, description: The key of each record that has none of its own. It is percent-encoded and has at most 256 bytes.}
         - {name: Pyramid-Producer, in: header, schema: {type: string}, description: The `producer` of initProducer.}
         - {name: Pyramid-Sequence, in: header, schema: {type: integer}, description: The producer's number for the first record.}
         - {name: traceparent, in: header, schema: {type: string}, description: Stored with each record.}
@@ -58,12 +59,14 @@ paths:
         - {name: follow, in: query, schema: {type: boolean}, description: Wait for new records. It is the default for events.}
         - {name: max_records, in: query, schema: {type: integer, minimum: 0}, description: Stop after this many records.}
         - {name: max_bytes, in: query, schema: {type: integer, minimum: 0}, description: Stop before the records exceed this size. The first one may.}
+        - {name: key, in: query, schema: {type: string}, description: Return only the records with this key. `last` must then be 0.}
         - {name: Last-Event-ID, in: header, schema: {$ref: "#/components/schemas/Position"}, description: Overrides the start.}
       responses:
         "200":
           description: >-
             Each line, or the data of each unnamed event, is a Record. After a failure, the last line or the event
-            `error` has a Problem. The event `start` has the position at which the read starts.
+            `error` has a Problem. The event `start` has the position at which the read starts, and with `key`, the event
+            `progress` has the position after records of other keys.
           headers:
             Pyramid-Start: {schema: {$ref: "#/components/schemas/Position"}, description: Where a read of lines starts.}
           content:
@@ -135,8 +138,9 @@ components:
     OptionalPosition: {type: [string, "null"]}
     Record:
       type: object
-      description: All fields are present in reads and pushes. An append needs only the value.
+      description: Reads and pushes have all fields, but a key only if the record has one. An append needs only the value.
       additionalProperties: false
+      not: {required: [key, key_base64]}
       # With oneOf, generators would not make a class.
       if: {required: [value]}
       then: {not: {required: [value_base64]}}
@@ -145,6 +149,8 @@ components:
         offset: {type: integer}
         time_ms: {type: integer, description: The Unix time of the append in milliseconds.}
         next: {$ref: "#/components/schemas/Position"}
+        key: {type: string, description: At most 256 bytes. Records with equal keys stay in order.}
+        key_base64: {type: string, contentEncoding: base64}
         value: {type: string}
         value_base64: {type: string, contentEncoding: base64}
         headers: {type: array, maxItems: 64, items: {$ref: "#/components/schemas/Header"}}
@@ -168,6 +174,7 @@ components:
         id: {type: string}
         source: {type: string}
         type: {type: string}
+        partitionkey: {type: string, description: Also becomes the key of the record.}
     Stream:
       type: object
       required: [name, first, next, first_offset, next_offset, closed]

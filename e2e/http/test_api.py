@@ -103,14 +103,14 @@ class Api(TestCase):
     def check_appends(self):
         start = self.api.get("/streams/orders").json()["next"]
         trace = {"traceparent": "00-1-2-01", "tracestate": "a=b"}
-        first = self.append(b"\x00\xff", {"If-Match": f'"{start}"', "Pyramid-Header-Source": "shop", **trace}).json()
+        first = self.append(b"\x00\xff", {"If-Match": f'"{start}"', "Pyramid-Header-Source": "shop", "Pyramid-Key": "Z%C3%BC+%20", **trace}).json()
         self.assert_problem(self.append("late", {"If-Match": start}), 412, "WRONG_OFFSET", next_offset=1)
         self.assert_problem(self.append("other", {"If-Match": "1:0:1"}), 412, "STREAM_RECREATED")
         self.assert_problem(self.append("any", {"If-Match": "*"}), 400, "INVALID")
         second = self.append('"a"\n\n"b"\n', {"Content-Type": "application/x-ndjson", "If-Match": first["next"]}).json()
         self.assertEqual((second["first_offset"], second["next_offset"]), (1, 3))
         record = lines(self.api.get(RECORDS))[0]
-        self.assertEqual((record["value_base64"], record["next"]), ("AP8=", first["next"]))
+        self.assertEqual((record["key"], record["value_base64"], record["next"]), ("Zü+ ", "AP8=", first["next"]))
         self.assertEqual({it["name"]: it["value"] for it in record["headers"]}, {"source": "shop", **trace})
 
     def check_producers(self):
@@ -142,6 +142,9 @@ class Api(TestCase):
             ({"offset": 1, "max_bytes": 9}, [1]),
             ({"max_bytes": 0}, [0]),
             ({"last": 1}, [3]),
+            ({"key": "Zü+ "}, [0]),
+            ({"key": "Zü"}, []),
+            ({"key": "", "max_records": 2}, [1, 2]),
             ({"time_ms": everything[3]["time_ms"] + 1}, []),
         ]:
             self.assertEqual([it["offset"] for it in lines(self.api.get(RECORDS, params=query))], offsets, query)
@@ -183,7 +186,7 @@ class Api(TestCase):
         self.assertEqual(pushed, self.records("orders"))
 
     def test_cloudevents_of_the_sdk_survive_in_all_modes(self):
-        attributes = {"type": "order.placed", "source": "/shop%201", "subject": 'thé "100%" a%2Fb'}
+        attributes = {"type": "order.placed", "source": "/shop%201", "subject": 'thé "100%" a%2Fb', "partitionkey": "é 5%"}
         sent = [
             CloudEvent(attributes | {"datacontenttype": "application/json"}, {"item": "tea ☕"}),
             CloudEvent(attributes | {"datacontenttype": "text/plain"}, "tea"),
@@ -208,6 +211,7 @@ class Api(TestCase):
 
         received = [content(to_event(record)) for record in lines(self.api.get(RECORDS))]
         self.assertEqual(received, [content(event) for event in sent] * 3)
+        self.assertEqual([record["key"] for record in lines(self.api.get(RECORDS))], ["é 5%"] * 9)
 
     def test_forged_and_oversized_requests_are_refused(self):
         for method in ["GET", "POST", "OPTIONS"]:

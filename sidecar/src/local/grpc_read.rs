@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
-use pyramid_protocol::{Batch, Offset};
+use pyramid_protocol::{Batch, Offset, Position};
 
 use super::read::{Format, LocalRead, Message, PART_BYTES, ReadLimit};
 use super::{LocalService, ResponseStream};
@@ -101,15 +101,19 @@ impl Format for GrpcFormat {
         })
     }
 
-    fn caught_up(self, next: Offset) -> Vec<u8> {
+    fn progress(&self, _next: Position) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn caught_up(&self, next: Offset) -> Vec<u8> {
         encode(Item::CaughtUp(pb::CaughtUp { next_offset: next.get() }))
     }
 
-    fn failure(self, refusal: Refusal) -> Vec<u8> {
+    fn failure(&self, refusal: Refusal) -> Vec<u8> {
         encode(Item::Refused(refusal))
     }
 
-    fn aborts_after_failure(self) -> bool {
+    fn aborts_after_failure(&self) -> bool {
         false
     }
 }

@@ -6,6 +6,7 @@
 
 pub(crate) mod body;
 mod cloudevents;
+mod key;
 mod problem;
 mod read;
 

@@ -35,6 +35,8 @@ const CLIENT_WAIT_MAX: Duration = Duration::from_millis(500);
 const QUEUE_AFTER: Duration = Duration::from_millis(250);
 /// The time after which a read without records lets the next one in the queue start.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a read leaves out records before it reports its position.
+const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 /// The time without progress after which a read fails. Appends are retried for as long.
 const READ_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for a read with `follow`, whose caller expects to wait.
@@ -57,7 +59,7 @@ impl Default for ReadResources {
 }
 
 /// The encoding of a response.
-pub(super) trait Format: Copy + Send + Sync + 'static {
+pub(super) trait Format: Clone + Send + Sync + 'static {
     /// Encodes batches as far as `limit` allows. A message that is longer than [`PART_BYTES`] must
     /// depend only on its position, because it may be encoded again and sent from the middle.
     fn messages(
@@ -66,18 +68,22 @@ pub(super) trait Format: Copy + Send + Sync + 'static {
         limit: ReadLimit,
     ) -> impl Iterator<Item = Result<Message, Refusal>> + Send;
 
+    /// Encodes that the read has left out records, and is now at `next`. The result may be empty.
+    fn progress(&self, next: Position) -> Vec<u8>;
+
     /// Encodes that all records before `next` were sent. The result may be empty.
-    fn caught_up(self, next: Offset) -> Vec<u8>;
+    fn caught_up(&self, next: Offset) -> Vec<u8>;
 
     /// Encodes the last message of a read that has failed.
-    fn failure(self, refusal: Refusal) -> Vec<u8>;
+    fn failure(&self, refusal: Refusal) -> Vec<u8>;
 
     /// Returns whether the response is aborted after that message.
-    fn aborts_after_failure(self) -> bool;
+    fn aborts_after_failure(&self) -> bool;
 }
 
 /// Encoded records.
 pub(super) struct Message {
+    /// Empty if the records are left out.
     pub(super) bytes: Vec<u8>,
     /// The offset after the records.
     pub(super) next: Offset,
@@ -185,6 +191,7 @@ impl LocalRead {
             partial: None,
             waited: Duration::ZERO,
             is_caught_up: false,
+            progress_due: None,
         };
         let mut task = JoinSet::new();
         task.spawn(sender.run(reader));
@@ -264,6 +271,8 @@ struct ResponseSender<F> {
     waited: Duration,
     /// Whether the client knows that the read has reached the end of the stream.
     is_caught_up: bool,
+    /// When to report `position`, if records were left out after the last one that was sent.
+    progress_due: Option<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -329,9 +338,13 @@ impl<F: Format> ResponseSender<F> {
     ) -> Result<(), Interruption> {
         let mut is_starting = true;
         while !self.limit.is_exhausted() {
+            if self.progress_due.is_some_and(|due| due <= Instant::now()) {
+                self.send_progress().await?;
+            }
             let wait = match (&turn, is_starting) {
                 (Some(_), _) => TURN_TIMEOUT,
                 (None, true) => QUEUE_AFTER,
+                (None, false) if self.progress_due.is_some() => PROGRESS_DELAY,
                 (None, false) => Duration::MAX,
             };
             let event = timeout(wait, reader.next()).await;
@@ -361,6 +374,16 @@ impl<F: Format> ResponseSender<F> {
                 ReadEvent::Started { .. } | ReadEvent::CaughtUp(_) | ReadEvent::Interrupted(_) => {}
             }
         }
+        self.send_progress().await
+    }
+
+    /// Reports the position if records were left out. Once the limit is exhausted, `position` may be
+    /// beyond records that the client wants, so it is not reported.
+    async fn send_progress(&mut self) -> Result<(), Interruption> {
+        if self.progress_due.is_some() && !self.limit.is_exhausted() {
+            self.send_between_records(self.format.progress(self.position)).await?;
+        }
+        self.progress_due = None;
         Ok(())
     }
 
@@ -374,7 +397,7 @@ impl<F: Format> ResponseSender<F> {
     /// Sends small messages together, and large ones in several parts.
     async fn send_records(&mut self, batches: Batches) -> Result<(), Interruption> {
         let Batches { batches, permit: _permit, .. } = batches;
-        let mut messages = self.format.messages(batches, self.limit).peekable();
+        let mut messages = self.format.clone().messages(batches, self.limit).peekable();
         while let Some(first) = messages.peek().filter(|_| !self.limit.is_exhausted()) {
             let first = first.as_ref().map_err(|refusal| Interruption::Failed(refusal.clone()))?;
             if self.partial.is_some_and(|partial| partial.len_bytes != first.bytes.len()) {
@@ -402,6 +425,8 @@ impl<F: Format> ResponseSender<F> {
         if part.len() + rest.len() <= PART_BYTES {
             part.extend_from_slice(rest);
             (self.position.offset, self.limit, self.partial) = (message.next, message.limit, None);
+            let due = || self.progress_due.unwrap_or_else(|| Instant::now() + PROGRESS_DELAY);
+            self.progress_due = message.bytes.is_empty().then(due);
             return true;
         }
         if part.is_empty() {

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use pyramid_client::fake_writer::FakeWriter;
+use pyramid_protocol::Records;
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::net::BoxIo;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -95,6 +97,70 @@ async fn break_before_the_first_record_loses_nothing() {
     writer.append("a", &["during the break"]);
     source.listen(10).await;
     assert_eq!(source.received, ["start", "start", "during the break"]);
+}
+
+/// Appends one batch to stream `a`, from pairs of a key and a value.
+fn append_with_keys(writer: &FakeWriter, records: &[(&str, &str)]) {
+    let record = |(key, value): &(&str, &str)| pb::Record {
+        key: key.as_bytes().to_vec().into(),
+        value: value.as_bytes().to_vec().into(),
+        headers: Vec::new(),
+    };
+    let records = Records::encode(&records.iter().map(record).collect::<Vec<_>>()).unwrap();
+    writer.change(|state| state.streams.get_mut("a").unwrap().append(&records));
+}
+
+#[tokio::test(start_paused = true)]
+async fn id_advances_past_records_of_other_keys() {
+    let (writer, _application, pusher) = start_all().await;
+    let mut source = EventSource::new(&pusher, "key=ann&last=0");
+    source.listen(10).await;
+    append_with_keys(&writer, &[("anna", "1"), ("ann", "2"), ("", "3"), ("bob", "4")]);
+    source.listen(10).await;
+    assert_eq!(source.received, ["start", "2", "progress"]);
+    assert_eq!(source.last_id.as_ref().unwrap().rsplit(':').next(), Some("44"));
+    source.response = None;
+    append_with_keys(&writer, &[("bob", "5"), ("ann", "6")]);
+    source.listen(10).await;
+    assert_eq!(source.received, ["start", "2", "progress", "start", "6"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_stream_gives_one_progress_event_per_second() {
+    let (writer, _application, pusher) = start_all().await;
+    let mut source = EventSource::new(&pusher, "key=ann&last=0");
+    source.listen(1).await;
+    let appends = async {
+        for _ in 0..100 {
+            append_with_keys(&writer, &[("bob", "")]);
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::join!(source.listen(15), appends);
+    let count = source.received.iter().filter(|it| *it == "progress").count();
+    assert!((5..=11).contains(&count), "{:?}", source.received);
+}
+
+/// The reads end at a limit or at the end of the stream, and the client reconnects each time.
+#[tokio::test(start_paused = true)]
+async fn limited_read_of_a_key_loses_nothing() {
+    let (writer, _application, pusher) = start_all().await;
+    append_with_keys(&writer, &[("ann", "1"), ("bob", ""), ("ann", "2"), ("bob", "")]);
+    // A record of `ann` has 8 bytes.
+    for query in ["key=ann&follow=false&max_records=1", "key=ann&follow=false&max_bytes=9"] {
+        let mut source = EventSource::new(&pusher, query);
+        source.listen(10).await;
+        source.received.retain(|it| it != "start");
+        assert_eq!(source.received, ["1", "2", "progress"], "{query}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn filter_that_cannot_be_applied_is_refused() {
+    let (_writer, _application, pusher) = start_all().await;
+    for query in ["key=ann&last=1", "key=ann&key=bob", "key_base64=YQ"] {
+        assert_eq!(get(&pusher, query, "").await.0, "400", "{query}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,6 +13,7 @@ use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::cloudevents::{self, media_type};
+use super::key;
 use super::problem::Problem;
 
 /// The request headers of W3C Trace Context, which are kept with each record.
@@ -27,6 +28,12 @@ const FIELDS_MAX: usize = 1_000;
 
 type ParsedRecord = Result<pb::Record, String>;
 
+/// What the headers of a request give to each record that lacks it.
+struct RecordDefaults {
+    key: Bytes,
+    headers: Vec<pb::Header>,
+}
+
 /// Returns the records of an append, in the format that its content type selects. Only an empty
 /// batch of CloudEvents has none.
 pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>, Problem> {
@@ -36,7 +43,8 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
         return unsupported("Content-Encoding is not supported; send the body uncompressed");
     }
     let content_type = headers.get(CONTENT_TYPE).map(|it| it.as_bytes()).unwrap_or_default();
-    let shared = shared_headers(headers);
+    let shared =
+        RecordDefaults { key: key::from_headers(headers)?, headers: shared_headers(headers) };
     let records = match media_type(content_type).as_str() {
         "application/cloudevents+json" => collect("event", [(1, structured_event(&body))], &shared),
         "application/cloudevents-batch+json" => {
@@ -101,20 +109,23 @@ fn lines(body: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     (1..).zip(lines).filter(|(_, line)| !line.trim_ascii().is_empty())
 }
 
-/// Adds the shared headers that a record lacks, and encodes the records. It stops at the first
-/// exceeded limit, because the shared headers can multiply the size of a small body. Each record is
+/// Adds the key and the headers that a record lacks, and encodes the records. It stops at the first
+/// exceeded limit, because these additions can multiply the size of a small body. Each record is
 /// encoded at once, because short headers take twenty times as much memory before that.
 fn collect(
     noun: &str,
     parsed: impl IntoIterator<Item = (usize, ParsedRecord)>,
-    shared: &[pb::Header],
+    shared: &RecordDefaults,
 ) -> Result<Records, Problem> {
     let (mut bytes, mut count) = (Vec::new(), 0);
     for (number, record) in parsed {
         let mut record =
             record.map_err(|error| Problem::invalid(format!("{noun} {number}: {error}")))?;
+        if record.key.is_empty() {
+            record.key = shared.key.clone();
+        }
         let is_missing = |it: &&pb::Header| record.headers.iter().all(|own| own.name != it.name);
-        let missing: Vec<_> = shared.iter().filter(is_missing).cloned().collect();
+        let missing: Vec<_> = shared.headers.iter().filter(is_missing).cloned().collect();
         record.headers.extend(missing);
         Records::encode_into(&record, &mut bytes);
         count += 1;
@@ -184,7 +195,7 @@ fn structured_event(json: &[u8]) -> ParsedRecord {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::limits::RECORD_BYTES_MAX;
+    use pyramid_protocol::limits::{KEY_BYTES_MAX, RECORD_BYTES_MAX};
 
     use super::*;
 
@@ -193,7 +204,7 @@ mod tests {
     const BATCH: (&str, &str) = ("content-type", "application/cloudevents-batch+json");
     const REQUIRED: &str = r#""specversion":"1.0","id":"1","source":"/a%2Fb","type":"t""#;
 
-    /// Returns each record as `value name=value …`, or the status.
+    /// Returns each record as `[key] value name=value …`, or the status.
     fn parsed(headers: &[(&str, &str)], body: &str) -> Result<Vec<String>, u16> {
         let header = |(name, value): &(&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
         let records = parse(&headers.iter().map(header).collect(), body.to_owned().into());
@@ -204,7 +215,8 @@ mod tests {
         let describe = |record: pb::Record| {
             let headers =
                 record.headers.iter().map(|it| format!(" {}={}", it.name, text(&it.value)));
-            text(&record.value) + &headers.collect::<String>()
+            let key = (!record.key.is_empty()).then(|| format!("[{}] ", text(&record.key)));
+            key.unwrap_or_default() + &text(&record.value) + &headers.collect::<String>()
         };
         Ok(records::Iter::new(records.bytes().clone()).map(|it| describe(it.unwrap())).collect())
     }
@@ -251,6 +263,25 @@ mod tests {
         ];
         assert_eq!(parsed(&binary, r#"{"n": 1.0}"#).unwrap(), [expected]);
         assert_eq!(parsed(&binary[..4], "{}"), Err(400));
+    }
+
+    #[test]
+    fn key_header_applies_to_each_record_without_a_key() {
+        let key = ("pyramid-key", "%C3%A9");
+        assert_eq!(parsed(&[key], "a").unwrap(), ["[é] a"]);
+        assert_eq!(parsed(&[LINES, key], "1\n2").unwrap(), ["[é] 1", "[é] 2"]);
+        let records = [("content-type", "application/vnd.pyramid.records+jsonl"), key];
+        let body = r#"{"value":"a"}
+            {"value":"b","key":"own"}"#;
+        assert_eq!(parsed(&records, body).unwrap(), ["[é] a", "[own] b"]);
+        let body = format!(r#"{{"value":"","key":"{}"}}"#, "k".repeat(KEY_BYTES_MAX + 1));
+        assert_eq!(parsed(&records, &body), Err(400));
+        let events = format!(r#"[{{{REQUIRED}}},{{{REQUIRED},"partitionkey":"own"}}]"#);
+        let expected = [
+            "[é]  ce-id=1 ce-source=/a%252Fb ce-specversion=1.0 ce-type=t",
+            "[own]  ce-id=1 ce-partitionkey=own ce-source=/a%252Fb ce-specversion=1.0 ce-type=t",
+        ];
+        assert_eq!(parsed(&[BATCH, key], &events).unwrap(), expected);
     }
 
     #[test]

@@ -4,6 +4,9 @@
 //! header `content-type`, and other attributes are percent-encoded `ce-` headers. The headers of a
 //! binary message are stored unchanged, because several SDKs do not encode them, and decoding would
 //! then lose information.
+//!
+//! The decoded `partitionkey` becomes the record's key. It also stays a header, so the event that a
+//! reader rebuilds is the one that was sent.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +14,21 @@ use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use bytes::Bytes;
 use iri_string::types::{UriReferenceStr, UriStr};
-use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use pyramid_protocol::json;
+use pyramid_protocol::limits::KEY_BYTES_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::value::RawValue;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use super::key::percent_decode;
+
 const ATTRIBUTE_PREFIX: &str = "ce-";
 const REQUIRED_ATTRIBUTES: [&str; 4] = ["specversion", "id", "source", "type"];
 const OPTIONAL_ATTRIBUTES: [&str; 3] = ["subject", "time", "dataschema"];
+/// The attribute of the partitioning extension.
+const KEY_ATTRIBUTE: &str = "partitionkey";
 /// The total size of the attribute values of a structured event, as JSON. Encoding can triple it.
 const ATTRIBUTES_BYTES_MAX: usize = 64 << 10;
 /// The ASCII characters that section 3.1.3.2 of the HTTP binding encodes.
@@ -112,9 +120,14 @@ fn into_record(
     if let Some(name) = REQUIRED_ATTRIBUTES.iter().find(|it| !attributes.contains_key(**it)) {
         return Err(format!("the attribute `{name}` is required"));
     }
-    let mut headers = Vec::new();
+    let (mut key, mut headers) = (Bytes::new(), Vec::new());
     for (name, encoded) in attributes {
-        check_attribute(&name, &encoded)?;
+        let text = percent_decode(&encoded).and_then(|bytes| String::from_utf8(bytes).ok());
+        let text = text.ok_or_else(|| not_encoded(&name))?;
+        check_attribute(&name, &text)?;
+        if name == KEY_ATTRIBUTE {
+            key = text.into();
+        }
         let name = format!("{ATTRIBUTE_PREFIX}{name}");
         headers.push(pb::Header { name, value: encoded.into() });
     }
@@ -125,22 +138,19 @@ fn into_record(
         let value = Bytes::copy_from_slice(content_type);
         headers.push(pb::Header { name: CONTENT_TYPE.as_str().to_owned(), value });
     }
-    Ok(pb::Record { value, headers, ..pb::Record::default() })
+    Ok(pb::Record { key, value, headers })
 }
 
-fn check_attribute(name: &str, encoded: &str) -> Result<(), String> {
+fn check_attribute(name: &str, text: &str) -> Result<(), String> {
     if name.is_empty() || !name.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit()) {
         return Err(format!("the attribute name {name:?} must consist of a-z and 0-9"));
     }
-    let starts_with_hex =
-        |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    let decoded = percent_decode(encoded.as_bytes()).decode_utf8().ok();
-    let decoded = decoded.filter(|_| encoded.split('%').skip(1).all(starts_with_hex));
-    let decoded = decoded.ok_or_else(|| not_encoded(name))?;
-    let text: &str = &decoded;
+    if name == KEY_ATTRIBUTE && text.len() > KEY_BYTES_MAX {
+        return Err(format!("the attribute `{name}` exceeds {KEY_BYTES_MAX} bytes"));
+    }
     let (is_valid, expected) = match name {
         "specversion" => (text == "1.0", "1.0"),
-        "id" | "type" | "subject" => (!text.is_empty(), "text that is not empty"),
+        "id" | "type" | "subject" | KEY_ATTRIBUTE => (!text.is_empty(), "text that is not empty"),
         "source" => {
             (!text.is_empty() && UriReferenceStr::new(text).is_ok(), "a URI, such as /shop")
         }
@@ -225,6 +235,24 @@ mod tests {
     }
 
     #[test]
+    fn partitionkey_is_the_key_and_stays_an_attribute() {
+        let record = structured(r#""partitionkey":"é 50%""#).unwrap();
+        assert_eq!(record.key, "é 50%");
+        assert_eq!(header(&record, "ce-partitionkey").unwrap(), "%C3%A9%2050%25");
+        assert_eq!(binary("ce-partitionkey", b"%C3%A9%2050%25"), Ok(record));
+        assert_eq!(structured(r#""partitionkey":17"#).unwrap().key, "17");
+        assert_eq!(structured(r#""partitionkey":null"#).unwrap().key, "");
+    }
+
+    #[test]
+    fn partitionkey_is_limited_like_a_key() {
+        let event = |len: usize| binary("ce-partitionkey", "%41".repeat(len).as_bytes());
+        assert_eq!(event(KEY_BYTES_MAX).unwrap().key.len(), KEY_BYTES_MAX);
+        let error = event(KEY_BYTES_MAX + 1).unwrap_err();
+        assert_eq!(error, "the attribute `partitionkey` exceeds 256 bytes");
+    }
+
+    #[test]
     fn attributes_are_limited_in_size() {
         // The required values and the quotes take 17 bytes.
         let event = |len: usize| structured(&format!("\"subject\":\"{}\"", " ".repeat(len - 17)));
@@ -257,6 +285,7 @@ mod tests {
             ("id", "25"),
             ("type", r#""""#),
             ("subject", r#""""#),
+            ("partitionkey", r#""""#),
             ("source", r#""""#),
             ("source", r#""/a b""#),
             ("dataschema", r#""/relative""#),

@@ -5,6 +5,9 @@
 //!
 //! A client of events gives up after any status but 200, and many give up after a few seconds of
 //! silence. A retryable error is therefore always an event, and the response never falls silent.
+//!
+//! A read of one key reports its position in `progress` events. A client that reconnects would
+//! otherwise scan everything since the last record of the key, which may have been trimmed.
 
 use std::io;
 use std::time::Duration;
@@ -21,11 +24,12 @@ use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, PositionToken};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::problem::Problem;
-use super::{HttpApi, PathResult, parse_header, parse_query};
+use super::{HttpApi, PathResult, key, parse_header, parse_query};
 use crate::local::read::{Format, LocalRead, Message, ReadLimit};
 
 const EVENT_STREAM: &str = "text/event-stream";
@@ -53,13 +57,17 @@ struct ReadQuery {
     follow: Option<bool>,
     max_records: Option<u64>,
     max_bytes: Option<u64>,
+    /// See [`key::from_query`].
+    key: Option<IgnoredAny>,
 }
 
 /// One JSON line or one event for each record.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct JsonFormat {
     start: Position,
     is_events: bool,
+    /// If set, records with other keys are left out.
+    key: Option<Bytes>,
 }
 
 pub(super) async fn read(
@@ -69,6 +77,7 @@ pub(super) async fn read(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let query: ReadQuery = parse_query(&uri)?;
+    let key = key::from_query(&uri)?;
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     let is_events = accept.is_some_and(|accept| accept.contains(EVENT_STREAM));
     let resume_at = parse_header(&headers, "last-event-id", "a position")?;
@@ -82,7 +91,7 @@ pub(super) async fn read(
     let starting = Box::pin(async move {
         let mut read = LocalRead::open(&service, request)?;
         let (start, _) = read.start().await?;
-        let parts = read.into_parts(start, limit, JsonFormat { start, is_events });
+        let parts = read.into_parts(start, limit, JsonFormat { start, is_events, key });
         Ok::<_, Refusal>((PositionToken(start), parts))
     });
     if is_events {
@@ -109,7 +118,7 @@ where
     };
     let events = started.map(|started| {
         let (first, rest) = match started {
-            Ok((start, parts)) => (start_event(start), Some(parts)),
+            Ok((start, parts)) => (position_event("start", start), Some(parts)),
             Err(refusal) => (error_event(refusal), None),
         };
         stream::iter([Ok::<_, io::Error>(Bytes::from(first))]).chain(stream::iter(rest).flatten())
@@ -135,10 +144,10 @@ where
     })
 }
 
-/// With this id, a client that reconnects before the first record misses none. Some clients ignore
+/// With this id, a client that reconnects before the next record misses none. Some clients ignore
 /// the id of an event without data.
-fn start_event(start: PositionToken) -> String {
-    format!("event: start\nid: {start}\ndata: {}\n\n", json!({ "position": start }))
+fn position_event(name: &str, at: PositionToken) -> String {
+    format!("event: {name}\nid: {at}\ndata: {}\n\n", json!({ "position": at }))
 }
 
 fn error_event(refusal: Refusal) -> String {
@@ -160,6 +169,10 @@ fn start_of(
     if starts.iter().flatten().count() + usize::from(query.from.is_some()) > 1 {
         return Err(Problem::invalid("set only one of from, offset, time_ms and last"));
     }
+    // A caller would take the response for the last records of the key.
+    if query.key.is_some() && query.last.is_some_and(|last| last > 0) {
+        return Err(Problem::invalid("with key, last must be 0; use from, offset or time_ms"));
+    }
     let from = resume_at.or(query.from).map(|token| token.0);
     let at_position = from.map(|from| Start::Offset(from.offset.get()));
     Ok(pb::ReadRequest {
@@ -171,7 +184,7 @@ fn start_of(
 }
 
 impl JsonFormat {
-    fn encode(self, offset: Offset, time_ms: u64, record: &pb::Record) -> Option<Vec<u8>> {
+    fn encode(&self, offset: Offset, time_ms: u64, record: &pb::Record) -> Option<Vec<u8>> {
         let record = JsonRecord::new(Some(self.start), offset, time_ms, record);
         let mut bytes = match record.next().filter(|_| self.is_events) {
             Some(next) => format!("id: {next}\ndata: ").into_bytes(),
@@ -196,19 +209,30 @@ impl Format for JsonFormat {
         records.map(move |(time_ms, record)| {
             let corrupt = || Refusal::new(Reason::Damaged, "a record cannot be decoded");
             let (offset, record) = record.map_err(|_| corrupt())?;
+            let next = Offset::new(offset.get() + 1);
+            if self.key.as_ref().is_some_and(|key| *key != record.key) {
+                return Ok(Message { bytes: Vec::new(), next, limit });
+            }
             if !limit.admit(1, record.encoded_len()) {
                 return Ok(Message { bytes: Vec::new(), next: offset, limit });
             }
             let bytes = self.encode(offset, time_ms, &record).ok_or_else(corrupt)?;
-            Ok(Message { bytes, next: Offset::new(offset.get() + 1), limit })
+            Ok(Message { bytes, next, limit })
         })
     }
 
-    fn caught_up(self, _next: Offset) -> Vec<u8> {
+    fn progress(&self, next: Position) -> Vec<u8> {
+        match self.is_events {
+            true => position_event("progress", PositionToken(next)).into_bytes(),
+            false => Vec::new(),
+        }
+    }
+
+    fn caught_up(&self, _next: Offset) -> Vec<u8> {
         Vec::new()
     }
 
-    fn failure(self, refusal: Refusal) -> Vec<u8> {
+    fn failure(&self, refusal: Refusal) -> Vec<u8> {
         let text = match self.is_events {
             true => error_event(refusal),
             false => format!("{}\n", json!({ "error": Problem::from(refusal).to_json() })),
@@ -216,7 +240,7 @@ impl Format for JsonFormat {
         text.into_bytes()
     }
 
-    fn aborts_after_failure(self) -> bool {
+    fn aborts_after_failure(&self) -> bool {
         !self.is_events
     }
 }
