@@ -161,6 +161,22 @@ class Console(TestCase):
                 self.click("Show", "button")
             expect(self.main.locator("summary").first).to_contain_text(f"{offset}{shown}")
 
+    def test_keys_are_shown_searched_and_copied(self):
+        self.start_dev()
+        self.pyramid("stream", "create", "orders")
+        keys = [{"key": HOSTILE}, {"key_base64": "/wA="}, {}, {"key": HOSTILE + "2"}, {"key": HOSTILE}]
+        self.pyramid("stream", "append", "orders", "--import", input="\n".join(json.dumps(it | {"value": "tea"}) for it in keys))
+        self.open(self.dev["console"] + "#stream?name=orders")
+        expect(self.main.locator("summary .key")).to_have_text([HOSTILE, "hex ff 00", HOSTILE + "2", HOSTILE])
+        for number, expected in enumerate([HOSTILE, "/wA="]):
+            row = self.main.locator("details").nth(number)
+            row.locator("summary").click()
+            row.get_by_role("button", name="Copy key").click()
+            self.until("it is copied", lambda: self.page.evaluate("navigator.clipboard.readText()") == expected)
+        self.click("All records with this key")
+        self.shows("2 found in 5 records")
+        expect(self.page.get_by_label("Key", exact=True)).to_have_value(HOSTILE)
+
     def test_records_are_copied_downloaded_and_decoded(self):
         self.start_dev()
         self.pyramid("stream", "create", "orders")

@@ -3,6 +3,7 @@
 mod append;
 pub(crate) mod control;
 pub(crate) mod input;
+mod key;
 mod loss;
 pub(crate) mod offset;
 mod permissions;

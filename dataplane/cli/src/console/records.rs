@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use bytes::Bytes;
 use futures::StreamExt;
 use prost::Message as _;
 use pyramid_client::Reader;
@@ -17,7 +18,7 @@ use super::access::StreamAccess;
 use super::monitor::Monitor;
 use crate::connection::explain_refusal;
 use crate::stream::control::get_stream;
-use crate::stream::selection::{HeaderFilter, Selection};
+use crate::stream::selection::{HeaderFilter, RecordFilter, Selection};
 
 /// The limits of one page. The last record may exceed the size.
 const PAGE_RECORDS_MAX: u64 = 50;
@@ -47,6 +48,8 @@ pub(super) struct RecordsQuery {
     time_ms: Option<u64>,
     last: Option<u64>,
     limit: Option<u64>,
+    /// The whole key.
+    key: Option<String>,
     /// `NAME` or `NAME=VALUE`.
     header: Option<String>,
     /// A part of the value. Case and whitespace are ignored, because the page indents JSON.
@@ -112,6 +115,7 @@ pub(super) async fn read(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Res
 async fn read_page(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Value> {
     let header = query.header.as_deref().map(str::parse::<HeaderFilter>).transpose();
     let headers = Vec::from_iter(header.map_err(|error| Refused(error.to_owned()))?);
+    let filter = RecordFilter { key: query.key.clone().map(Bytes::from), headers };
     let stream = monitor.open(&query.stream.parse()?).await?;
     let mut reader = Reader::new(stream.client.clone(), read_options(&stream, query));
     let Some(ReadEvent::Started { position, first_offset, next_offset, is_stale }) =
@@ -121,7 +125,7 @@ async fn read_page(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Va
     };
     let records_max = Some(query.limit.unwrap_or(u64::MAX).min(PAGE_RECORDS_MAX));
     let end_offset = Some(next_offset);
-    let selection = Selection { headers, records_max, end_offset, ..Selection::default() };
+    let selection = Selection { filter, records_max, end_offset, ..Selection::default() };
     let text = normalize(&query.text);
     let mut page =
         RecordPage { selection, text: &text, records: Vec::new(), bytes: 0, next: position };

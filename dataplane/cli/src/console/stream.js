@@ -1,7 +1,7 @@
 // The page of one stream: its ranges, its consumers and its records.
 
 import {
-  address, ago, api, badge, bytes, command, count, duration, h, link, live, number, pause, preview, rate,
+  address, ago, api, badge, bytes, command, count, duration, h, keyText, link, live, number, pause, preview, rate,
   ratio, recordBody, restoreFocus, run, status, table, tile, time, tone, unavailable,
 } from "./view.js";
 
@@ -73,8 +73,11 @@ function rateMeter() {
 }
 
 function recordRow(name, record, open) {
-  const element = h("details", h("summary", h("span", record.offset), h("time.muted", time(record.time_ms, true)), h("span", preview(record, 200))));
-  const body = () => h("div", recordBody(record), h("p", link("Link to this record", "stream", { name, record: record.offset })));
+  const key = keyText(record);
+  const element = h("details", h("summary", h("span", record.offset), h("time.muted", time(record.time_ms, true)),
+    key && h("span.key", key), h("span", preview(record, 200))));
+  const body = () => h("div", recordBody(record), h("p.row", link("Link to this record", "stream", { name, record: record.offset }),
+    record.key && link("All records with this key", "stream", { name, key: record.key })));
   element.ontoggle = () => element.childElementCount === 1 && element.append(body());
   element.open = open;
   return element;
@@ -86,11 +89,15 @@ function parseTime(text) {
   return date ? Date.parse(`${date}T${clock}${zone}`) : NaN;
 }
 
+const filterOf = ({ key, header, text }) => ({ key, header, text });
+const hasFilter = (query) => Object.values(filterOf(query)).some(Boolean);
+
 /** Returns where the records start. Without a start, a search covers the whole stream. */
-function startOf({ record, start, follow, header, text }) {
-  if (follow) return { last: header || text ? 0 : PAGE_LEN };
+function startOf(query) {
+  const { record, start, follow } = query;
+  if (follow) return { last: hasFilter(query) ? 0 : PAGE_LEN };
   if (record ?? /^\d+$/.test(start)) return { offset: record ?? start };
-  if (!start) return header || text ? {} : { last: PAGE_LEN };
+  if (!start) return hasFilter(query) ? {} : { last: PAGE_LEN };
   const [, amount, unit] = /^(\d+) ?([smhd])$/.exec(start) ?? [];
   const time_ms = unit ? Date.now() - amount * { s: 1e3, m: 6e4, h: 36e5, d: 864e5 }[unit] : parseTime(start);
   return Number.isNaN(time_ms) ? null : { time_ms: Math.max(0, time_ms) };
@@ -98,7 +105,7 @@ function startOf({ record, start, follow, header, text }) {
 
 /** Fills one page, with as many requests as a search needs. */
 async function browse(query, { rows, state }, signal) {
-  const { name, header, text } = query;
+  const [name, filter, isFiltered] = [query.name, filterOf(query), hasFilter(query)];
   const cancelled = new AbortController();
   const progress = h("progress");
   const note = h("span.muted", "Reading…");
@@ -109,7 +116,7 @@ async function browse(query, { rows, state }, signal) {
     do {
       const limit = PAGE_LEN - rows.childElementCount;
       const either = AbortSignal.any([signal, cancelled.signal]);
-      const response = await api("records", { stream: name, header, text, limit, ...start }, either);
+      const response = await api("records", { stream: name, ...filter, limit, ...start }, either);
       if (response.refused) return state.replaceChildren(h("span", response.error), link("Show the newest records", "stream", { name }));
       if (response.error) {
         note.replaceChildren(h("span", `Retrying: ${response.error}`));
@@ -126,8 +133,8 @@ async function browse(query, { rows, state }, signal) {
     if (!cancelled.signal.aborted) throw error;
     if (!page) return state.replaceChildren("Cancelled.");
   }
-  const go = (label, start) => link(label, "stream", { name, header, text, start });
-  const [isFiltered, searched] = [header || text, count(page.next_offset - first, "record")];
+  const go = (label, start) => link(label, "stream", { name, ...filter, start });
+  const searched = count(page.next_offset - first, "record");
   const found = isFiltered ? `${number(rows.childElementCount)} found in ${searched}` : searched;
   state.replaceChildren(h("div.row",
     h("span.muted", cancelled.signal.aborted && "Cancelled. ", found),
@@ -141,13 +148,13 @@ async function browse(query, { rows, state }, signal) {
 
 /** Shows the newest records first. On a busy stream it jumps ahead, unless it filters. */
 async function follow(query, { rows, state }, signal) {
-  const { name, header, text } = query;
+  const [name, filter, isFiltered] = [query.name, filterOf(query), hasFilter(query)];
   let [start, isPaused, seen, gap] = [startOf(query), false, 0, null];
   const onclick = ({ target }) => (target.textContent = (isPaused = !isPaused) ? "Resume" : "Pause");
   const note = h("span");
   state.replaceChildren(h("button", { onclick }, "Pause"), note);
   for (;;) {
-    const page = await api("records", { stream: name, header, text, ...start }, signal);
+    const page = await api("records", { stream: name, ...filter, ...start }, signal);
     const behind = page.end_offset - page.next_offset;
     const problem = page.error ? `Retrying: ${page.error}` : page.is_stale && NO_LEADER;
     if (page.refused && start.from) {
@@ -158,10 +165,10 @@ async function follow(query, { rows, state }, signal) {
       rows.prepend(...page.records.reverse().map((it) => recordRow(name, it, false)));
       // A record that the user has opened stays.
       [...rows.children].slice(PAGE_LEN).filter((it) => !it.open).forEach((it) => it.remove());
-      start = behind > PAGE_LEN && !header && !text ? { last: PAGE_LEN } : { from: page.next };
+      start = behind > PAGE_LEN && !isFiltered ? { last: PAGE_LEN } : { from: page.next };
     }
     note.replaceChildren(h("span.muted", problem || [h("span.badge.good", "following"), " Newest first. ",
-      (header || text) && `${number(seen)} found, and the newest ${PAGE_LEN} are kept. `,
+      isFiltered && `${number(seen)} found, and the newest ${PAGE_LEN} are kept. `,
       behind > PAGE_LEN && "The stream is faster than this page. ", gap && `It started again, because ${gap}.`]));
     await pause(behind > 0 && start.from ? 0 : FOLLOW_MS, signal);
     if (isPaused) note.replaceChildren(h("span.badge.warn", "paused"));
@@ -178,7 +185,8 @@ function filters(query) {
     location.hash = target;
   };
   return h("form.row", { onsubmit },
-    field("Start at", "start", "offset, 15m or time in UTC"), field("Header", "header", "name=value"), field("Value contains", "text", "text", "search"),
+    field("Start at", "start", "offset, 15m or UTC time"), field("Key", "key", "whole key"), field("Header", "header", "name=value"),
+    field("Value contains", "text", "text", "search"),
     h("button", "Show"), h("button", { name: "follow", value: "1" }, "Follow live"));
 }
 

@@ -170,6 +170,9 @@ function protobuf(record, length) {
 
 /** Returns the start of a value or a header. */
 const start = (it, length) => it.value?.slice(0, length) ?? `hex ${hex(bytesOf(it).subarray(0, length / 3))}`;
+/** Returns the key in the form of a value, or nothing if the record has none. */
+const keyOf = ({ key, key_base64 }) => (key ?? key_base64) && { value: key, value_base64: key_base64 };
+export const keyText = (record) => keyOf(record) && start(keyOf(record), VALUE_LEN_MAX);
 export const preview = (record, length) => protobuf(record, length) ?? start(record, length);
 
 function hexDump(data) {
@@ -217,18 +220,20 @@ function download(record) {
   URL.revokeObjectURL(href);
 }
 
-/** Shows the headers and the value of a record, and buttons that copy or save all of it. */
+/** Shows the key, the headers and the value of a record, and buttons that copy or save all of it. */
 export function recordBody(record) {
   const whole = record.value ?? bytesOf(record);
   const [shown, fields] = [whole.slice(0, VALUE_LEN_MAX), protobuf(record, VALUE_LEN_MAX)];
   const header = (it) => h("p", h("code.muted", `${it.name}: `), h("code", start(it, 3 * VALUE_LEN_MAX)));
   return [
+    keyOf(record) && h("p", h("span.muted", "Key "), h("code", keyText(record))),
     record.headers.map(header),
     fields && [h("p.muted", "As Protobuf, by field number. Without the schema, the types are guesses."), h("pre", { tabIndex: 0 }, fields)],
     whole.length ? h("pre", { tabIndex: 0 }, record.value == null ? hexDump(shown) : indent(shown)) : h("p.muted", "The value is empty."),
     shown.length < whole.length && h("p.muted", "Only the first 64 KiB are shown. A copy or a download has the whole value."),
     h("div.row",
       copyButton(record.value == null ? "Copy value as Base64" : "Copy value", () => record.value ?? record.value_base64),
+      keyOf(record) && copyButton(record.key ? "Copy key" : "Copy key as Base64", () => record.key ?? record.key_base64),
       copyButton("Copy record as JSON", () => JSON.stringify(record)),
       h("button", { onclick: () => download(record) }, "Download value")),
   ];

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use clap::builder::NonEmptyStringValueParser;
+use bytes::Bytes;
+use clap::builder::{NonEmptyStringValueParser, TypedValueParser as _};
 use prost::{Message, length_delimiter_len};
 use pyramid_client::append::{self, PendingAppend};
 use pyramid_client::connection::Error as ClientError;
@@ -23,6 +24,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::control::get_stream;
 use super::input::{InputLine, InputSource, LineFormat, LineRules, LineStream};
+use super::key;
 use crate::backend::BackendArgs;
 use crate::connection::{AccessMethod, explain, explain_refusal};
 use crate::output::{self, Output, ProgressIndicator, pluralize, print_notice};
@@ -41,6 +43,8 @@ Examples:
   pyramid stream append orders tea coffee      # Append two records
   pyramid stream append orders < orders.txt    # Append one record per line
   pyramid stream append orders --file orders.jsonl --jsonl --header source=shop
+  pyramid stream append orders --key ann tea
+  pyramid stream append orders --file orders.jsonl --key-field item
   pyramid stream append orders --file day-7.jsonl --producer day-7
   pyramid stream read kept --output json | pyramid stream append orders --import --producer copy
 
@@ -73,13 +77,23 @@ pub(super) struct Args {
     jsonl: bool,
 
     /// Read whole records, as `pyramid stream read --output json` prints them. They keep their
-    /// values and headers, and get new offsets and times.
+    /// keys, values and headers, and get new offsets and times.
     #[arg(long, conflicts_with_all = ["jsonl", "binary", "headers"])]
     import: bool,
 
     /// Accept lines that are not UTF-8 text. The input is still cut at each newline byte.
     #[arg(long, conflicts_with = "jsonl")]
     binary: bool,
+
+    /// Key of every record. Records with equal keys are delivered in order.
+    #[arg(long, value_name = "KEY", value_parser = key::flag_parser().try_map(require_key),
+        conflicts_with = "import")]
+    key: Option<Bytes>,
+
+    /// Take each record's key from this field of its JSON line, such as customer.id. Every line
+    /// must have a string or an integer there. Implies --jsonl.
+    #[arg(long, value_name = "FIELD", conflicts_with_all = ["key", "import", "binary"])]
+    key_field: Option<String>,
 
     /// Header to add to every record. Can be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
@@ -100,8 +114,21 @@ pub(super) async fn run(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let Args { name, records, file, jsonl, import, binary, headers, producer, first_run } = args;
-    let headers = RecordHeaders::new(headers)?;
+    let Args {
+        name,
+        records,
+        file,
+        jsonl,
+        import,
+        binary,
+        key,
+        key_field,
+        headers,
+        producer,
+        first_run,
+    } = args;
+    let template = RecordTemplate::new(key.unwrap_or_default(), headers)?;
+    let jsonl = jsonl || key_field.is_some();
     let file = file.filter(|file| file != Path::new("-"));
     let (target, name) = backend.resolve_stream(name).await?;
     let (access, client) = (target.access(), target.client().await?);
@@ -117,12 +144,12 @@ pub(super) async fn run(
     let formats =
         [(import, LineFormat::Records), (jsonl, LineFormat::Json), (binary, LineFormat::Binary)];
     let format = formats.into_iter().find_map(|(is_set, format)| is_set.then_some(format));
-    let rules = LineRules::new(format.unwrap_or(LineFormat::Text), headers.value_len_max());
-    let rules = LineRules { needs_newline: producer.is_some(), ..rules };
+    let rules = LineRules::new(format.unwrap_or(LineFormat::Text), template.value_len_max());
+    let rules = LineRules { needs_newline: producer.is_some(), key_field, ..rules };
     let input = LineStream::open(source, rules).await?;
     let (appender, written) =
         Appender::open(&client, &name, producer.as_deref(), first_run, access).await?;
-    let mut batches = LineBatcher::new(input, headers, written);
+    let mut batches = LineBatcher::new(input, template, written);
     let start = Instant::now();
     let mut totals = AppendTotals::default();
     let outcome = append_all(&mut batches, appender, &name, &mut totals, &progress, access).await;
@@ -422,7 +449,7 @@ pub(super) struct PriorProgress {
 /// Groups input lines into batches.
 pub(super) struct LineBatcher {
     input: LineStream,
-    headers: RecordHeaders,
+    template: RecordTemplate,
     /// The lines to skip at the start of the input.
     prior_progress: PriorProgress,
     skipped: u64,
@@ -443,11 +470,11 @@ pub(super) struct LineBatcher {
 }
 
 impl LineBatcher {
-    /// The caller must ensure that every line fits into a record with these headers.
-    pub(super) fn new(input: LineStream, headers: RecordHeaders, written: PriorProgress) -> Self {
+    /// The caller must ensure that every line fits into a record of this template.
+    pub(super) fn new(input: LineStream, template: RecordTemplate, written: PriorProgress) -> Self {
         Self {
             input,
-            headers,
+            template,
             prior_progress: written,
             skipped: 0,
             skipped_crc32c: 0,
@@ -517,7 +544,10 @@ impl LineBatcher {
     }
 
     fn record(&self, line: &InputLine) -> pb::Record {
-        let mut record = self.headers.record(line.value.clone());
+        let mut record = self.template.record(line.value.clone());
+        if !line.key.is_empty() {
+            record.key = line.key.clone();
+        }
         record.headers.extend_from_slice(&line.headers);
         record
     }
@@ -545,7 +575,7 @@ impl LineBatcher {
         ensure!(
             self.skipped < records || !differs,
             "this producer has already written {}, but the input starts with different records; \
-             use a new producer name for a different input or different headers",
+             use a new producer name for a different input, or for other keys or headers",
             pluralize(records, "record")
         );
         Ok(())
@@ -560,29 +590,28 @@ impl LineBatcher {
     }
 }
 
-/// The validated headers that are added to every record.
+/// The validated key and headers of every record.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RecordHeaders(Vec<pb::Header>);
+pub(super) struct RecordTemplate(pb::Record);
 
-impl RecordHeaders {
+impl RecordTemplate {
     /// Fails if there are too many headers, or if they are too large in total.
-    pub(super) fn new(headers: Vec<(String, String)>) -> anyhow::Result<Self> {
+    pub(super) fn new(key: Bytes, headers: Vec<(String, String)>) -> anyhow::Result<Self> {
         let headers = headers.into_iter();
         let headers = headers.map(|(name, value)| pb::Header { name, value: value.into() });
-        let headers = Self(headers.collect());
-        Records::encode(&[headers.record(Vec::new().into())]).context("--header")?;
-        Ok(headers)
+        let record = pb::Record { key, value: Bytes::new(), headers: headers.collect() };
+        Records::encode(std::slice::from_ref(&record)).context("--header")?;
+        Ok(Self(record))
     }
 
-    /// Builds a record with these headers.
-    pub(super) fn record(&self, value: bytes::Bytes) -> pb::Record {
-        pb::Record { value, headers: self.0.clone(), ..pb::Record::default() }
+    /// Builds a record with this key and these headers.
+    pub(super) fn record(&self, value: Bytes) -> pb::Record {
+        pb::Record { value, ..self.0.clone() }
     }
 
-    /// Returns the maximum length of a value that fits into a record with these headers.
+    /// Returns the maximum length of a value that fits into such a record.
     pub(super) fn value_len_max(&self) -> usize {
-        let available =
-            RECORD_BYTES_MAX.saturating_sub(self.record(Vec::new().into()).encoded_len());
+        let available = RECORD_BYTES_MAX.saturating_sub(self.0.encoded_len());
         // The value has a tag and a varint length prefix, whose size depends on the value's length.
         let fits = |length: usize| {
             let value = available.saturating_sub(1 + length);
@@ -590,6 +619,11 @@ impl RecordHeaders {
         };
         (1..=length_delimiter_len(RECORD_BYTES_MAX)).find_map(fits).unwrap_or(0)
     }
+}
+
+/// An empty key is probably an unset shell variable.
+fn require_key(key: Bytes) -> Result<Bytes, &'static str> {
+    if key.is_empty() { Err("the key is empty; leave out --key for no key") } else { Ok(key) }
 }
 
 /// Parses `NAME=VALUE`.
@@ -652,11 +686,12 @@ mod tests {
         lines: Vec<String>,
         records: u64,
     ) -> (Vec<InputBatch>, anyhow::Result<()>) {
-        let headers = RecordHeaders::default();
-        let len_max = headers.value_len_max();
+        let template = RecordTemplate::default();
+        let len_max = template.value_len_max();
         let rules = LineRules::new(LineFormat::Text, len_max);
         let input = LineStream::open(InputSource::Lines(lines), rules).await.unwrap();
-        let mut batches = LineBatcher::new(input, headers, PriorProgress { records, crc32c: None });
+        let mut batches =
+            LineBatcher::new(input, template, PriorProgress { records, crc32c: None });
         let mut all = Vec::new();
         loop {
             match batches.next().await {
@@ -710,13 +745,14 @@ mod tests {
     #[test]
     fn value_len_max_is_exact() {
         let long = || ("long".to_owned(), "x".repeat(32_000));
-        for headers in [vec![], vec![("a".to_owned(), "b".to_owned())], vec![long()]] {
-            let headers = RecordHeaders::new(headers).unwrap();
-            let len = headers.value_len_max();
-            let encode = |len| Records::encode(&[headers.record(vec![b'x'; len].into())]);
+        let short = ("a".to_owned(), "b".to_owned());
+        for (key, headers) in [("", vec![]), ("key", vec![short]), ("", vec![long()])] {
+            let template = RecordTemplate::new(key.into(), headers).unwrap();
+            let len = template.value_len_max();
+            let encode = |len| Records::encode(&[template.record(vec![b'x'; len].into())]);
             encode(len).unwrap();
             encode(len + 1).unwrap_err();
         }
-        RecordHeaders::new(vec![long(), long()]).unwrap_err();
+        RecordTemplate::new(Bytes::new(), vec![long(), long()]).unwrap_err();
     }
 }

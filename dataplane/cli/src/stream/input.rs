@@ -12,13 +12,16 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::PathBuf;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
+use prost::Message as _;
 use pyramid_protocol::Records;
 use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::limits::RECORD_BYTES_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use tokio::sync::mpsc;
+
+use super::key;
 
 /// The size of the read buffer in bytes.
 const BLOCK_LEN: usize = 256 << 10;
@@ -61,13 +64,15 @@ pub(crate) enum LineFormat {
 struct NotText(u64);
 
 /// The requirements for each input line.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct LineRules {
     pub(crate) format: LineFormat,
     /// The maximum length in bytes, excluding the newline.
     pub(crate) len_max: usize,
     /// Whether to leave out a last line without a newline, which may still be being written.
     pub(crate) needs_newline: bool,
+    /// The field of each JSON value that is the key of its record.
+    pub(crate) key_field: Option<String>,
 }
 
 /// The record that one line stands for.
@@ -75,6 +80,7 @@ pub(crate) struct LineRules {
 pub(crate) struct InputLine {
     /// The line number, starting at 1.
     pub(crate) number: u64,
+    /// Empty if the line has no key of its own.
     pub(crate) key: Bytes,
     pub(crate) value: Bytes,
     /// The headers, in the format [`LineFormat::Records`].
@@ -130,6 +136,7 @@ impl LineStream {
                 // A pipe or other special file can only be read once.
                 if file.metadata().is_ok_and(|metadata| metadata.is_file()) {
                     let first = File::open(&path).with_context(|| format!("open {name}"))?;
+                    let rules = rules.clone();
                     let validated = tokio::task::spawn_blocking(move || validate_all(first, rules));
                     validated
                         .await?
@@ -211,20 +218,20 @@ impl LineRules {
     pub(crate) fn new(format: LineFormat, value_len_max: usize) -> Self {
         let len_max =
             if format == LineFormat::Records { RECORD_LINE_LEN_MAX } else { value_len_max };
-        Self { format, len_max, needs_newline: false }
+        Self { format, len_max, needs_newline: false, key_field: None }
     }
 
-    fn is_json(self) -> bool {
+    fn is_json(&self) -> bool {
         matches!(self.format, LineFormat::Json | LineFormat::Records)
     }
 
     /// Returns whether the line is valid but does not become a record.
-    fn skips(self, line: &[u8]) -> bool {
+    fn skips(&self, line: &[u8]) -> bool {
         self.is_json() && line.len() <= self.len_max && line.iter().all(u8::is_ascii_whitespace)
     }
 
     /// Validates a line. The error includes the line number.
-    fn parse_line(self, number: u64, line: Bytes) -> anyhow::Result<InputLine> {
+    fn parse_line(&self, number: u64, line: Bytes) -> anyhow::Result<InputLine> {
         // A line that is too long was cut, possibly within a character.
         let is_cut = line.len() > self.len_max;
         let is_utf8 =
@@ -245,7 +252,7 @@ impl LineRules {
         let input_len = line.len() + 1;
         let pb::Record { key, value, headers } = match self.format {
             LineFormat::Binary | LineFormat::Text | LineFormat::Json => {
-                pb::Record { value: line, ..pb::Record::default() }
+                pb::Record { key: self.key_of(number, &line)?, value: line, headers: Vec::new() }
             }
             LineFormat::Records => parse_record(&line).map_err(|error| {
                 anyhow!(
@@ -256,6 +263,17 @@ impl LineRules {
             })?,
         };
         Ok(InputLine { number, key, value, headers, input_len })
+    }
+
+    /// Returns the key in the line's `key_field`, and checks that the record has room for it.
+    fn key_of(&self, number: u64, line: &[u8]) -> anyhow::Result<Bytes> {
+        let Some(field) = &self.key_field else { return Ok(Bytes::new()) };
+        let key = key::from_field(line, field)
+            .with_context(|| format!("line {number} has no valid key in the field {field:?}"))?;
+        let only_key = pb::Record { key, ..pb::Record::default() };
+        let max = self.len_max.saturating_sub(only_key.encoded_len());
+        ensure!(line.len() <= max, "line {number} is too long; a record holds at most {max} bytes");
+        Ok(only_key.key)
     }
 }
 
@@ -308,7 +326,8 @@ impl<R: Read> LineSplitter<R> {
     }
 
     fn read_line(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
-        let (json, LineRules { len_max, needs_newline, .. }) = (self.rules.is_json(), self.rules);
+        let LineRules { len_max, needs_newline, .. } = self.rules;
+        let json = self.rules.is_json();
         let mut value = Vec::new();
         // Read just enough to detect a line that is too long.
         let read_max = u64::try_from(len_max.saturating_add(FRAMING_LEN_MAX)).unwrap_or(u64::MAX);
@@ -435,6 +454,16 @@ mod tests {
             plain.iter().map(InputLine::anomaly).collect::<Vec<_>>(),
             [anomalies[0], anomalies[1], None]
         );
+    }
+
+    #[test]
+    fn key_from_a_field_needs_room_in_the_record() {
+        let rules = LineRules { key_field: Some("k".to_owned()), ..rules(true) };
+        let parse = |len: usize| rules.parse_line(1, format!("{:len$}", r#"{"k":"ab"}"#).into());
+        // The key takes 4 bytes.
+        assert_eq!(parse(LEN_MAX - 4).unwrap().key, "ab");
+        let error = parse(LEN_MAX - 3).unwrap_err().to_string();
+        assert_eq!(error, "line 1 is too long; a record holds at most 20 bytes");
     }
 
     #[test]

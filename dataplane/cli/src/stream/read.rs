@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
+use bytes::Bytes;
 use pyramid_client::read::{Options, Start};
 use pyramid_protocol::{Offset, StreamName};
 use pyramid_runtime::{Clock, SystemClock};
 use tokio::time::timeout;
 
 use super::control::get_stream;
+use super::key;
 use super::offset::OffsetArg;
 use super::scan::Scanner;
-use super::selection::{HeaderFilter, Selection};
+use super::selection::{HeaderFilter, RecordFilter, Selection};
 use crate::backend::BackendArgs;
 use crate::connection::ChunkArgs;
 use crate::output::{Output, OutputClosed, parse_time};
@@ -34,10 +36,10 @@ Examples:
   pyramid stream read orders --from-time 2026-11-24T18:30:00Z --output json
   pyramid stream read orders --from-time 15m --to-time 5m
   pyramid stream read orders --header source=shop --max-records 10
-  pyramid stream read orders --last 5
+  pyramid stream read orders --key ann --last 5
 
 On a terminal, control characters are escaped. A pipe or a file gets the exact bytes.
-To copy records with their headers, pipe --output json into `pyramid stream append --import`.")]
+Keys and headers are printed with --output json, which `pyramid stream append --import` reads.")]
 pub(super) struct ReadArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -101,6 +103,10 @@ struct CommonArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
     to_time: Option<u64>,
 
+    /// Print only records that have exactly this key. An empty one selects records without a key.
+    #[arg(long, value_name = "KEY", value_parser = key::flag_parser())]
+    key: Option<Bytes>,
+
     /// Print only records that have this header, with exactly this value if one is given. If the
     /// flag is repeated, all must match.
     #[arg(long = "header", value_name = "NAME[=VALUE]")]
@@ -133,7 +139,7 @@ pub(super) async fn read(
 ) -> anyhow::Result<()> {
     check_usage(&args, &backend)?;
     let ReadArgs { name, from_offset, from_time, last, max_records, common } = args;
-    let CommonArgs { to_offset, to_time, headers, follow, chunks } = common;
+    let CommonArgs { to_offset, to_time, key, headers, follow, chunks } = common;
     let (target, name) = backend.resolve_stream(name).await?;
     let client = target.client().await?;
     if let Some(end @ OffsetArg::Position(_)) = to_offset {
@@ -154,7 +160,7 @@ pub(super) async fn read(
     let options = Options { fetcher, falls_back: true, follow, ..options };
     let mut scanner = Scanner::new(client, options, target.access());
     let mut selection = Selection {
-        headers,
+        filter: RecordFilter { key, headers },
         start_time_ms: from_time,
         end_time_ms: to_time,
         end_offset: to_offset.map(|end| Offset::new(end.get())),

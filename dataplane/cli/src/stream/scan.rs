@@ -97,7 +97,7 @@ impl Scanner {
         let before = |offset: Offset, records| {
             Offset::new(offset.get().saturating_sub(records)).max(bounds.first)
         };
-        if selection.headers.is_empty() {
+        if selection.filter.is_empty() {
             self.options.start = Start::Offset(before(end, count));
             return Ok(());
         }
@@ -105,8 +105,8 @@ impl Scanner {
         let (mut unsearched_end, mut range_len) = (end, FIRST_SEARCH_RECORDS);
         while matches < count && unsearched_end > bounds.first {
             let from = before(unsearched_end, range_len);
-            let (headers, end_offset) = (selection.headers.clone(), Some(unsearched_end));
-            let mut range = Selection { headers, end_offset, ..Selection::default() };
+            let (filter, end_offset) = (selection.filter.clone(), Some(unsearched_end));
+            let mut range = Selection { filter, end_offset, ..Selection::default() };
             self.options.start = Start::Offset(from);
             self.scan(&mut range, None).await?;
             (start, matches) = (range.first_selected.unwrap_or(start), matches + range.selected);

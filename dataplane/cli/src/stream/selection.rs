@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 
+use bytes::Bytes;
 use pyramid_protocol::Offset;
 use pyramid_protocol::pb::v1 as pb;
 
@@ -34,11 +35,29 @@ impl HeaderFilter {
     }
 }
 
+/// The conditions that a record must all meet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RecordFilter {
+    /// The empty key matches the records without one.
+    pub(crate) key: Option<Bytes>,
+    pub(crate) headers: Vec<HeaderFilter>,
+}
+
+impl RecordFilter {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.key.is_none() && self.headers.is_empty()
+    }
+
+    fn matches(&self, record: &pb::Record) -> bool {
+        self.key.as_ref().is_none_or(|key| *key == record.key)
+            && self.headers.iter().all(|filter| filter.matches(record))
+    }
+}
+
 /// The records that a read selects, and how far it has got. The default selects all records.
 #[derive(Debug, Default)]
 pub(crate) struct Selection {
-    /// The conditions that a record must all meet.
-    pub(crate) headers: Vec<HeaderFilter>,
+    pub(crate) filter: RecordFilter,
     /// The inclusive start. The Writer starts a read at its end if this time is in the future.
     pub(crate) start_time_ms: Option<u64>,
     /// The exclusive end.
@@ -57,7 +76,7 @@ pub(crate) struct Selection {
 impl Selection {
     /// Returns whether the last selected records can differ from the last records of the stream.
     pub(crate) fn has_filter_or_end(&self) -> bool {
-        !self.headers.is_empty() || self.end_time_ms.is_some() || self.end_offset.is_some()
+        !self.filter.is_empty() || self.end_time_ms.is_some() || self.end_offset.is_some()
     }
 
     /// Moves the end to `offset`, unless it is already earlier.
@@ -75,7 +94,7 @@ impl Selection {
         let end = self.end_offset.map_or(stream_end, |end| end.min(stream_end));
         let left = end.get().saturating_sub(next.get());
         match self.records_max.map(|max| max - self.selected) {
-            Some(wanted) if wanted == 0 || self.headers.is_empty() => left.min(wanted),
+            Some(wanted) if wanted == 0 || self.filter.is_empty() => left.min(wanted),
             Some(_) | None => left,
         }
     }
@@ -88,7 +107,7 @@ impl Selection {
         }
         if self.is_complete_at(offset)
             || self.start_time_ms.is_some_and(|start_ms| time_ms < start_ms)
-            || !self.headers.iter().all(|filter| filter.matches(record))
+            || !self.filter.matches(record)
         {
             return false;
         }
@@ -136,7 +155,7 @@ mod tests {
 
     fn with_headers(filters: &[&str]) -> Selection {
         let headers = filters.iter().map(|filter| filter.parse().unwrap()).collect();
-        Selection { headers, ..Selection::default() }
+        Selection { filter: RecordFilter { key: None, headers }, ..Selection::default() }
     }
 
     #[test]

@@ -6,6 +6,7 @@ use anyhow::{anyhow, bail};
 use futures::StreamExt;
 use pyramid_client::Reader;
 use pyramid_client::read::{Error, Options, ReadEvent, Start};
+use pyramid_protocol::limits::KEY_BYTES_MAX;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Offset, StreamName};
@@ -132,6 +133,9 @@ pub(super) fn describe(at: pb::Position, time_ms: u64, record: &pb::Record) -> V
         format!("appended  {}", format_time(time_ms)),
         format!("size      {}", format_bytes(record.value.len() as u64)),
     ];
+    if !record.key.is_empty() {
+        lines.push(format!("key       {}", text(&record.key, KEY_BYTES_MAX)));
+    }
     for pb::Header { name, value } in record.headers.iter().take(HEADERS_MAX) {
         let [name, value] = [name.as_bytes(), value].map(|bytes| text(bytes, HEADER_CHARS_MAX));
         lines.push(format!("header    {name}: {value}"));
@@ -162,6 +166,12 @@ mod tests {
     fn record_cannot_control_the_terminal() {
         let text = lines("\x1b]0;x\x07\n\u{9b}", "\r\x1b[2J", 1).concat();
         assert!(!text.contains(char::is_control), "{text:?}");
+    }
+
+    #[test]
+    fn key_is_shown_and_escaped() {
+        let record = pb::Record { key: "a\nb".into(), ..pb::Record::default() };
+        assert_eq!(describe(at(3), 0, &record)[3], r"  key       a\nb");
     }
 
     #[test]

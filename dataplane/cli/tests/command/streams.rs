@@ -53,6 +53,7 @@ fn records_round_trip() {
 fn export_is_imported_faithfully_and_only_once() {
     let dev = DevProcess::start().with_orders(&["two\r\nlines", ""]);
     dev.run_with_input(["stream", "append", "orders", "--binary", "--header=a=b"], b"\0\xff").ok();
+    dev.run(["stream", "append", "orders", "--key=\x01", "with a binary key"]).ok();
     dev.run(["stream", "create", "copy"]).ok();
     let export = |stream| dev.run(["stream", "read", stream, "--output", "json"]);
     let exported = export("orders").ok();
@@ -67,6 +68,25 @@ fn export_is_imported_faithfully_and_only_once() {
     assert!(as_text.starts_with(b"the record at offset 0 contains a newline"));
     let error = dev.run_with_input(import, b"{\"item\":\"tea\"}\n").expect_failure(1);
     assert!(error.contains("line 1 is not a record as "), "{error}");
+}
+
+#[test]
+fn keys_are_appended_and_select_records() {
+    let dev = DevProcess::start().with_orders(&["none"]);
+    dev.run(["stream", "append", "orders", "--key=17", "tea", "jam"]).ok();
+    let by_field = ["stream", "append", "orders", "--key-field=c.id"];
+    dev.run_with_input(by_field, b"{\"c\":{\"id\":17}}\n\n{\"c\":{\"id\":\"170\"}}\n").ok();
+    let error = dev.run_with_input(by_field, b"{}\n").expect_failure(1);
+    assert!(error.contains("line 1 has no valid key in the field \"c.id\""), "{error}");
+    dev.run(["stream", "append", "orders", "--key=", "tea"]).expect_failure(2);
+
+    let read = dev.run(["stream", "read", "orders", "--output=json"]).json();
+    let keys: Vec<_> = read.iter().map(|record| record["key"].as_str()).collect();
+    assert_eq!(keys, [None, Some("17"), Some("17"), Some("17"), Some("170")]);
+    assert_eq!(dev.run(["stream", "read", "orders", "--key="]).ok(), "none\n");
+    let last = dev.run(["stream", "tail", "orders", "--key=17", "--last=2"]).ok();
+    assert_eq!(last, "jam\n{\"c\":{\"id\":17}}\n");
+    assert_eq!(dev.run(["stream", "read", "orders", "--key=17", "--header=a"]).ok(), "");
 }
 
 #[test]
