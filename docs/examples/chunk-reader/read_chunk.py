@@ -212,19 +212,21 @@ def varint(message, position):
 
 
 def to_json(offset, time_ms, record):
-    value = dict(fields(record)).get(1, b"")
+    by_number = dict(fields(record))
+    value = text("value", by_number.get(1, b""))
+    key = text("key", by_number[3]) if by_number.get(3) else {}
     headers = [dict(fields(header)) for number, header in fields(record) if number == 2]
-    headers = [{"name": one[1].decode()} | text(one.get(2, b"")) for one in headers]
-    return {"offset": offset, "time_ms": time_ms} | text(value) | {"headers": headers}
+    headers = [{"name": one[1].decode()} | text("value", one.get(2, b"")) for one in headers]
+    return {"offset": offset, "time_ms": time_ms} | key | value | {"headers": headers}
 
 
-def text(value):
+def text(name, value):
     try:
         if all(byte >= 0x20 or byte in b"\t\n\r" for byte in value):
-            return {"value": value.decode()}
+            return {name: value.decode()}
     except UnicodeDecodeError:
         pass
-    return {"value_base64": base64.b64encode(value).decode()}
+    return {f"{name}_base64": base64.b64encode(value).decode()}
 
 
 def main():

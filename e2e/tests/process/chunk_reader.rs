@@ -79,6 +79,8 @@ async fn append(env: &TestEnv) -> anyhow::Result<()> {
         vec![
             Record { headers: vec![header(b"shop"), header(b"\xff")], ..record("tea €".into()) },
             record(vec![]),
+            Record { key: "Zürich".into(), ..record(vec![]) },
+            Record { key: Bytes::from_static(b"\xff\0"), ..record(b"jam".to_vec()) },
         ],
         // These produce an uncompressed frame and an oversized one.
         vec![record(noise)],

@@ -33,9 +33,9 @@ fn record(headers: &[(&str, &'static str)]) -> pb::Record {
         value: (*value).into(),
     };
     pb::Record {
+        key: "ann".into(),
         value: "bad".into(),
         headers: headers.iter().map(header).collect(),
-        ..pb::Record::default()
     }
 }
 
