@@ -9,6 +9,7 @@ import sys
 import threading
 from base64 import b64decode
 from contextlib import closing
+from hashlib import sha256
 from unittest import mock
 
 import duckdb
@@ -66,7 +67,7 @@ class Recipes(TestCase):
         blocks = re.findall("(?s)```sh\n(.*?)```", (ROOT / "docs/http.md").read_text())
         result = self.run_command("bash", "-eo", "pipefail", "-c", "".join(blocks))
         self.assertEqual(result.returncode, 0, result)
-        self.assertEqual(len(self.records("orders")), 7)
+        self.assertEqual(len(self.records("orders")), 8)
 
     def test_projection(self):
         db = self.database()
@@ -160,6 +161,17 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         expected = [order for order in ORDERS if json.loads(order)["cents"] >= 5000] * 2
         self.until("all orders are relayed", lambda: self.end("large-orders") >= len(expected))
         self.assertEqual(self.values("large-orders"), expected)
+        self.pyramid("stream", "append", "orders", "--key=ann", '{"cents":5000}')
+        self.until("the key is relayed", lambda: self.records("large-orders")[-1].get("key") == "ann")
+
+    def test_sql_computes_the_shards_of_the_test_vectors(self):
+        section = (ROOT / "docs/formats.md").read_text().partition("### The hash of a key")[2]
+        vectors = re.findall(r'^\| `"(.*)"` \| `(0x\w+)` \| (\d+) \|$', section, re.MULTILINE)
+        query, db = re.search("```sql\n(.*)", section)[1], self.database()
+        self.assertEqual(len(vectors), 4)
+        for key, key_hash, shard in vectors:
+            self.assertEqual(int.from_bytes(sha256(key.encode()).digest()[:8], "little"), int(key_hash, 16))
+            self.assertEqual(db.execute(query.replace("customer-17", key)).fetchone(), (int(shard),))
 
     def test_kafka_import(self):
         # Without KAFKA_BROKERS, the client library runs its own broker.
@@ -180,8 +192,8 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         self.until("all messages are imported", lambda: self.end("orders") > len(ORDERS))
         self.assertEqual(self.values("orders"), [*ORDERS, ""])
         headers = {header["name"]: header for header in self.records("orders")[-1]["headers"]}
-        self.assertEqual(list(headers), ["kafka-offset", "kafka-time-ms", "kafka-key", "kafka-tombstone", "source"])
-        self.assertEqual(b64decode(headers["kafka-key"]["value_base64"]), b"\xff")
+        self.assertEqual(list(headers), ["kafka-offset", "kafka-time-ms", "kafka-tombstone", "source"])
+        self.assertEqual(b64decode(self.records("orders")[-1]["key_base64"]), b"\xff")
 
     def test_parallel_handler_is_exact_and_in_order(self):
         db = self.database()
@@ -242,7 +254,7 @@ print(db.execute("SELECT FROM invoices").rowcount)'"""
             return self.run_command(sys.executable, "-c", source, "orders", "lake/orders")
 
         def exported():
-            query = 'SELECT "offset", epoch_ms(time), next, value, value_base64, headers FROM read_parquet(?) ORDER BY 1'
+            query = 'SELECT "offset", epoch_ms(time), next, key, key_base64, value, value_base64, headers FROM read_parquet(?) ORDER BY 1'
             return duckdb.execute(query, [f"{self.directory}/lake/orders/*.parquet"]).fetchall()
 
         self.assertEqual(export().returncode, 0)
@@ -252,12 +264,14 @@ print(db.execute("SELECT FROM invoices").rowcount)'"""
             self.assertEqual(export(source.replace(step, crash + step)).returncode, -9)
         self.append_orders(ORDERS[1500:])
         self.pyramid("stream", "seal", "orders", "--wait")
-        odd = [{"value_base64": "AP8=", "headers": [{"name": "a", "value_base64": "/w=="}]}, {"value": ""}, {"value": "a\u2028\n"}]
+        odd = [{"value_base64": "AP8=", "headers": [{"name": "a", "value_base64": "/w=="}]},
+               {"key": "ann", "value": ""}, {"key_base64": "/w==", "value": "a\u2028\n"}]
         self.pyramid("stream", "append", "orders", "--import", input="\n".join(map(json.dumps, odd)))
         runs = [self.start_python("-c", source, "orders", "lake/orders") for _ in range(2)]
         self.assertEqual([run.wait() for run in runs], [0, 0], self.logged())
         blank = {"value": None, "value_base64": None}
-        expected = [(it["offset"], it["time_ms"], it["next"], it.get("value"), it.get("value_base64"), [blank | header for header in it["headers"]])
+        expected = [(it["offset"], it["time_ms"], it["next"], *map(it.get, ["key", "key_base64", "value", "value_base64"]),
+                     [blank | header for header in it["headers"]])
                     for it in map(json.loads, self.api.get("/streams/orders/records").content.splitlines())]
         self.assertEqual((len(expected), exported()), (len(ORDERS) + len(odd), expected))
         query = re.search("(?s)```sql\n(SELECT[^`]*parquet[^`]*)```", (ROOT / "docs/recipes.md").read_text())[1]

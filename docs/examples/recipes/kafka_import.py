@@ -15,14 +15,13 @@ def to_line(message):
     if message.error():
         raise KafkaException(message.error())
     headers = [("kafka-offset", b"%d" % message.offset()), ("kafka-time-ms", b"%d" % message.timestamp()[1])]
-    headers += [("kafka-key", message.key())] if message.key() is not None else []
     headers += [("kafka-tombstone", b"")] if message.value() is None else []
-    headers = [{"name": name, **binary(value)} for name, value in headers + (message.headers() or [])]
-    return json.dumps({**binary(message.value()), "headers": headers})
+    headers = [{"name": name, "value_base64": encode(value)} for name, value in headers + (message.headers() or [])]
+    return json.dumps({"key_base64": encode(message.key()), "value_base64": encode(message.value()), "headers": headers})
 
 
-def binary(value):
-    return {"value_base64": b64encode(value or b"").decode()}
+def encode(data):
+    return b64encode(data or b"").decode()
 
 
 end = pyramid.get(f"/streams/{stream}").raise_for_status().json()["next"]

@@ -10,10 +10,10 @@ import duckdb
 import httpx
 
 FILE_BYTES_MAX = 100_000_000  # The size of one file's records, before compression.
-CONVERT = """COPY (SELECT "offset", to_timestamp(time_ms / 1000) AS time, next, value, value_base64, headers
+CONVERT = """COPY (SELECT "offset", to_timestamp(time_ms / 1000) AS time, next, key, key_base64, value, value_base64, headers
                    FROM read_ndjson('.new.jsonl', columns = {
-                       "offset": 'bigint', time_ms: 'bigint', next: 'text', value: 'text', value_base64: 'text',
-                       headers: 'struct(name text, value text, value_base64 text)[]'}))
+                       "offset": 'bigint', time_ms: 'bigint', next: 'text', key: 'text', key_base64: 'text',
+                       value: 'text', value_base64: 'text', headers: 'struct(name text, value text, value_base64 text)[]'}))
              TO '.new' (FORMAT parquet, COMPRESSION zstd)"""
 
 stream, directory = f"/streams/{quote(sys.argv[1], safe='')}", sys.argv[2]

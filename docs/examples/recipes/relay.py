@@ -21,7 +21,8 @@ while True:
     if not records:
         time.sleep(0.1)
         continue
-    outputs = [{"value": record["value"], "headers": [{"name": "input-position", "value": record["next"]}]}
+    outputs = [{name: record[name] for name in ("key", "key_base64", "value") if name in record}
+               | {"headers": [{"name": "input-position", "value": record["next"]}]}
                for record in records if json.loads(record["value"])["cents"] >= 5000]
     if outputs:
         headers = {"Content-Type": "application/vnd.pyramid.records+jsonl", "If-Match": end}
