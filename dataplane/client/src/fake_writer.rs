@@ -22,7 +22,8 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::v1::writer_server::WriterServer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Batch, Offset, Records, StreamId};
+use pyramid_protocol::shard::cursor_name;
+use pyramid_protocol::{Batch, Offset, Records, ShardCount, StreamId};
 use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer};
 use pyramid_runtime::{SeededEntropy, Threads};
 use pyramid_storage::chunk::{self, ChunkIdentity};
@@ -116,7 +117,7 @@ impl<S> SharedState<S> {
 pub struct FakeWriterState {
     pub streams: BTreeMap<String, FakeStream>,
     pub assignments: BTreeMap<String, pb::Assignment>,
-    /// The latest report for each subscription and stream.
+    /// The latest report for each subscription and cursor, such as `orders` or `orders#5/32`.
     pub reports: BTreeMap<(String, String), pb::StreamReport>,
     /// The append error in the latest report.
     pub append_error: String,
@@ -399,14 +400,31 @@ impl FakeWriter {
 
     /// Assigns these streams to a subscription, starting at the earliest record.
     pub fn assign(&self, subscription: &str, streams: &[&str]) {
+        self.assign_shards(subscription, streams, 1);
+    }
+
+    /// Works like [`Self::assign`], and divides each stream into `count` shards.
+    pub fn assign_shards(&self, subscription: &str, streams: &[&str], count: u32) {
+        let count = ShardCount::new(count).unwrap();
+        let shards = streams.iter().flat_map(|stream| {
+            count.shards().map(move |shard| pb::AssignedStream {
+                stream: (*stream).to_owned(),
+                shard: shard.to_field(),
+                ..pb::AssignedStream::default()
+            })
+        });
+        self.change_assignment(subscription, |assignment| assignment.streams = shards.collect());
+    }
+
+    /// Makes a subscription Exclusive, and leases only these cursors to its pusher. The leases are
+    /// not renewed.
+    pub fn lease(&self, subscription: &str, cursors: &[&str], lease_ms: u32) {
         self.change_assignment(subscription, |assignment| {
-            assignment.streams = streams
-                .iter()
-                .map(|stream| pb::AssignedStream {
-                    stream: (*stream).to_owned(),
-                    ..pb::AssignedStream::default()
-                })
-                .collect();
+            assignment.set_mode(pb::DeliveryMode::Exclusive);
+            for one in &mut assignment.streams {
+                one.leased = cursors.contains(&cursor_name(&one.stream, one.shard).as_str());
+                one.lease_ms = if one.leased { lease_ms } else { 0 };
+            }
         });
     }
 

@@ -9,6 +9,8 @@ use std::fmt;
 use stored::v1::StreamKey;
 use v1::ChunkLocation;
 
+use crate::{Shard, ShardCount};
+
 /// The encoded descriptors of `local.proto` and its imports, for gRPC reflection.
 pub const LOCAL_DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("local");
 
@@ -99,15 +101,32 @@ impl v1::PutSubscription {
             skips,
             retry_token: self.retry_token.clone(),
             parking: self.parking.clone(),
+            shards: if self.shards == 1 { 0 } else { self.shards },
         }
     }
 }
 
-impl v1::Skip {
-    /// Returns the stream id, epoch and offset of `at`, by which stored skips are sorted.
+impl stored::v1::Subscription {
+    /// Returns the number of shards of each stream. A Writer stores no invalid number.
     #[must_use]
-    pub fn sort_key(&self) -> Option<(u64, u32, u64)> {
-        self.at.map(|at| (at.stream_id, at.epoch, at.offset))
+    pub fn shard_count(&self) -> ShardCount {
+        ShardCount::new(self.shards).unwrap_or(ShardCount::ONE)
+    }
+
+    /// Returns each shard of each stream, in the order of an assignment.
+    pub fn cursors(&self) -> impl Iterator<Item = (&str, Shard)> {
+        let count = self.shard_count();
+        self.streams
+            .iter()
+            .flat_map(move |it| count.shards().map(move |shard| (it.as_str(), shard)))
+    }
+}
+
+impl v1::Skip {
+    /// Returns the stream id, epoch and offset of `at`, and the key. Stored skips are sorted by them.
+    #[must_use]
+    pub fn sort_key(&self) -> (Option<(u64, u32, u64)>, bytes::Bytes) {
+        (self.at.map(|at| (at.stream_id, at.epoch, at.offset)), self.key.clone())
     }
 
     /// Returns the offset after the last record that is left out.

@@ -12,6 +12,7 @@ use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::writer_server::Writer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::shard::cursor_name;
 use pyramid_protocol::{Offset, Records};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
@@ -543,7 +544,8 @@ fn start_offset(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, R
 /// Copies a report's count of parked records into the assignment, for the next pusher.
 fn remember_parked(state: &mut FakeWriterState, subscription: &str, report: &pb::StreamReport) {
     let Some(assignment) = state.assignments.get_mut(subscription) else { return };
-    let assigned = assignment.streams.iter_mut().find(|one| one.stream == report.stream);
+    let mut all = assignment.streams.iter_mut();
+    let assigned = all.find(|one| one.stream == report.stream && one.shard == report.shard);
     if let (Some(assigned), Some(accepted)) = (assigned, report.accepted) {
         assigned.parked_up_to = (report.parked_in_a_row > 0).then_some(accepted);
         assigned.parked_in_a_row = report.parked_in_a_row;
@@ -580,8 +582,8 @@ impl AttachCall {
                         state.append_error = report.append_error;
                         for report in report.streams {
                             remember_parked(state, &self.subscription, &report);
-                            let key = (self.subscription.clone(), report.stream.clone());
-                            state.reports.insert(key, report);
+                            let cursor = cursor_name(&report.stream, report.shard);
+                            state.reports.insert((self.subscription.clone(), cursor), report);
                         }
                     });
                 }

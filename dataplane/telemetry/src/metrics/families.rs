@@ -123,6 +123,7 @@ impl Label for PushState {
         Self::HaltedAheadOfStream,
         Self::HaltedRejected,
         Self::HaltedRecordsLost,
+        Self::HaltedShards,
     ];
 
     fn text(self) -> &'static str {
