@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::limits::STREAM_NAME_BYTES_MAX;
 
-/// The name of a stream: 1 to 512 bytes of UTF-8 without control characters.
+/// The name of a stream: 1 to 512 bytes of UTF-8 without control characters and `#`.
 ///
 /// Names are cheap to clone and are ordered bytewise.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,6 +30,9 @@ pub enum Error {
     /// The name contains a control character, which could garble terminals and logs.
     #[error("a stream name must not contain control characters")]
     ControlCharacter,
+    /// The name contains `#`, so it could equal the cursor of another stream's shard.
+    #[error("a stream name must not contain #, which is reserved for the names of shards")]
+    NumberSign,
 }
 
 impl StreamName {
@@ -52,6 +55,9 @@ impl FromStr for StreamName {
         }
         if text.chars().any(char::is_control) {
             return Err(Error::ControlCharacter);
+        }
+        if text.contains('#') {
+            return Err(Error::NumberSign);
         }
         Ok(Self(text.into()))
     }
@@ -98,5 +104,10 @@ mod tests {
             assert_eq!(name.parse::<StreamName>(), Err(Error::ControlCharacter), "{name:?}");
         }
         assert!("orders/eu €".parse::<StreamName>().is_ok());
+    }
+
+    #[test]
+    fn stream_cannot_be_named_like_a_shard() {
+        assert_eq!("orders#5/32".parse::<StreamName>(), Err(Error::NumberSign));
     }
 }
