@@ -15,6 +15,7 @@ use super::outcome::{ControlOutcome, ControlRefusal, StateChange};
 use super::producers::InitProducerArgs;
 use super::skips::check_skips_and_parking;
 use super::stream::{DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream, WRAPPED_KEY_LEN};
+use super::subscriptions::check_shards;
 
 /// The length of a key in bytes.
 const KEY_LEN: usize = 32;
@@ -410,7 +411,14 @@ impl State {
             if expected.is_some_and(|expected| expected != existing_object) {
                 return Err(ControlRefusal::DeclarationChanged);
             }
-            check_generation(existing_object, object(subscription.object.as_ref())?)?;
+            let new_object = object(subscription.object.as_ref())?;
+            check_generation(existing_object, new_object)?;
+            // Another object may belong to an application whose positions are not split.
+            if existing_object.uid == new_object.uid
+                && subscription.shard_count() < existing.shard_count()
+            {
+                return Err(invalid("the number of shards cannot be lowered; run fewer Pods"));
+            }
             if **existing == *subscription {
                 return Ok(ControlOutcome::SubscriptionPut);
             }
@@ -520,6 +528,7 @@ pub(super) fn check_subscription(subscription: &stored::Subscription) -> Result<
     if subscription.streams.iter().any(|name| name.parse::<StreamName>().is_err()) {
         return Err(invalid("the subscription lists an invalid stream name"));
     }
+    check_shards(subscription).map_err(|_| invalid("invalid number of shards"))?;
     check_skips_and_parking(subscription)
         .map_err(|_| invalid("the subscription has invalid skips, retry token or parking"))?;
     match stored::StoredStartFrom::try_from(subscription.start_from) {

@@ -174,10 +174,21 @@ mod tests {
         let Command::PutSubscription(put) = &mut command else { panic!("not a subscription") };
         let subscription = put.subscription.as_mut().unwrap();
         let at = Some(Position { stream_id: ORDERS, epoch: 0, offset: 0 });
-        subscription.skips =
-            vec![Skip { stream: "b".into(), at, reason: "r".into(), ..Skip::default() }];
+        subscription.skips = vec![Skip {
+            stream: "b".into(),
+            at,
+            reason: "r".into(),
+            key: "k".into(),
+            ..Skip::default()
+        }];
         subscription.retry_token = "t".into();
         subscription.parking = Some(Parking { stream: "p".into(), in_a_row_max: 1 });
+        command
+    }
+
+    fn with_four_shards(mut command: Command) -> Command {
+        let Command::PutSubscription(put) = &mut command else { panic!("not a subscription") };
+        put.subscription.as_mut().unwrap().shards = 4;
         command
     }
 
@@ -196,7 +207,8 @@ mod tests {
             ),
             (put_subscription(&["a", "b"]), string + POSITION_BYTES),
             (put_subscription(&["b"]), 0),
-            (with_skip_and_parking(put_subscription(&["b"])), SKIP_BYTES + 4),
+            (with_skip_and_parking(put_subscription(&["b"])), SKIP_BYTES + 5),
+            (with_four_shards(with_skip_and_parking(put_subscription(&["b"]))), 3 * POSITION_BYTES),
             (init_producer(ORDERS, "p", 70, Some(0)), 0),
             (init_producer(ORDERS, "p", 70, None), PRODUCER_BYTES),
             (init_producer(ORDERS, "p", 71, None), 0),

@@ -71,7 +71,7 @@ pub use self::skips::check_skips_and_parking;
 pub use self::stream::{
     DIGEST_LEN, DeletingStream, FIRST_DIGEST, FIRST_REVISION, Stream, StreamCursor, WRAPPED_KEY_LEN,
 };
-pub use self::subscriptions::namespace;
+pub use self::subscriptions::{check_shards, namespace};
 pub use self::tenant::{Ledger, Tenant};
 
 impl State {

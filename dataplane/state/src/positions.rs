@@ -1,22 +1,28 @@
 //! The positions that pushers have reported, as the log remembers them.
 //!
-//! They only serve to show the lag. A subscription has at most one per stream, and its memory
-//! estimate includes them from the start, so that a report never makes State grow.
+//! They only serve to show the lag. A subscription has at most one per stream or shard, and its
+//! memory estimate includes them from the start, so that a report never makes State grow.
 
 use std::sync::Arc;
 
-use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1::{RememberedPosition, Subscription, SubscriptionPositions};
+use pyramid_protocol::{Shard, ShardCount, StreamId};
 
 use super::data::State;
 use super::outcome::StateChange;
 
 impl State {
-    /// Returns the position that was last recorded for a stream of a subscription.
+    /// Returns the position that was last recorded for a shard of a subscription's stream.
     #[must_use]
-    pub fn position(&self, subscription: &str, stream: StreamId) -> Option<&RememberedPosition> {
+    pub fn position(
+        &self,
+        subscription: &str,
+        stream: StreamId,
+        shard: Shard,
+    ) -> Option<&RememberedPosition> {
         let positions = &self.positions.get(subscription)?.positions;
-        positions.get(find(positions, stream.get()).ok()?)
+        let at = positions.binary_search_by_key(&(stream.get(), Some(shard)), sort_key).ok()?;
+        positions.get(at)
     }
 
     /// Returns whether any position is recorded for the subscription.
@@ -25,13 +31,15 @@ impl State {
         self.positions.contains_key(subscription)
     }
 
-    /// Records positions. The subscription or a stream may have been deleted since the proposal, so
-    /// what no longer applies is ignored.
+    /// Records positions. The subscription or a stream may have been deleted since the proposal,
+    /// or the number of shards raised, so what no longer applies is ignored.
     pub(super) fn remember_positions(&mut self, reported: &SubscriptionPositions) {
         let SubscriptionPositions { name, uid, positions } = reported;
         let Some(subscription) = self.declared_by(name, uid) else { return };
         let is_valid = |it: &&RememberedPosition| {
-            it.accepted.is_some() && self.lists_stream(subscription, it.stream_id)
+            it.accepted.is_some()
+                && shard_of(it).map(Shard::count) == Some(subscription.shard_count())
+                && self.lists_stream(subscription, it.stream_id)
         };
         let valid: Vec<RememberedPosition> = positions.iter().filter(is_valid).copied().collect();
         if valid.is_empty() {
@@ -42,22 +50,26 @@ impl State {
         entry.name.clone_from(name);
         entry.uid.clone_from(uid);
         for position in valid {
-            let replaced = match find(&entry.positions, position.stream_id) {
-                Ok(at) => at..at + 1,
-                Err(at) => at..at,
-            };
+            let replaced =
+                match entry.positions.binary_search_by_key(&sort_key(&position), sort_key) {
+                    Ok(at) => at..at + 1,
+                    Err(at) => at..at,
+                };
             entry.positions.splice(replaced, [position]);
         }
+        entry.positions.shrink_to_fit();
     }
 
-    /// Drops the positions that a change has left without their subscription, object or stream.
+    /// Drops the positions that a change has left without their subscription, object or stream,
+    /// and passes those of split shards on.
     pub(super) fn prune_positions(&mut self, change: &StateChange) {
         if let StateChange::Subscription { name } = change {
             self.revalidate_positions(name);
         } else if let StateChange::StreamDeleted { stream_id, .. } = change {
-            let affected =
-                self.positions.keys().filter(|name| self.position(name, *stream_id).is_some());
-            for name in affected.cloned().collect::<Vec<_>>() {
+            let affected = self.positions.values().filter(|all| {
+                all.positions.binary_search_by_key(&stream_id.get(), |it| it.stream_id).is_ok()
+            });
+            for name in affected.map(|all| all.name.clone()).collect::<Vec<_>>() {
                 self.revalidate_positions(&name);
             }
         }
@@ -66,8 +78,11 @@ impl State {
     fn revalidate_positions(&mut self, name: &str) {
         if self.has_positions(name)
             && let Some(before) = Arc::make_mut(&mut self.positions).remove(name)
+            && let Some(count) = self.subscription(name).map(|it| it.shard_count())
         {
-            self.remember_positions(&before);
+            let positions = before.positions.iter().flat_map(|it| split(*it, count)).collect();
+            let (name, uid) = (before.name.clone(), before.uid.clone());
+            self.remember_positions(&SubscriptionPositions { name, uid, positions });
         }
     }
 
@@ -83,8 +98,26 @@ impl State {
     }
 }
 
-fn find(positions: &[RememberedPosition], stream_id: u64) -> Result<usize, usize> {
-    positions.binary_search_by_key(&stream_id, |it| it.stream_id)
+fn shard_of(position: &RememberedPosition) -> Option<Shard> {
+    Shard::from_field(position.shard).ok()
+}
+
+fn sort_key(position: &RememberedPosition) -> (u64, Option<Shard>) {
+    (position.stream_id, shard_of(position))
+}
+
+/// Returns the positions that replace `parent` if its stream has `count` shards. Only the first one
+/// keeps the total of parked records, so that their sum stays the same.
+fn split(
+    parent: RememberedPosition,
+    count: ShardCount,
+) -> impl Iterator<Item = RememberedPosition> {
+    let children = shard_of(&parent).into_iter().flat_map(move |shard| shard.split(count));
+    children.enumerate().map(move |(number, shard)| RememberedPosition {
+        shard: shard.to_field(),
+        parked_records: if number == 0 { parent.parked_records } else { 0 },
+        ..parent
+    })
 }
 
 #[cfg(test)]
@@ -94,6 +127,7 @@ mod tests {
     use pyramid_protocol::pb::v1 as pb;
 
     use super::*;
+    use crate::ControlRefusal;
     use crate::fixture::{ORDERS, TestLog, create, delete, id};
 
     const SECOND: u64 = 5;
@@ -141,7 +175,8 @@ mod tests {
         ] {
             let memory_bytes = log.state.memory_bytes();
             log.command(command.clone());
-            let offset = |stream| Some(log.state.position("s", id(stream))?.accepted?.offset);
+            let offset =
+                |stream| Some(log.state.position("s", id(stream), Shard::WHOLE)?.accepted?.offset);
             assert_eq!([ORDERS, SECOND].map(offset), expected, "{command:?}");
             assert_eq!(log.state.has_positions("s"), expected != [None, None]);
             assert_eq!(State::decode(&log.state.encode()).as_ref(), Ok(&log.state));
@@ -149,5 +184,62 @@ mod tests {
                 assert_eq!(log.state.memory_bytes(), memory_bytes);
             }
         }
+    }
+
+    fn put_shards(uid: &str, shards: u32) -> Command {
+        let mut command = put(uid, &["orders"]);
+        let Command::PutSubscription(it) = &mut command else { panic!("not a subscription") };
+        it.subscription.as_mut().unwrap().shards = shards;
+        command
+    }
+
+    fn remember_shard(index: u32, count: u32, offset: u64, parked_records: u64) -> Command {
+        let positions = vec![RememberedPosition {
+            stream_id: ORDERS,
+            shard: Shard::new(index, count).unwrap().to_field(),
+            accepted: Some(pb::Position { stream_id: ORDERS, epoch: 0, offset }),
+            parked_records,
+            ..Default::default()
+        }];
+        let subscriptions =
+            vec![SubscriptionPositions { name: "s".into(), uid: "a".into(), positions }];
+        Command::RememberPositions(stored::RememberPositions { subscriptions })
+    }
+
+    #[test]
+    fn shards_inherit_the_position_and_one_the_parked_total() {
+        let mut log = TestLog::with_orders(9);
+        log.command(put_shards("a", 0));
+        for (command, expected) in [
+            (remember_shard(0, 1, 3, 7), &[(3, 7)][..]),
+            (put_shards("a", 2), &[(3, 7), (3, 0)]),
+            (remember_shard(0, 1, 4, 8), &[(3, 7), (3, 0)]),
+            (remember_shard(1, 4, 4, 8), &[(3, 7), (3, 0)]),
+            (remember_shard(1, 2, 5, 2), &[(3, 7), (5, 2)]),
+            (put_shards("a", 4), &[(3, 7), (5, 2), (3, 0), (5, 0)]),
+            (delete(ORDERS), &[]),
+        ] {
+            log.command(command.clone());
+            let shards = log.state.subscription("s").unwrap().shard_count().shards();
+            let found = shards.filter_map(|shard| log.state.position("s", id(ORDERS), shard));
+            let found = found.map(|it| (it.accepted.unwrap().offset, it.parked_records));
+            assert_eq!(found.collect::<Vec<_>>(), expected, "{command:?}");
+            assert_eq!(State::decode(&log.state.encode()).as_ref(), Ok(&log.state));
+        }
+    }
+
+    #[test]
+    fn only_another_object_may_have_fewer_shards() {
+        let mut log = TestLog::with_orders(0);
+        log.command(put_shards("a", 4));
+        let what = "the number of shards cannot be lowered; run fewer Pods";
+        for shards in [0, 2] {
+            assert_eq!(
+                log.apply_refused(put_shards("a", shards)),
+                ControlRefusal::Invalid { what }
+            );
+        }
+        log.command(put_shards("b", 2));
+        assert_eq!(log.state.subscription("s").unwrap().shards, 2);
     }
 }

@@ -22,14 +22,15 @@ pub(super) const LOSS_BYTES: usize = 48;
 /// The memory of a subscription without its lists.
 pub(super) const SUBSCRIPTION_BYTES: usize = 1_000;
 
-/// The memory that is reserved for the remembered position of each stream of a subscription.
+/// The memory that is reserved for the remembered position of each stream or shard of a
+/// subscription.
 pub(super) const POSITION_BYTES: usize = 128;
 
 /// The memory of one service account of a subscription in the index by identity.
 pub(super) const GRANT_BYTES: usize = 600;
 
-/// The memory of a skip, in addition to the text of its stream name and reason.
-pub(super) const SKIP_BYTES: usize = 160;
+/// The memory of a skip, in addition to the text of its stream name, reason and key.
+pub(super) const SKIP_BYTES: usize = 192;
 
 /// The memory of a string in a list, in addition to its text.
 pub(super) const STRING_BYTES: usize = 48;
@@ -39,10 +40,12 @@ pub(super) const ID_RANGE_BYTES: usize = 32;
 
 pub(super) fn subscription_bytes(subscription: &Subscription) -> usize {
     let Subscription { streams, service_accounts, skips, retry_token, parking, .. } = subscription;
-    let skips = skips.iter().map(|skip| SKIP_BYTES + skip.stream.len() + skip.reason.len());
+    let skips = skips
+        .iter()
+        .map(|skip| SKIP_BYTES + skip.stream.len() + skip.reason.len() + skip.key.len());
     SUBSCRIPTION_BYTES
         + list_bytes(streams)
-        + streams.len() * POSITION_BYTES
+        + subscription.cursors().count() * POSITION_BYTES
         + list_bytes(service_accounts)
         + service_accounts.len() * GRANT_BYTES
         + skips.sum::<usize>()

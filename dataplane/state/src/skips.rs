@@ -1,7 +1,7 @@
 //! The rules for a subscription's skips, retry token and parking stream.
 
 use pyramid_protocol::limits::{
-    PARKED_IN_A_ROW_MAX, RETRY_TOKEN_BYTES_MAX, SKIP_REASON_BYTES_MAX, SKIPS_MAX,
+    KEY_BYTES_MAX, PARKED_IN_A_ROW_MAX, RETRY_TOKEN_BYTES_MAX, SKIP_REASON_BYTES_MAX, SKIPS_MAX,
 };
 use pyramid_protocol::pb::stored::v1::Subscription;
 use pyramid_protocol::pb::v1::{self as pb, Skip};
@@ -57,8 +57,13 @@ fn check_skip(skip: &Skip) -> Result<Position, String> {
     let position = |it: pb::Position| Position::try_from(it).map_err(|error| error.to_string());
     skip.resume_at.map(position).transpose()?;
     let at = skip.at.ok_or("a skip needs the position `at`")?;
-    if skip.to_offset != 0 && (skip.to_offset <= at.offset || skip.resume_at.is_some()) {
-        return Err("to_offset must be after the offset of `at`, and a move has none".to_owned());
+    if skip.to_offset != 0 && skip.to_offset <= at.offset {
+        return Err("to_offset must be after the offset of `at`".to_owned());
+    }
+    if skip.key.len() > KEY_BYTES_MAX || (!skip.key.is_empty() && skip.resume_at.is_some()) {
+        return Err(format!(
+            "a key must be at most {KEY_BYTES_MAX} bytes long, and a move has none"
+        ));
     }
     position(at)
 }
@@ -68,21 +73,42 @@ impl Stream {
     pub fn assigned_skips(&self, skips: &[Skip], epoch: u32) -> Vec<Skip> {
         let mut assigned = Vec::new();
         for skip in skips.iter().filter(|skip| skip.stream == self.name.as_str()) {
-            let (Some(at), resume_at) = (skip.at, skip.resume_at) else { continue };
-            let skip_at = |at| Skip { at: Some(at), resume_at, ..Skip::default() };
-            if resume_at.is_some() {
+            let Some(at) = skip.at else { continue };
+            if let Some(resume_at) = skip.resume_at {
                 // It names a position that this stream does not contain, possibly with another id.
-                assigned.push(skip_at(at));
+                assigned.push(self.assigned_move(at, skip.to_offset, resume_at));
             } else if self.can_contain_record(at, epoch) {
                 // The rest of the range may hold new records.
                 let safe = self.safe_since(at.epoch).map_or(u64::MAX, |safe| safe.get());
-                let range_at = |at| Skip { to_offset: skip.to_offset.min(safe), ..skip_at(at) };
+                let range_at = |at| Skip {
+                    at: Some(at),
+                    to_offset: skip.to_offset.min(safe),
+                    key: skip.key.clone(),
+                    ..Skip::default()
+                };
                 assigned.extend([at, pb::Position { epoch, ..at }].map(range_at));
             }
         }
         assigned.sort_by_key(|skip| (skip.sort_key(), skip.resume_at.is_some(), skip.to_offset));
         assigned.dedup();
         assigned
+    }
+
+    /// Returns a move without the parts of its range in which it would lose or repeat records.
+    fn assigned_move(&self, mut at: pb::Position, mut to_offset: u64, to: pb::Position) -> Skip {
+        // After a recovery, the shards up to the safe offset only wait for those that are past it.
+        if at.stream_id == self.id.get()
+            && let Some(safe) = self.safe_since(at.epoch)
+            && safe.get() < to_offset.saturating_sub(1)
+            && (at.stream_id, at.epoch) != (to.stream_id, to.epoch)
+        {
+            at.offset = at.offset.max(safe.get() + 1);
+        }
+        // A move forward never takes a shard back that halts beyond its target.
+        if (at.stream_id, at.epoch) == (to.stream_id, to.epoch) && at.offset < to.offset {
+            to_offset = to_offset.min(to.offset);
+        }
+        Skip { at: Some(at), to_offset, resume_at: Some(to), ..Skip::default() }
     }
 
     /// Returns whether the offset of `at` still names the same record. The safe offset is a valid
@@ -169,6 +195,37 @@ mod tests {
     }
 
     #[test]
+    fn skips_of_different_keys_stay_apart() {
+        let at = position(ORDERS, 2, 1);
+        let skips = ["a", "b"].map(|key| Skip { key: key.into(), ..skip(at) });
+        let keys: Vec<_> = assigned(&skips).into_iter().map(|skip| skip.key).collect();
+        assert_eq!(keys, ["a", "b"]);
+    }
+
+    #[test]
+    fn ranged_move_spares_shards_that_can_continue() {
+        let to = position(ORDERS, 2, 5);
+        for (stream_id, epoch, range, expected) in [
+            (ORDERS, 0, 6..9, 6..9),
+            (ORDERS, 0, 2..7, 6..7),
+            // None of these is past the safe offset, so the move is about trimmed records.
+            (ORDERS, 0, 2..6, 2..6),
+            (ORDERS + 1, 0, 2..9, 2..9),
+            (ORDERS, 2, 2..9, 2..5),
+            (ORDERS, 2, 11..20, 11..20),
+        ] {
+            let of = |range: &std::ops::Range<u64>| Skip {
+                at: Some(position(stream_id, epoch, range.start)),
+                to_offset: range.end,
+                resume_at: Some(to),
+                ..Skip::default()
+            };
+            let declared = Skip { stream: "orders".into(), ..of(&range) };
+            assert_eq!(assigned(&[declared]), [of(&expected)], "{epoch}: {range:?}");
+        }
+    }
+
+    #[test]
     fn skips_retry_token_and_parking_are_limited() {
         let skips = (0..SKIPS_MAX as u64).map(|offset| Skip {
             reason: "r".repeat(SKIP_REASON_BYTES_MAX),
@@ -201,8 +258,18 @@ mod tests {
         refused(|it| it.skips[0].resume_at = Some(position(0, 0, 0)), "invalid stream id");
         assert_eq!(check(|it| it.skips[5].to_offset = 6), Ok(()));
         refused(|it| it.skips[5].to_offset = 5, "must be after the offset");
+        assert_eq!(
+            check(|it| (it.skips[5].to_offset, it.skips[5].resume_at) = (6, it.skips[9].at)),
+            Ok(())
+        );
+        assert_eq!(check(|it| it.skips[0].key = vec![0; KEY_BYTES_MAX].into()), Ok(()));
+        refused(|it| it.skips[0].key = vec![0; KEY_BYTES_MAX + 1].into(), "a key must be at most");
+        assert_eq!(
+            check(|it| (it.skips[1].at, it.skips[1].key) = (it.skips[0].at, "k".into())),
+            Ok(())
+        );
         refused(
-            |it| (it.skips[5].to_offset, it.skips[5].resume_at) = (6, Some(position(ORDERS, 0, 9))),
+            |it| (it.skips[5].key, it.skips[5].resume_at) = ("k".into(), it.skips[9].at),
             "a move has none",
         );
         refused(|it| it.retry_token.push('t'), "at most 64 bytes");

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use pyramid_protocol::limits::SUBSCRIPTION_STREAMS_MAX;
 use pyramid_protocol::pb::stored::v1::Subscription;
-use pyramid_protocol::{Grantee, SpiffeId, StreamName};
+use pyramid_protocol::{Grantee, ShardCount, SpiffeId, StreamName};
 
 use super::size::subscription_bytes;
 use super::tenant::{Ledger, Tenant};
@@ -89,6 +90,23 @@ impl Subscriptions {
     }
 }
 
+/// Validates the number of shards of a subscription, also against its number of streams.
+///
+/// # Errors
+///
+/// Returns a message for the user.
+pub fn check_shards(subscription: &Subscription) -> Result<(), String> {
+    let shards = ShardCount::new(subscription.shards).map_err(|error| error.to_string())?;
+    let streams = subscription.streams.len();
+    if subscription.cursors().count() > SUBSCRIPTION_STREAMS_MAX {
+        return Err(format!(
+            "{streams} streams with {shards} shards each exceed the limit of \
+             {SUBSCRIPTION_STREAMS_MAX} shards in total; use several subscriptions"
+        ));
+    }
+    Ok(())
+}
+
 /// Returns the namespace of `namespace/name`. Outside Kubernetes a name may have none.
 pub fn namespace(name: &str) -> Option<&str> {
     name.split_once('/').map(|(namespace, _)| namespace)
@@ -161,5 +179,15 @@ mod tests {
         assert_eq!(all_read(&all), ["b", "", "c"]);
         all.remove("s");
         assert_eq!(all_read(&all), ["b", "", ""]);
+    }
+
+    #[test]
+    fn streams_times_shards_is_limited() {
+        let is_valid = |(streams, shards): (usize, u32)| {
+            check_shards(&Subscription { shards, ..subscription("s", &vec!["a"; streams], &[]) })
+                .is_ok()
+        };
+        assert_eq!([(1_024, 0), (512, 2), (16, 64)].map(is_valid), [true; 3]);
+        assert_eq!([(513, 2), (17, 64), (1, 3), (1, 128)].map(is_valid), [false; 4]);
     }
 }

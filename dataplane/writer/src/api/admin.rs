@@ -16,7 +16,9 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Grantee, StreamId, StreamName};
 use pyramid_runtime::text::truncate;
 use pyramid_state::live_index::LiveIndex;
-use pyramid_state::{ControlOutcome, ControlRefusal, State, Stream, check_skips_and_parking};
+use pyramid_state::{
+    ControlOutcome, ControlRefusal, State, Stream, check_shards, check_skips_and_parking,
+};
 use pyramid_tls::Tls;
 use pyramid_wal::WalIdentity;
 use sha2::{Digest, Sha256};
@@ -683,6 +685,7 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
         parsed.map_err(|error| bad_request(format!("stream {stream:?}: {error}")))?;
     }
     check_identities("service_accounts", &put.service_accounts)?;
+    check_shards(&content).map_err(bad_request)?;
     check_skips_and_parking(&content).map_err(bad_request)?;
     let object = Some(parse_object(put.object)?);
     let command = Command::PutSubscription(stored::PutSubscription {
@@ -706,6 +709,7 @@ fn wire_subscription(found: &stored::Subscription) -> pb::PutSubscription {
         skips: found.skips.clone(),
         retry_token: found.retry_token.clone(),
         parking: found.parking.clone(),
+        shards: found.shards,
         expected: None,
     }
 }

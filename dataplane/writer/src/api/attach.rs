@@ -36,7 +36,7 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a pusher should wait before it retries an unknown subscription.
 const UNKNOWN_RETRY_AFTER_MS: u32 = 1_000;
 
-/// The memory of a stream in the lease table and in the final reports of a subscription.
+/// The memory of a stream or shard in the lease table and in the final reports of a subscription.
 const LEASE_BYTES: usize = 256;
 
 struct AttachCall {
@@ -131,7 +131,7 @@ impl AttachCall {
                     .as_ref()
                     .is_none_or(|last_sent| !is_same_assignment(last_sent, &assignment));
                 if is_due || has_changed {
-                    registration.attached.retain_reports(|stream| has_stream(&assignment, stream));
+                    registration.attached.retain_reports(|report| is_assigned(&assignment, report));
                     self.resend_at = is_exclusive.then(|| Instant::now() + RESEND_INTERVAL);
                     self.last_sent = Some(assignment.clone());
                     self.update_memory()?;
@@ -213,9 +213,7 @@ impl AttachCall {
             (Some(attach_request::Message::Report(mut report)), Some(registration)) => {
                 // The report may predate the newest assignment.
                 let last_sent = self.last_sent.as_ref();
-                report.streams.retain(|one| {
-                    last_sent.is_some_and(|last_sent| has_stream(last_sent, &one.stream))
-                });
+                report.streams.retain(|one| last_sent.is_some_and(|it| is_assigned(it, one)));
                 registration.attached.report(report);
                 self.update_memory()
             }
@@ -261,13 +259,13 @@ fn affects_assignment(
     changed: &[(StreamId, StreamName)],
     assignment: Option<&pb::Assignment>,
 ) -> bool {
-    let is_assigned = |name: &StreamName| {
+    let is_used = |name: &StreamName| {
         assignment.is_none_or(|assignment| {
             has_stream(assignment, name.as_str())
                 || assignment.parking.as_ref().is_some_and(|it| it.stream == name.as_str())
         })
     };
-    changed.iter().any(|(_, name)| is_assigned(name))
+    changed.iter().any(|(_, name)| is_used(name))
 }
 
 /// Returns the subscription if it exists and the caller may attach to it.
@@ -322,7 +320,7 @@ fn assignment(
     Ok((assignment, recheck_at))
 }
 
-/// Returns the streams of the subscription, without their leases.
+/// Returns each shard of each stream of the subscription, without their leases.
 fn assigned_streams(
     state: &State,
     caller: &Caller,
@@ -341,23 +339,37 @@ fn assigned_streams(
         None => vec![None; sources.len()],
     };
     let streams = subscription.streams.iter().zip(sources).zip(parking_refusals);
-    let streams = streams.map(|((name, stream), parking_refusal)| {
-        let skips = stream.map(|it| it.assigned_skips(&subscription.skips, state.epoch()));
-        let last = stream.and_then(|it| lag::last_position(state, subscription, final_reports, it));
-        let parked = last.filter(|it| it.parked_in_a_row > 0).unwrap_or_default();
-        pb::AssignedStream {
-            stream: name.clone(),
-            stream_id: stream.map(|stream| stream.id.get()),
-            skips: skips.unwrap_or_default(),
-            parking_refusal: parking_refusal.map(|it| it.to_string()).unwrap_or_default(),
-            parked_up_to: parked.accepted,
-            parked_in_a_row: parked.parked_in_a_row,
-            retry_hash: parked.retry_hash,
-            parked_records: last.map_or(0, |it| it.parked_records),
-            ..Default::default()
+    let mut assigned = Vec::new();
+    for ((name, stream), parking_refusal) in streams {
+        // The first shard takes them.
+        let mut skips = stream.map(|it| it.assigned_skips(&subscription.skips, state.epoch()));
+        let parking_refusal = parking_refusal.map(|it| it.to_string()).unwrap_or_default();
+        for shard in subscription.shard_count().shards() {
+            let last = stream
+                .and_then(|it| lag::last_position(state, subscription, final_reports, it, shard));
+            let parked = last.filter(|it| it.parked_in_a_row > 0).unwrap_or_default();
+            assigned.push(pb::AssignedStream {
+                stream: name.clone(),
+                shard: shard.to_field(),
+                stream_id: stream.map(|stream| stream.id.get()),
+                skips: skips.take().unwrap_or_default(),
+                parking_refusal: parking_refusal.clone(),
+                parked_up_to: parked.accepted,
+                parked_in_a_row: parked.parked_in_a_row,
+                retry_hash: parked.retry_hash,
+                parked_records: last.map_or(0, |it| it.parked_records),
+                ..Default::default()
+            });
         }
-    });
-    streams.collect()
+    }
+    assigned
+}
+
+/// Returns whether the report is about an assigned stream, and about one of its current shards.
+fn is_assigned(assignment: &pb::Assignment, report: &pb::StreamReport) -> bool {
+    let order = |shard: Option<pb::Shard>| shard.map(|it| (it.count, it.index));
+    let wanted = (&report.stream, order(report.shard));
+    assignment.streams.binary_search_by(|one| (&one.stream, order(one.shard)).cmp(&wanted)).is_ok()
 }
 
 /// Returns whether the stream is assigned. Assignments are sorted by stream name.

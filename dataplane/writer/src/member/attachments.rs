@@ -3,6 +3,8 @@
 //!
 //! Safety comes from the application's offset check. Reports only show lag, and leases only avoid
 //! duplicate work.
+//!
+//! Reports and leases are kept by the name of their cursor: `orders`, or `orders#5/32` for a shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use prost::Message as _;
 use pyramid_protocol::limits::{NAME_BYTES_MAX, STREAM_NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth, PushState};
+use pyramid_protocol::shard::cursor_name;
 use pyramid_runtime::text::truncate;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -131,7 +134,7 @@ pub struct Pusher {
     pub hello: pb::AttachHello,
     /// The uid of the object that declared the subscription at the last assignment.
     pub uid: String,
-    /// The latest report for each stream.
+    /// The latest report for each cursor.
     pub reports: Arc<BTreeMap<String, pb::StreamReport>>,
     /// Whether the pusher's application responds.
     pub health: ApplicationHealth,
@@ -183,7 +186,7 @@ impl PusherRegistry {
 pub(crate) struct FinalReports {
     /// The uid of the object that declared the subscription.
     pub(crate) uid: String,
-    /// For each stream, the pusher that left last, and its report without any text.
+    /// For each cursor, the pusher that left last, and its report without any text.
     pub(crate) streams: BTreeMap<String, (Arc<Caller>, pb::StreamReport)>,
 }
 
@@ -202,7 +205,7 @@ impl FinalReports {
             }
             self.streams.insert(stream.clone(), (Arc::clone(&caller), report));
         }
-        // There can only be more if the subscription has changed its streams.
+        // There can only be more if the subscription has changed its streams or shards.
         if self.streams.len() > SUBSCRIPTION_STREAMS_MAX {
             self.streams.retain(|stream, _| pusher.reports.contains_key(stream));
         }
@@ -220,7 +223,7 @@ pub struct AttachGuard {
 /// The leases that a pusher of an Exclusive subscription holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LeaseStatus {
-    /// The pusher's lease on each stream of the subscription.
+    /// The pusher's lease on each cursor of the subscription, in the order of an assignment.
     pub(crate) leased: Vec<Option<Grant>>,
     /// When a timer may next change the leases.
     pub(crate) recheck_at: Option<Instant>,
@@ -352,8 +355,9 @@ impl AttachGuard {
             if stream.stream.len() > STREAM_NAME_BYTES_MAX {
                 continue;
             }
-            if pusher.reports.len() < REPORTS_MAX || pusher.reports.contains_key(&stream.stream) {
-                Arc::make_mut(&mut pusher.reports).insert(stream.stream.clone(), stream);
+            let cursor = cursor_name(&stream.stream, stream.shard);
+            if pusher.reports.len() < REPORTS_MAX || pusher.reports.contains_key(&cursor) {
+                Arc::make_mut(&mut pusher.reports).insert(cursor, stream);
             }
         }
     }
@@ -378,10 +382,10 @@ impl AttachGuard {
         reports.into_iter().flatten().map(pb::StreamReport::encoded_len).sum()
     }
 
-    /// Removes the reports of streams that are no longer assigned, which would otherwise go stale.
-    pub(crate) fn retain_reports(&self, is_assigned: impl Fn(&str) -> bool) {
+    /// Removes the reports of cursors that are no longer assigned, which would otherwise go stale.
+    pub(crate) fn retain_reports(&self, is_assigned: impl Fn(&pb::StreamReport) -> bool) {
         if let Some(pusher) = self.attachments.0.lock().pushers.get_mut(&self.id) {
-            Arc::make_mut(&mut pusher.reports).retain(|stream, _| is_assigned(stream));
+            Arc::make_mut(&mut pusher.reports).retain(|_, report| is_assigned(report));
         }
     }
 
@@ -409,7 +413,7 @@ impl AttachGuard {
         let PusherRegistry { pushers, subscriptions, pod_loads, leadership, .. } = &mut *registry;
         let pushers = &*pushers;
         let Some(group) = subscriptions.get_mut(&self.subscription) else {
-            let leased = vec![None; subscription.streams.len()];
+            let leased = vec![None; subscription.cursors().count()];
             return (LeaseStatus { leased, recheck_at: None }, Vec::new());
         };
         let grants_from = leadership.map(|(_, from)| from);
@@ -432,8 +436,8 @@ impl AttachGuard {
         for call in changes.pushers.iter().filter_map(|id| group.calls.get(id)) {
             call.changes.send_replace(());
         }
-        let leased = subscription.streams.iter().map(|stream| {
-            let grant = group.leases.held(stream, self.id, now)?;
+        let leased = subscription.cursors().map(|(stream, shard)| {
+            let grant = group.leases.held(&cursor_name(stream, shard.to_field()), self.id, now)?;
             // A claimed stream is only reserved until the previous leader's leases have expired.
             Some(if may_grant { grant } else { Grant { until: now, ..grant } })
         });
@@ -477,6 +481,7 @@ pub(crate) fn is_failure(report: &pb::StreamReport) -> bool {
         | PushState::HaltedTrimmed
         | PushState::HaltedAheadOfStream
         | PushState::HaltedRecordsLost
+        | PushState::HaltedShards
         | PushState::HaltedRejected => true,
         PushState::Unspecified
         | PushState::Asking
@@ -728,7 +733,7 @@ mod tests {
         let attachments = Attachments::default();
         let one = attach_exclusive(&attachments, "1");
         let failovers = Some(pb::Failovers { count: 1, failed_next_offset: 7 });
-        let leases = vec![pb::LeaseClaim { stream: "a".into(), failovers }];
+        let leases = vec![pb::LeaseClaim { stream: "a".into(), failovers, shard: None }];
         let hello = pb::AttachHello { subscription: "s".into(), leases, ..Default::default() };
         let other = attachments.attach(hello, Caller::Local).unwrap();
         attachments.set_leader_term(Some(1));
@@ -777,5 +782,22 @@ mod tests {
         assert!(grants <= 12 + 6 + 6, "{grants} grants");
         drop(all);
         assert_eq!(attachments.0.lock().pod_loads.0.len(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shard_is_claimed_only_with_the_current_number() {
+        let attachments = Attachments::default();
+        let claim = |(index, count)| pb::LeaseClaim {
+            stream: "a".into(),
+            shard: Some(pb::Shard { index, count }),
+            failovers: None,
+        };
+        let leases = [(0, 2), (2, 4), (7, 4)].map(claim).into();
+        let hello = pb::AttachHello { subscription: "s".into(), leases, ..Default::default() };
+        let pusher = attachments.attach(hello, Caller::Local).unwrap();
+        attachments.set_leader_term(Some(1));
+        let status = pusher.leases(&stored::Subscription { shards: 4, ..subscription("a") });
+        let leased: Vec<_> = status.leased.iter().map(Option::is_some).collect();
+        assert_eq!(leased, [false, false, true, false]);
     }
 }

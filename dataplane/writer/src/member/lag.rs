@@ -12,11 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::Message as _;
+use pyramid_protocol::Shard;
 use pyramid_protocol::limits::STATS_BYTES_MAX;
 use pyramid_protocol::pb::stored::v1::{
     RememberedPosition, StoredDeliveryMode, StoredStartFrom, Subscription,
 };
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState};
+use pyramid_protocol::shard::cursor_name;
 use pyramid_state::live_index::LiveIndex;
 use pyramid_state::{State, Stream};
 use tokio::time::Instant;
@@ -58,10 +60,11 @@ struct SubscriptionLag<'a> {
     final_reports: Option<&'a FinalReports>,
 }
 
-/// The progress of one pusher, or of none, in one stream.
+/// The progress of one pusher, or of none, in one stream or shard.
 #[derive(Clone, Copy)]
 struct Progress<'a> {
     stream: &'a str,
+    shard: Shard,
     pusher: Option<&'a Pusher>,
     report: Option<&'a pb::StreamReport>,
     accepted: Option<pb::Position>,
@@ -74,7 +77,7 @@ struct Progress<'a> {
     outdated_because: Option<&'static str>,
     /// The name of the Pod, if the entry stands for one that has vanished.
     vanished_pod: Option<&'a str>,
-    /// The highest offset of any pusher in the stream.
+    /// The highest offset of any pusher in the stream or shard.
     furthest_offset: Option<u64>,
 }
 
@@ -144,7 +147,7 @@ impl LagSnapshot {
 impl<'a> SubscriptionLag<'a> {
     /// Sums up all streams and pushers, and then lists the worst `streams_max` entries.
     fn stats(&self, streams_max: usize, per_pusher: bool) -> pb::SubscriptionStats {
-        let Subscription { name, object, paused, streams, .. } = self.subscription;
+        let Subscription { name, object, paused, streams, shards, .. } = self.subscription;
         let mut stats = pb::SubscriptionStats {
             name: name.clone(),
             object: object.clone().map(|it| pb::ObjectRef {
@@ -154,6 +157,7 @@ impl<'a> SubscriptionLag<'a> {
             }),
             paused: *paused,
             stream_count: count(streams.len()),
+            shards: *shards,
             pusher_count: count(self.pushers.len()),
             lag_records: Some(0),
             lag_ms: Some(0),
@@ -161,21 +165,25 @@ impl<'a> SubscriptionLag<'a> {
             ..Default::default()
         };
         let (mut worst, mut entries) = (Vec::new(), 0);
-        for stream in streams {
-            let mut all = self.progress(stream);
-            add_stream(&mut stats, &all);
-            let (records, time_ms) = self.stream(stream).map_or((0, 0), |it| self.parked(it));
-            stats.parked_records = stats.parked_records.saturating_add(records);
-            stats.parked_time_ms = stats.parked_time_ms.max(time_ms);
-            if !per_pusher {
-                all = all.into_iter().min_by_key(Progress::rank).into_iter().collect();
+        for name in streams {
+            let (stream, mut totals) = (self.stream(name), StreamTotals::CAUGHT_UP);
+            for shard in self.subscription.shard_count().shards() {
+                let mut all = self.progress(name, stream, shard);
+                all.iter().filter(|it| !it.is_standby).for_each(|it| totals.include(it));
+                let (records, time_ms) = stream.map_or((0, 0), |it| self.parked(it, shard));
+                stats.parked_records = stats.parked_records.saturating_add(records);
+                stats.parked_time_ms = stats.parked_time_ms.max(time_ms);
+                if !per_pusher {
+                    all = all.into_iter().min_by_key(Progress::rank).into_iter().collect();
+                }
+                entries += all.len();
+                worst.append(&mut all);
+                // There may be a million entries, so they are never all kept.
+                if worst.len() > 2 * streams_max {
+                    keep_worst(&mut worst, streams_max);
+                }
             }
-            entries += all.len();
-            worst.append(&mut all);
-            // There may be a million entries, so they are never all kept.
-            if worst.len() > 2 * streams_max {
-                keep_worst(&mut worst, streams_max);
-            }
+            totals.add_to(&mut stats);
         }
         keep_worst(&mut worst, streams_max);
         let mut bytes = stats.encoded_len() + 3 * FIELD_OVERHEAD_BYTES;
@@ -193,12 +201,18 @@ impl<'a> SubscriptionLag<'a> {
         Some(format!("Pod {}: {}", pusher.hello.pod, pusher.append_error))
     }
 
-    /// Returns the progress of each pusher in a stream. At least one entry is not on standby.
-    fn progress(&self, name: &'a str) -> Vec<Progress<'a>> {
-        let stream = self.stream(name);
-        let backlog = stream.map(|stream| self.backlog(stream));
+    /// Returns the progress of each pusher in a shard. At least one entry is not on standby.
+    fn progress(
+        &self,
+        name: &'a str,
+        stream: Option<&'a Stream>,
+        shard: Shard,
+    ) -> Vec<Progress<'a>> {
+        let cursor = cursor_name(name, shard.to_field());
+        let backlog = stream.map(|stream| self.backlog(stream, shard));
         let unknown = Progress {
             stream: name,
+            shard,
             pusher: None,
             report: None,
             accepted: None,
@@ -216,7 +230,7 @@ impl<'a> SubscriptionLag<'a> {
             lag: backlog.as_ref().and_then(|backlog| backlog.lag(&position)),
             ..unknown
         };
-        let fallback = match (stream.and_then(|stream| self.last_position(stream)), &backlog) {
+        let fallback = match (stream.and_then(|it| self.last_position(it, shard)), &backlog) {
             (Some(position), _) => at(position, PositionSource::Remembered),
             (None, Some(backlog)) if self.starts_at_first(backlog.stream) => Progress {
                 source: PositionSource::Start,
@@ -226,9 +240,9 @@ impl<'a> SubscriptionLag<'a> {
             (None, _) => unknown,
         };
         let of_pusher = |pusher: &&'a Pusher| {
-            let report = pusher.reports.get(name);
+            let report = pusher.reports.get(&cursor);
             let is_standby = self.is_standby(report);
-            let progress = match stream.and_then(|stream| self.reported(pusher, stream)) {
+            let progress = match stream.and_then(|it| self.reported(pusher, it, &cursor)) {
                 _ if is_standby => unknown,
                 Some(position) => at(position, PositionSource::Reported),
                 None => fallback,
@@ -264,11 +278,12 @@ impl<'a> SubscriptionLag<'a> {
         is_hidden.then_some(pod.name.as_str())
     }
 
-    /// Returns the number of parked records of a stream, and the time of the last one. Pods with
+    /// Returns the number of parked records of a shard, and the time of the last one. Pods with
     /// their own databases park the same records, so the highest count is taken instead of the sum.
-    fn parked(&self, stream: &Stream) -> (u64, u64) {
-        let last = self.last_position(stream).unwrap_or_default();
-        let reports = self.pushers.iter().filter_map(|it| it.reports.get(stream.name.as_str()));
+    fn parked(&self, stream: &Stream, shard: Shard) -> (u64, u64) {
+        let last = self.last_position(stream, shard).unwrap_or_default();
+        let cursor = cursor_name(stream.name.as_str(), shard.to_field());
+        let reports = self.pushers.iter().filter_map(|it| it.reports.get(&cursor));
         reports.fold((last.parked_records, last.parked_time_ms), |(records, time_ms), report| {
             (records.max(report.parked_records), time_ms.max(report.parked_time_ms))
         })
@@ -276,22 +291,23 @@ impl<'a> SubscriptionLag<'a> {
 
     /// Returns the positions that differ from the remembered ones.
     fn changed_positions(&self) -> Vec<RememberedPosition> {
-        let changed = |name: &String| {
+        let changed = |(name, shard): (&str, Shard)| {
             let stream = self.stream(name)?;
-            let backlog = self.backlog(stream);
+            let cursor = cursor_name(name, shard.to_field());
+            let backlog = self.backlog(stream, shard);
             let current = self.pushers.iter().filter(|it| {
-                !it.is_silent(self.snapshot.now) && !self.is_standby(it.reports.get(name))
+                !it.is_silent(self.snapshot.now) && !self.is_standby(it.reports.get(&cursor))
             });
             // A position that the stream does not contain counts as the furthest behind.
             let furthest_behind = current
-                .filter_map(|pusher| self.reported(pusher, stream))
+                .filter_map(|pusher| self.reported(pusher, stream, &cursor))
                 .min_by_key(|it| (backlog.offset(it), Reverse(it.parked_in_a_row)));
-            let mut position = furthest_behind.or_else(|| self.last_position(stream))?;
-            (position.parked_records, position.parked_time_ms) = self.parked(stream);
+            let mut position = furthest_behind.or_else(|| self.last_position(stream, shard))?;
+            (position.parked_records, position.parked_time_ms) = self.parked(stream, shard);
             position.unaccepted_time_ms = backlog.exact_time_ms(&position).unwrap_or(0);
             (backlog.remembered != Some(&position)).then_some(position)
         };
-        self.subscription.streams.iter().filter_map(changed).collect()
+        self.subscription.cursors().filter_map(changed).collect()
     }
 
     /// Returns the stream if the subscription's owner may learn about it.
@@ -306,18 +322,23 @@ impl<'a> SubscriptionLag<'a> {
         caller.access(Permission::Read, stream, &self.snapshot.state) == AccessDecision::Allowed
     }
 
-    fn backlog(&self, stream: &'a Stream) -> Backlog<'a> {
-        let remembered = self.snapshot.state.position(&self.subscription.name, stream.id);
+    fn backlog(&self, stream: &'a Stream, shard: Shard) -> Backlog<'a> {
+        let remembered = self.snapshot.state.position(&self.subscription.name, stream.id, shard);
         Backlog::new(self.snapshot, stream, remembered)
     }
 
-    fn reported(&self, pusher: &Pusher, stream: &Stream) -> Option<RememberedPosition> {
-        let position = position_in(pusher.reports.get(stream.name.as_str())?, stream)?;
+    fn reported(
+        &self,
+        pusher: &Pusher,
+        stream: &Stream,
+        cursor: &str,
+    ) -> Option<RememberedPosition> {
+        let position = position_in(pusher.reports.get(cursor)?, stream)?;
         self.may_read(&pusher.caller, stream).then_some(position)
     }
 
-    fn last_position(&self, stream: &Stream) -> Option<RememberedPosition> {
-        last_position(&self.snapshot.state, self.subscription, self.final_reports, stream)
+    fn last_position(&self, stream: &Stream, shard: Shard) -> Option<RememberedPosition> {
+        last_position(&self.snapshot.state, self.subscription, self.final_reports, stream, shard)
     }
 
     /// In an Exclusive subscription, only the holder of the lease reports on a stream's progress.
@@ -337,18 +358,19 @@ impl<'a> SubscriptionLag<'a> {
     }
 }
 
-/// Returns the last position of a stream apart from attached pushers: the final report of one that
+/// Returns the last position of a shard apart from attached pushers: the final report of one that
 /// has left, or else the one in the log.
 pub(crate) fn last_position(
     state: &State,
     subscription: &Subscription,
     final_reports: Option<&FinalReports>,
     stream: &Stream,
+    shard: Shard,
 ) -> Option<RememberedPosition> {
-    let logged = state.position(&subscription.name, stream.id).copied();
+    let logged = state.position(&subscription.name, stream.id, shard).copied();
     let last = final_reports
         .filter(|it| it.uid == uid(subscription))
-        .and_then(|it| it.streams.get(stream.name.as_str()))
+        .and_then(|it| it.streams.get(&cursor_name(stream.name.as_str(), shard.to_field())))
         .filter(|(caller, _)| {
             caller.access(Permission::Read, stream, state) == AccessDecision::Allowed
         })
@@ -370,6 +392,7 @@ pub(crate) fn uid(subscription: &Subscription) -> &str {
 fn position_in(report: &pb::StreamReport, stream: &Stream) -> Option<RememberedPosition> {
     Some(RememberedPosition {
         stream_id: stream.id.get(),
+        shard: report.shard,
         accepted: Some(report.accepted?),
         unaccepted_time_ms: report.unaccepted_time_ms,
         parked_in_a_row: report.parked_in_a_row,
@@ -379,21 +402,51 @@ fn position_in(report: &pb::StreamReport, stream: &Stream) -> Option<RememberedP
     })
 }
 
-/// Adds one stream to the totals. Each total takes the pusher that is worst in that respect.
-fn add_stream(stats: &mut pb::SubscriptionStats, all: &[Progress<'_>]) {
-    let counted = || all.iter().filter(|it| !it.is_standby);
-    let largest = |value: fn(Lag) -> Option<u64>| {
-        counted().try_fold(0, |largest: u64, it| Some(largest.max(value(it.lag?)?)))
+/// The totals of one stream. Each takes the pusher and the shard that are worst in that respect. The
+/// lags of shards overlap, so their sum would count a record many times.
+struct StreamTotals {
+    lag_records: Option<u64>,
+    lag_ms: Option<u64>,
+    expiring_records: u64,
+    is_halted: bool,
+    is_retrying: bool,
+    is_stale: bool,
+}
+
+impl StreamTotals {
+    const CAUGHT_UP: Self = Self {
+        lag_records: Some(0),
+        lag_ms: Some(0),
+        expiring_records: 0,
+        is_halted: false,
+        is_retrying: false,
+        is_stale: false,
     };
-    let records = largest(|lag| Some(lag.records));
-    stats.lag_records = stats.lag_records.zip(records).map(|(sum, it)| sum.saturating_add(it));
-    stats.lag_ms = stats.lag_ms.zip(largest(|lag| lag.age_ms)).map(|(max, it)| max.max(it));
-    let expiring = counted().filter_map(|it| Some(it.lag?.expiring_records)).max();
-    stats.expiring_records = stats.expiring_records.saturating_add(expiring.unwrap_or(0));
-    let is_halted = counted().any(Progress::is_halted);
-    stats.halted_streams += u32::from(is_halted);
-    stats.retrying_streams += u32::from(!is_halted && counted().any(Progress::is_retrying));
-    stats.stale_streams += u32::from(counted().any(|it| it.source != PositionSource::Reported));
+
+    fn include(&mut self, progress: &Progress<'_>) {
+        let lag = progress.lag;
+        self.lag_records = larger(self.lag_records, lag.map(|it| it.records));
+        self.lag_ms = larger(self.lag_ms, lag.and_then(|it| it.age_ms));
+        self.expiring_records = self.expiring_records.max(lag.map_or(0, |it| it.expiring_records));
+        self.is_halted |= progress.is_halted();
+        self.is_retrying |= progress.is_retrying();
+        self.is_stale |= progress.source != PositionSource::Reported;
+    }
+
+    fn add_to(&self, stats: &mut pb::SubscriptionStats) {
+        let records = stats.lag_records.zip(self.lag_records);
+        stats.lag_records = records.map(|(sum, it)| sum.saturating_add(it));
+        stats.lag_ms = larger(stats.lag_ms, self.lag_ms);
+        stats.expiring_records = stats.expiring_records.saturating_add(self.expiring_records);
+        stats.halted_streams += u32::from(self.is_halted);
+        stats.retrying_streams += u32::from(!self.is_halted && self.is_retrying);
+        stats.stale_streams += u32::from(self.is_stale);
+    }
+}
+
+/// Returns the larger value, or `None` if one is unknown.
+fn larger(one: Option<u64>, other: Option<u64>) -> Option<u64> {
+    Some(one?.max(other?))
 }
 
 /// The sort is stable, so equal entries stay in the order of their streams' names.
@@ -449,10 +502,11 @@ impl Progress<'_> {
             "the application is down, so it cannot take over; see the pusher's log"
                 .clone_into(&mut report.message);
         }
-        let (stream, accepted) = (self.stream.to_owned(), self.accepted);
+        let (stream, shard, accepted) =
+            (self.stream.to_owned(), self.shard.to_field(), self.accepted);
         let hello = self.pusher.map(|pusher| &pusher.hello);
         pb::StreamProgress {
-            report: Some(pb::StreamReport { stream, accepted, ..report }),
+            report: Some(pb::StreamReport { stream, shard, accepted, ..report }),
             pod: hello.map(|it| it.pod.as_str()).or(self.vanished_pod).unwrap_or_default().into(),
             version: hello.map(|it| it.version.clone()).unwrap_or_default(),
             source: self.source.into(),

@@ -3,6 +3,9 @@
 //!
 //! Leases only avoid duplicate work. If clock skew or a late message makes two pushers push the
 //! same stream, the application's position check resolves the conflict.
+//!
+//! Each shard counts as a stream here, under the name of its cursor. When the number of shards is
+//! raised, the old leases end and the new ones are granted at once.
 
 #[cfg(test)]
 mod tests;
@@ -12,6 +15,7 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth, PushState};
+use pyramid_protocol::shard::cursor_name;
 use tokio::time::Instant;
 
 /// How long a lease lasts after its holder's last message. A new leader grants no leases for this
@@ -183,6 +187,11 @@ impl Lease {
         }
     }
 
+    /// Returns the pusher that has the stream once a move is complete.
+    fn owner(&self) -> u64 {
+        self.revocation.map_or(self.holder, |revocation| revocation.to)
+    }
+
     fn is_held(&self, now: Instant) -> bool {
         now < self.until && self.revocation.is_none()
     }
@@ -226,6 +235,10 @@ impl Lease {
             (self.is_unproven && keeps_failing).then_some(MoveReason::NoProgress)
         }
     }
+}
+
+fn stream_of(cursor: &str) -> &str {
+    cursor.split_once('#').map_or(cursor, |(stream, _)| stream)
 }
 
 /// Returns whether the records that failed before a failover have turned out to be harmless.
@@ -293,11 +306,15 @@ impl LeaseTable {
         subscription: &stored::Subscription,
         candidates: &[Candidate<'_>],
     ) -> Changes {
+        let cursors =
+            subscription.cursors().map(|(stream, shard)| cursor_name(stream, shard.to_field()));
+        let cursors: BTreeSet<String> = cursors.collect();
+        self.leases.retain(|cursor, _| cursors.contains(cursor));
         self.renew(now, subscription, candidates);
         let mut workloads = self.workloads(now, candidates);
         let mut changes = Changes::default();
         if may_grant {
-            self.grant(now, &subscription.streams, &mut workloads, &mut changes);
+            self.grant(now, &cursors, &mut workloads, &mut changes);
             if !subscription.paused {
                 self.fail_over(now, &mut workloads, &mut changes);
                 self.balance(now, &mut workloads, &mut changes);
@@ -319,7 +336,7 @@ impl LeaseTable {
             self.resumed_at = Some(now);
         }
         let find = |id: u64| candidates.get(candidates.binary_search_by_key(&id, |it| it.id).ok()?);
-        self.leases.retain(|stream, lease| {
+        for (stream, lease) in &mut self.leases {
             lease.failovers.take_if(|_| is_retried);
             if let Some(holder) = find(lease.holder) {
                 let heard_at = self
@@ -327,8 +344,7 @@ impl LeaseTable {
                     .map_or(holder.last_message_at, |at| at.max(holder.last_message_at));
                 lease.renew(holder, holder.reports.get(stream), heard_at, now);
             }
-            subscription.streams.binary_search(stream).is_ok()
-        });
+        }
         self.probations.retain(|id, probation| {
             let Some(pusher) = find(*id) else { return false };
             if pusher.health == ApplicationHealth::Down && now < probation.until {
@@ -353,8 +369,7 @@ impl LeaseTable {
             workloads.insert(pusher.id, workload);
         }
         for (stream, lease) in &self.leases {
-            let id = lease.revocation.map_or(lease.holder, |revocation| revocation.to);
-            let Some(workload) = workloads.get_mut(&id) else { continue };
+            let Some(workload) = workloads.get_mut(&lease.owner()) else { continue };
             let report = workload.pusher.reports.get(stream);
             workload.load += 1;
             workload.movable += usize::from(is_movable(lease, report, now));
@@ -371,7 +386,7 @@ impl LeaseTable {
     fn grant(
         &mut self,
         now: Instant,
-        streams: &[String],
+        streams: &BTreeSet<String>,
         workloads: &mut Workloads<'_>,
         changes: &mut Changes,
     ) {
@@ -427,7 +442,10 @@ impl LeaseTable {
             if let Some(report) = holder.reports.get(stream)
                 && let Some(accepted) = report.accepted
             {
-                let failed_next_offset = accepted.offset.saturating_add(report.push_records.max(1));
+                // Between two records of a shard, there is about one of each other shard.
+                let spacing = report.shard.map_or(1, |shard| u64::from(shard.count));
+                let last = report.push_records.saturating_sub(1).saturating_mul(spacing);
+                let failed_next_offset = accepted.offset.saturating_add(last).saturating_add(1);
                 lease.failovers = Some(pb::Failovers { count, failed_next_offset });
                 if is_last {
                     reason = MoveReason::LastFailover;
@@ -468,10 +486,8 @@ impl LeaseTable {
             if (source.load, from.load_elsewhere) <= (target.load + 1, to.load_elsewhere) {
                 return;
             }
-            let found = self.leases.iter_mut().find(|(stream, lease)| {
-                lease.holder == from.id && is_movable(lease, from.reports.get(*stream), now)
-            });
-            let Some((_, lease)) = found else { return };
+            let found = self.next_to_move(&from, to.id, now);
+            let Some(lease) = found.and_then(|cursor| self.leases.get_mut(&cursor)) else { return };
             lease.revocation = Some(Revocation { to: to.id, reason: MoveReason::Balance });
             self.balanced_at = Some(now);
             changes.pushers.insert(from.id);
@@ -483,6 +499,22 @@ impl LeaseTable {
         }
     }
 
+    /// Returns the movable cursor whose stream is shared least evenly between two pushers. Otherwise
+    /// one of them could get all shards of a busy stream, and the other one those of an idle one.
+    fn next_to_move(&self, from: &Candidate<'_>, to: u64, now: Instant) -> Option<String> {
+        let mut balances: BTreeMap<&str, i32> = BTreeMap::new();
+        for (cursor, lease) in &self.leases {
+            let owner = lease.owner();
+            *balances.entry(stream_of(cursor)).or_default() +=
+                i32::from(owner == to) - i32::from(owner == from.id);
+        }
+        let movable = self.leases.iter().filter(|(cursor, lease)| {
+            lease.holder == from.id && is_movable(lease, from.reports.get(*cursor), now)
+        });
+        let found = movable.min_by_key(|(cursor, _)| balances.get(stream_of(cursor)).copied());
+        found.map(|(cursor, _)| cursor.clone())
+    }
+
     /// Restores the leases that a pusher had from the previous leader, unless they have a holder.
     pub(super) fn claim(
         &mut self,
@@ -492,7 +524,7 @@ impl LeaseTable {
     ) {
         for claim in claims {
             let lease = || Lease::new(pusher, claim.failovers, now);
-            self.leases.entry(claim.stream.clone()).or_insert_with(lease);
+            self.leases.entry(cursor_name(&claim.stream, claim.shard)).or_insert_with(lease);
         }
     }
 

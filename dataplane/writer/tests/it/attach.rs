@@ -7,6 +7,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::attach_request::Message as ToWriter;
 use pyramid_protocol::pb::v1::attach_response::Message as FromWriter;
 use pyramid_protocol::pb::v1::{ApplicationHealth, Effect, PushState, Reason};
+use pyramid_protocol::shard::cursor_name;
 use pyramid_writer::task::Task::Shipper;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -321,6 +322,7 @@ impl Pusher {
         assert_eq!(received.mode(), pb::DeliveryMode::Exclusive);
         let report = |stream: &pb::AssignedStream| pb::StreamReport {
             stream: stream.stream.clone(),
+            shard: stream.shard,
             state: if stream.leased { PushState::Pushing } else { PushState::Standby }.into(),
             ..Default::default()
         };
@@ -329,7 +331,7 @@ impl Pusher {
         self.send(ToWriter::Report(pb::AttachReport { streams, health, ..Default::default() }))
             .await;
         let leased = received.streams.into_iter().filter(|stream| stream.leased);
-        leased.map(|stream| (stream.stream, stream.lease_ms)).collect()
+        leased.map(|it| (cursor_name(&it.stream, it.shard), it.lease_ms)).collect()
     }
 
     /// Keeps reporting until the pusher holds the leases of exactly these streams.
@@ -470,7 +472,7 @@ async fn new_leader_leaves_a_stream_with_its_holder() {
     let mut standby = attach(&mut writer, "pod-1").await;
     standby.renew().await;
     let mut holder = Pusher::new(&mut writer).await;
-    let leases = vec![pb::LeaseClaim { stream: "a".into(), failovers: None }];
+    let leases = vec![pb::LeaseClaim { stream: "a".into(), ..Default::default() }];
     let hello = pb::AttachHello { subscription: "s".into(), leases, ..Default::default() };
     holder.send(ToWriter::Hello(hello)).await;
     let reserved = [("a".to_owned(), 0)];
@@ -484,5 +486,32 @@ async fn new_leader_leaves_a_stream_with_its_holder() {
         }
     };
     assert_eq!(timeout(TAKEOVER_MAX, while_reporting(&mut standby, granted)).await, Ok(1));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn raised_shards_are_leased_and_reported_at_once() {
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
+    writer.put_stream("a").await;
+    writer.put_subscription(exclusive_subscription(1, &["a"])).await.unwrap();
+    let mut first = attach(&mut writer, "pod-1").await;
+    first.renew().await;
+    let mut second = attach(&mut writer, "pod-2").await;
+    while_reporting(&mut second, first.wait_for_leases("a")).await;
+
+    let raised_at = Instant::now();
+    let put = pb::PutSubscription { shards: 4, ..exclusive_subscription(2, &["a"]) };
+    writer.put_subscription(put).await.unwrap();
+    tokio::join!(first.wait_for_leases("a#0/4a#2/4"), second.wait_for_leases("a#1/4a#3/4"));
+    assert!(raised_at.elapsed() < LEASE_DURATION / 3, "{:?}", raised_at.elapsed());
+
+    // The next assignments are a second later, so the Writer has the reports.
+    tokio::join!(first.renew(), second.renew());
+    let rows = lag::stats(&writer).await.streams.into_iter().map(|it| {
+        let report = it.report.unwrap();
+        format!("{} {}", cursor_name(&report.stream, report.shard), it.pod)
+    });
+    let expected = ["a#0/4 pod-1", "a#1/4 pod-2", "a#2/4 pod-1", "a#3/4 pod-2"];
+    assert_eq!(rows.collect::<Vec<_>>(), expected);
     writer.stop().await;
 }

@@ -195,3 +195,30 @@ async fn parking_follows_permissions_and_subscriptions() {
     assert_eq!(refusal().await, first.streams[0].parking_refusal);
     writer.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn first_shard_carries_the_skips_and_the_number_only_rises() {
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
+    let stream_id = writer.put_stream("a").await.stream_id;
+    let at = pb::Position { stream_id, epoch: 1, offset: 0 };
+    let moved = pb::Skip { resume_at: Some(pb::Position { offset: 9, ..at }), ..skip("a", at) };
+    let put = |shards| pb::PutSubscription {
+        shards,
+        skips: vec![moved.clone()],
+        ..subscription("s", 1, &["a", "b"])
+    };
+    writer.put_subscription(put(2)).await.unwrap();
+    let assigned = next_assignment(&mut attach(&mut writer.calls, "s").await).await.streams;
+    let found = assigned.iter().map(|it| (&*it.stream, it.shard.unwrap().index, it.skips.len()));
+    assert_eq!(found.collect::<Vec<_>>(), [("a", 0, 1), ("a", 1, 0), ("b", 0, 0), ("b", 1, 0)]);
+
+    for (shards, text) in [(1, "cannot be lowered"), (3, "must be a power of two")] {
+        let refused = writer.put_subscription(put(shards)).await.unwrap_err();
+        assert!(
+            refused.reason() == Reason::Invalid && refused.message.contains(text),
+            "{refused:?}"
+        );
+    }
+    assert_eq!(get(&mut writer).await.unwrap().shards, 2);
+    writer.stop().await;
+}

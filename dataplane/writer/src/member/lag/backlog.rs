@@ -23,7 +23,7 @@ pub(super) struct Lag {
     pub(super) expiring_records: u64,
 }
 
-/// One stream of one subscription.
+/// One stream or shard of one subscription.
 pub(super) struct Backlog<'a> {
     snapshot: &'a LagSnapshot,
     pub(super) stream: &'a Stream,

@@ -19,7 +19,8 @@ use crate::member::Member;
 /// The time between two entries.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The maximum size of an entry's positions. Those of the largest subscription take about two thirds.
+/// The maximum size of an entry's positions. Those of the largest subscription take less than
+/// three quarters.
 pub(super) const ENTRY_BYTES_MAX: usize = 128 << 10;
 
 /// The work of one interval.

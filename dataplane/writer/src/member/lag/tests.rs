@@ -100,7 +100,9 @@ fn pusher(name: &str, pod: &str, reports: impl IntoIterator<Item = pb::StreamRep
         caller: Caller::Local,
         hello: pb::AttachHello { subscription: name.into(), pod: pod.into(), ..Default::default() },
         uid: "uid".into(),
-        reports: Arc::new(reports.into_iter().map(|it| (it.stream.clone(), it)).collect()),
+        reports: Arc::new(
+            reports.into_iter().map(|it| (cursor_name(&it.stream, it.shard), it)).collect(),
+        ),
         health: pb::ApplicationHealth::Unspecified,
         append_error: String::new(),
         last_message_at: Instant::now(),
@@ -487,4 +489,67 @@ async fn vanished_pod_makes_a_broadcast_lag_unknown() {
     let mode = StoredDeliveryMode::Exclusive.into();
     declare(&mut log, Subscription { mode, ..declaration("s", &["orders"]) });
     assert_eq!(shown(&log, "uid"), caught_up);
+}
+
+fn of_shard(index: u32, count: u32, report: pb::StreamReport) -> pb::StreamReport {
+    pb::StreamReport { shard: Some(pb::Shard { index, count }), ..report }
+}
+
+/// Returns the cursor and the lag of each row.
+fn rows(stats: &pb::SubscriptionStats) -> Vec<String> {
+    let row = |it: &pb::StreamProgress| {
+        let report = it.report.as_ref().unwrap();
+        format!("{} {}", cursor_name(&report.stream, report.shard), it.lag_records.unwrap())
+    };
+    stats.streams.iter().map(row).collect()
+}
+
+#[test]
+fn stream_lags_as_much_as_its_slowest_shard() {
+    let mut log = ten_records();
+    declare(&mut log, Subscription { shards: 4, ..declaration("s", &["orders"]) });
+    let halted = |offset| in_state(PushState::HaltedShards, at(offset));
+    let parked = |offset| pb::StreamReport { parked_records: 2, ..at(offset) };
+    let reports = [parked(10), halted(9), parked(4), halted(8)];
+    let reports = (0..).zip(reports).map(|(index, report)| of_shard(index, 4, report));
+    let found = stats(&snapshot(&log, &[pusher("s", "p", reports)]), "s");
+    assert_eq!((found.lag_records, found.lag_ms), (Some(6), Some(6_000)));
+    assert_eq!((found.stream_count, found.shards, found.halted_streams), (1, 4, 1));
+    assert_eq!((found.stale_streams, found.parked_records), (0, 4));
+    assert_eq!(rows(&found), ["orders#3/4 2", "orders#1/4 1", "orders#2/4 6", "orders#0/4 0"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lag_outlasts_a_raise_and_ignores_the_old_shards() {
+    let mut log = ten_records();
+    remember(&mut log, &[pb::StreamReport { parked_records: 5, ..at(3) }]).await;
+    declare(&mut log, Subscription { shards: 2, ..declaration("s", &["orders"]) });
+    assert!(!remember(&mut log, &[at(10)]).await);
+    assert_eq!(lag(&log, &[at(10)]), (Some(7), Some(7), PositionSource::Remembered));
+    assert!(remember(&mut log, &[of_shard(0, 2, at(9))]).await);
+    let found = stats(&snapshot(&log, &[]), "s");
+    assert_eq!(rows(&found), ["orders#1/2 7", "orders#0/2 1"]);
+    assert_eq!(found.parked_records, 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn most_shards_fit_in_an_entry_and_in_ten_rows() {
+    let (mut log, reports) = large_subscriptions(["a", "b", "c"]);
+    let streams: Vec<_> = reports[..16].iter().map(|it| it.stream.as_str()).collect();
+    declare(&mut log, Subscription { shards: 64, ..declaration("s", &streams) });
+    let largest = |stream: &str| pb::StreamReport {
+        stream: stream.into(),
+        accepted: Some(pb::Position { stream_id: u64::MAX, epoch: u32::MAX, offset: u64::MAX }),
+        parked_in_a_row: u32::MAX,
+        retry_hash: u32::MAX,
+        parked_records: u64::MAX,
+        parked_time_ms: u64::MAX,
+        ..Default::default()
+    };
+    let all = streams.iter().flat_map(|it| (0..64).map(move |n| of_shard(n, 64, largest(it))));
+    let pushers = [pusher("s", "p", all)];
+    assert_eq!(record(&mut log, &pushers, &mut String::new()).await, ["s"]);
+    assert!(record(&mut log, &pushers, &mut String::new()).await.is_empty());
+    let found = stats(&snapshot(&log, &pushers), "s");
+    assert_eq!((found.streams.len(), found.streams_omitted), (10, 1_014));
 }

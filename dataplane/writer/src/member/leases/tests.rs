@@ -146,7 +146,7 @@ impl Model {
     }
 
     fn streams_of(&self, id: u64) -> Vec<(&String, Grant)> {
-        let streams = self.subscription.streams.iter();
+        let streams = self.table.leases.keys();
         streams.filter_map(|it| Some((it, self.table.held(it, id, self.now)?))).collect()
     }
 
@@ -166,6 +166,7 @@ impl Model {
             let claim = |(stream, grant): (&String, Grant)| pb::LeaseClaim {
                 stream: stream.clone(),
                 failovers: grant.failovers,
+                shard: None,
             };
             let claims: Vec<_> = self.streams_of(*id).into_iter().map(claim).collect();
             table.claim(&candidate(*id, pod), &claims, self.now);
@@ -535,4 +536,48 @@ fn random_histories_converge_and_then_stand_still() {
         model.run(10);
         assert_eq!(model.moves, [], "seed {seed}");
     }
+}
+
+#[test]
+fn raise_spreads_the_new_shards_at_once() {
+    let mut model = Model::new(1, 3);
+    for (shards, loads) in [(4, [2, 1, 1]), (32, [11, 11, 10])] {
+        model.subscription.shards = shards;
+        model.step();
+        assert_eq!(model.loads(), loads);
+        model.run(10);
+        assert_eq!((model.loads(), model.reasons()), (loads.to_vec(), vec![]));
+    }
+}
+
+#[test]
+fn new_pods_get_shards_of_every_stream() {
+    let mut model = Model::new(2, 1);
+    model.subscription.shards = 8;
+    model.run(1);
+    for (pods, each) in [(1, 4), (2, 2)] {
+        for _ in 0..pods {
+            model.add(Healthy);
+        }
+        model.run(10);
+        for id in model.pods.keys() {
+            let held = model.streams_of(*id);
+            let of = |stream: &str| held.iter().filter(|(it, _)| stream_of(it) == stream).count();
+            assert_eq!([of("0000"), of("0001")], [each; 2], "pod {id}");
+        }
+    }
+}
+
+#[test]
+fn failed_push_of_a_shard_spans_the_records_of_others() {
+    let mut model = Model::new(1, 1);
+    model.subscription.shards = 4;
+    model.run(1);
+    let pod = model.pod(1);
+    pod.reports.values_mut().for_each(|it| it.shard = Some(pb::Shard { index: 0, count: 4 }));
+    pod.health = Down;
+    model.add(Healthy).state = PushState::Pushing;
+    model.run(5);
+    let failovers: Vec<_> = model.streams_of(2).iter().map(|(_, it)| it.failovers).collect();
+    assert_eq!(failovers, [Some(pb::Failovers { count: 1, failed_next_offset: 37 }); 4]);
 }
