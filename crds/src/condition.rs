@@ -237,9 +237,18 @@ pub mod reasons {
     pub const AHEAD_OF_STREAM: &str = "AheadOfStream";
     /// `Delivering`: the application rejected a record.
     pub const REJECTED: &str = "Rejected";
+    /// `Delivering`: the application's handler or its positions do not fit the number of shards.
+    pub const SHARD_MISMATCH: &str = "ShardMismatch";
     /// `Delivering`, `Ready`: delivery of a stream is halted until the user intervenes.
-    pub const HALTS: [&str; 6] =
-        [STREAM_REPLACED, EPOCH_CHANGED, TRIMMED, AHEAD_OF_STREAM, RECORDS_LOST, REJECTED];
+    pub const HALTS: [&str; 7] = [
+        STREAM_REPLACED,
+        EPOCH_CHANGED,
+        TRIMMED,
+        AHEAD_OF_STREAM,
+        RECORDS_LOST,
+        REJECTED,
+        SHARD_MISMATCH,
+    ];
 }
 
 /// The `status` field of a condition.

@@ -19,6 +19,10 @@ pub const STATUS_STREAMS_MAX: usize = 10;
 pub const SKIPS_MAX: usize = 100;
 /// The maximum length of [`Skip::reason`], in bytes of UTF-8.
 pub const SKIP_REASON_BYTES_MAX: usize = 256;
+/// The maximum length of [`Skip::key`], in bytes of UTF-8.
+pub const KEY_BYTES_MAX: usize = 256;
+/// The maximum number of Streams of a Subscription, multiplied by [`Delivery::shards`].
+pub const STREAMS_MAX: usize = 1024;
 /// The largest value of [`OnReject::max_in_a_row`].
 pub const PARKED_IN_A_ROW_MAX: i32 = 1000;
 /// The default value of [`OnReject::max_in_a_row`].
@@ -105,7 +109,11 @@ pub const STREAM_ID_MAX: i64 = (1 << 53) - 1;
          s.name == self.onReject.parkTo.name && \
          s.__namespace__ == self.onReject.parkTo.__namespace__)"
     )
-    .message("onReject.parkTo must not be one of streams; park in a separate Stream")
+    .message("onReject.parkTo must not be one of streams; park in a separate Stream"),
+    validation = Rule::new(format!(
+        "!has(self.streams) || self.streams.size() * self.delivery.shards <= {STREAMS_MAX}"
+    ))
+    .message("the number of streams times delivery.shards must be at most 1024")
 )]
 pub struct SubscriptionSpec {
     /// Selects between 1 and 64 Streams by name. All Streams of a Subscription must be bound to the
@@ -154,7 +162,7 @@ pub struct SubscriptionSpec {
         length(max = SKIPS_MAX + 1),
         extend(
             "x-kubernetes-list-type" = "map",
-            "x-kubernetes-list-map-keys" = ["streamId", "epoch", "offset"]
+            "x-kubernetes-list-map-keys" = ["streamId", "epoch", "offset", "key"]
         )
     )]
     #[x_kube(
@@ -175,10 +183,10 @@ pub struct SubscriptionSpec {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    validation = Rule::new(
-        "!has(self.toOffset) || (self.toOffset > self.offset && !has(self.resumeAt))"
-    )
-    .message("toOffset must be greater than offset, and cannot be combined with resumeAt")
+    validation = Rule::new("!has(self.toOffset) || self.toOffset > self.offset")
+        .message("toOffset must be greater than offset"),
+    validation = Rule::new("!has(self.resumeAt) || !has(self.key) || self.key == ''")
+        .message("key cannot be combined with resumeAt")
 )]
 pub struct Skip {
     /// The name of the Stream.
@@ -198,10 +206,19 @@ pub struct Skip {
     #[schemars(range(min = 0))]
     pub offset: i64,
     /// The offset after the last record. By default, only one record is skipped. Offsets beyond the
-    /// end of the Stream skip records that are appended later.
+    /// end of the Stream skip records that are appended later. With resumeAt, every shard that is
+    /// halted from offset up to this one, exclusive, is moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub to_offset: Option<i64>,
+    /// If not empty, only the records with this key are skipped. It has at most 256 bytes.
+    #[serde(default)]
+    #[schemars(length(max = KEY_BYTES_MAX))]
+    #[x_kube(
+        validation = Rule::new(format!("size(bytes(self)) <= {KEY_BYTES_MAX}"))
+            .message("the key of a skip must have at most 256 bytes")
+    )]
+    pub key: String,
     /// Why the record is skipped, in at most 256 bytes.
     #[schemars(length(min = 1, max = SKIP_REASON_BYTES_MAX))]
     #[x_kube(
@@ -313,11 +330,22 @@ pub enum State {
 #[serde(rename_all = "camelCase")]
 pub struct Delivery {
     /// Broadcast delivers every record to every Pod. Use it when each Pod has its own database; it
-    /// is also safe with a shared one. Exclusive delivers each Stream to one Pod at a time while
-    /// the others stand by. Immutable.
+    /// is also safe with a shared one. Exclusive delivers each Stream, or each of its shards, to
+    /// one Pod at a time while the others stand by. Immutable.
     #[serde(default)]
     #[x_kube(validation = Rule::new("self == oldSelf").message("delivery.mode is immutable"))]
     pub mode: DeliveryMode,
+    /// Divides the records of each Stream by key into this many shards, which are delivered in
+    /// parallel, each in order. One of 1, 2, 4, 8, 16, 32 and 64. It can be raised at any time, but
+    /// never lowered. Multiplied by the number of Streams, it must be at most 1024.
+    #[serde(default = "default_shards")]
+    #[x_kube(
+        validation = Rule::new("self in [1, 2, 4, 8, 16, 32, 64]")
+            .message("delivery.shards must be 1, 2, 4, 8, 16, 32 or 64"),
+        validation = Rule::new("self >= oldSelf")
+            .message("delivery.shards cannot be lowered; run fewer Pods")
+    )]
+    pub shards: i32,
     /// How long the application may take to handle one push, in seconds. After a timeout, the next
     /// push has half as many records. For a single record the timeout grows instead, up to 5
     /// minutes.
@@ -339,11 +367,16 @@ impl Default for Delivery {
     fn default() -> Self {
         Self {
             mode: DeliveryMode::default(),
+            shards: default_shards(),
             ack_timeout_seconds: default_ack_timeout(),
             max_push_records: None,
             max_push_bytes: None,
         }
     }
+}
+
+fn default_shards() -> i32 {
+    1
 }
 
 fn default_ack_timeout() -> i32 {
@@ -356,7 +389,7 @@ pub enum DeliveryMode {
     /// Every Pod receives every record.
     #[default]
     Broadcast,
-    /// One Pod at a time receives the records of a Stream.
+    /// One Pod at a time receives the records of a Stream or shard.
     Exclusive,
 }
 
@@ -432,8 +465,8 @@ pub struct SubscriptionStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub append_error: Option<String>,
     /// The number of records that the application has not accepted yet, summed over all Streams.
-    /// For each Stream, the Pod with the largest lag counts. Without a pusher, the last reported
-    /// position counts. Absent if it is unknown.
+    /// For each Stream, the Pod and the shard with the largest lag count. Without a pusher, the last
+    /// reported position counts. Absent if it is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_records: Option<i64>,
     /// The age of the oldest of these records in seconds, or 0 if there is none. While nothing else
@@ -447,16 +480,10 @@ pub struct SubscriptionStatus {
     /// When the last of these records was parked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_parked_time: Option<Time>,
-    /// The delivery state of up to ten Streams: halted ones first, then retrying ones, then those
-    /// with an unknown lag, then those with the largest lag.
+    /// The delivery state of up to ten Streams or shards: halted ones first, then retrying ones, then
+    /// those with an unknown lag, then those with the largest lag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(
-        length(max = 10),
-        extend(
-            "x-kubernetes-list-type" = "map",
-            "x-kubernetes-list-map-keys" = ["name", "namespace"]
-        )
-    )]
+    #[schemars(length(max = 10), extend("x-kubernetes-list-type" = "atomic"))]
     pub streams: Vec<StreamLag>,
     /// The current conditions of the Subscription. Known types are Ready, ResolvedRefs, Programmed,
     /// Delivering, CaughtUp, ParkingReady and Stalled.
@@ -468,7 +495,7 @@ pub struct SubscriptionStatus {
     pub conditions: Vec<Condition>,
 }
 
-/// The delivery state of one Stream.
+/// The delivery state of one Stream or shard.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct StreamLag {
@@ -476,6 +503,9 @@ pub struct StreamLag {
     pub name: String,
     /// The namespace of the Stream.
     pub namespace: String,
+    /// The shard, as its index and the number of shards, such as 5/32. Absent without shards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shard: Option<String>,
     /// The stream id of the application's position.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream_id: Option<i64>,
@@ -491,7 +521,8 @@ pub struct StreamLag {
     /// True if the application returns an error for the record at acceptedOffset, or times out on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record_fails: Option<bool>,
-    /// The number of records that the application has not accepted yet.
+    /// The number of records that the application has not accepted yet. For a shard, it counts all
+    /// records of the Stream after its position.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_records: Option<i64>,
     /// The age of the oldest of these records in seconds, or 0 if there is none.

@@ -1,4 +1,4 @@
-# rejected by a rule: toOffset must be greater than offset, and cannot be combined with resumeAt
+# rejected by a rule: toOffset must be greater than offset
 apiVersion: pyramid.dev/v1alpha1
 kind: Subscription
 metadata:

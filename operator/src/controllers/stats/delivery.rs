@@ -8,6 +8,7 @@ use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{reasons, types};
 use pyramid_crds::subscription::{STATUS_STREAMS_MAX, StreamLag, SubscriptionStatus};
 use pyramid_protocol::pb::v1::{self as pb, PushState};
+use pyramid_protocol::shard::cursor_name;
 use pyramid_runtime::text::truncate;
 use serde_json::{Value, json};
 
@@ -34,7 +35,7 @@ pub(crate) struct DeliverySummary {
     lag_seconds: Option<i64>,
     parked_records: Option<i64>,
     last_parked_time: Option<Time>,
-    /// Up to ten streams, the worst first.
+    /// Up to ten streams or shards, the worst first.
     streams: Vec<StreamLag>,
     delivering: Verdict,
     caught_up: Verdict,
@@ -42,14 +43,8 @@ pub(crate) struct DeliverySummary {
 
 impl DeliverySummary {
     pub(super) fn new(stats: &pb::SubscriptionStats) -> Self {
-        let mut streams: Vec<StreamLag> = Vec::new();
-        for stream in stats.streams.iter().take(STATUS_STREAMS_MAX).filter_map(stream_lag) {
-            // The API server would refuse a duplicate, and the old numbers would stay.
-            if !streams.iter().any(|it| it.name == stream.name && it.namespace == stream.namespace)
-            {
-                streams.push(stream);
-            }
-        }
+        let streams =
+            stats.streams.iter().take(STATUS_STREAMS_MAX).filter_map(stream_lag).collect();
         let has_parked = stats.parked_records > 0;
         let parked_time = Timestamp::from_second(to_seconds(stats.parked_time_ms)).ok();
         Self {
@@ -158,6 +153,7 @@ fn stream_lag(progress: &pb::StreamProgress) -> Option<StreamLag> {
     Some(StreamLag {
         name: as_name(name).to_owned(),
         namespace: as_name(namespace).to_owned(),
+        shard: report.shard.map(|it| format!("{}/{}", it.index, it.count)),
         stream_id: report.accepted.map(|it| to_i64(it.stream_id)),
         epoch: report.accepted.map(|it| it.epoch.into()),
         accepted_offset: report.accepted.map(|it| to_i64(it.offset)),
@@ -247,7 +243,8 @@ fn failure(stats: &pb::SubscriptionStats) -> Option<Verdict> {
     };
     let reason = halt_reason(report.state()).unwrap_or(reasons::CONSUMER_UNREACHABLE);
     let message = truncate(&report.message, REMOTE_TEXT_BYTES_MAX);
-    let text = format!("Stream {} in pod {}: {message}", as_name(&report.stream), as_name(pod));
+    let cursor = cursor_name(as_name(&report.stream), report.shard);
+    let text = format!("Stream {cursor} in pod {}: {message}", as_name(pod));
     Some((False, reason, text))
 }
 
@@ -259,6 +256,7 @@ fn halt_reason(state: PushState) -> Option<&'static str> {
         PushState::HaltedTrimmed => Some(reasons::TRIMMED),
         PushState::HaltedAheadOfStream => Some(reasons::AHEAD_OF_STREAM),
         PushState::HaltedRecordsLost => Some(reasons::RECORDS_LOST),
+        PushState::HaltedShards => Some(reasons::SHARD_MISMATCH),
         PushState::HaltedRejected => Some(reasons::REJECTED),
         PushState::Unspecified
         | PushState::Asking
@@ -395,7 +393,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn status_lists_at_most_ten_different_streams() {
+    fn status_lists_at_most_ten_streams() {
         let shown = |names: Vec<usize>| {
             let stream = |name| {
                 let mut stream = idle().streams.remove(0);
@@ -405,7 +403,22 @@ pub(super) mod tests {
             let streams = names.into_iter().map(stream).collect();
             DeliverySummary::new(&Stats { streams, ..idle() }).streams.len()
         };
-        assert_eq!([(0..10).collect(), (0..11).collect(), vec![1, 2, 1]].map(shown), [10, 10, 2]);
+        assert_eq!([(0..10).collect(), (0..11).collect()].map(shown), [10, 10]);
+    }
+
+    #[test]
+    fn rows_and_conditions_name_the_shard() {
+        let row = |state, index| {
+            let mut row = reported(state, 9, 9).streams.remove(0);
+            row.report.as_mut().unwrap().shard = Some(pb::Shard { index, count: 32 });
+            row
+        };
+        let streams = vec![row(PushState::HaltedShards, 5), row(PushState::Pushing, 0)];
+        let summary = DeliverySummary::new(&Stats { streams, ..halted() });
+        let shards: Vec<_> = summary.streams.iter().map(|it| it.shard.as_deref()).collect();
+        assert_eq!(shards, [Some("5/32"), Some("0/32")]);
+        let text = "Stream shop/orders#5/32 in pod p: m".to_owned();
+        assert_eq!(summary.delivering, (False, "ShardMismatch", text));
     }
 
     #[test]

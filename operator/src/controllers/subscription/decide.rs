@@ -67,13 +67,14 @@ pub(super) struct SubscriptionDecision {
 pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecision {
     let stream_count = state.resolution.streams.len();
     let decision = |step, desired| SubscriptionDecision { step, stream_count, desired };
-    let resolved = resolved_refs(state.resolution);
+    let size_error = size_error(stream_count, state.subscription.spec.delivery.shards);
+    let is_too_large = size_error.is_some();
+    let resolved = resolved_refs(state.resolution, size_error);
     let outcome = |step, status, reason, text: String| {
         let programmed = DesiredCondition::new(types::PROGRAMMED, status, reason, text);
         decision(step, conditions(state, resolved.clone(), programmed))
     };
     let pending = |step, text: &str| outcome(step, Unknown, reasons::PENDING, text.to_owned());
-    let is_too_large = state.resolution.streams.len() > SUBSCRIPTION_STREAMS_MAX;
     if state.resolution.is_ambiguous() || is_too_large {
         return pending(SubscriptionAction::Idle, "The Streams could not be resolved");
     }
@@ -191,6 +192,7 @@ fn put_request(
         retry_token: rejected::retry_token(subscription),
         parking,
         expected: None,
+        shards: u32::try_from(spec.delivery.shards).ok().filter(|it| *it > 1).unwrap_or(0),
     })
 }
 
@@ -201,7 +203,19 @@ fn is_paused(subscription: &Subscription) -> bool {
     }
 }
 
-fn resolved_refs(resolution: &StreamResolution) -> DesiredCondition {
+/// Explains why the Streams are too many, if they are. A selector can match more at any time.
+fn size_error(count: usize, shards: i32) -> Option<String> {
+    let limit = SUBSCRIPTION_STREAMS_MAX / usize::try_from(shards).unwrap_or(1).max(1);
+    let with = if shards > 1 { format!(" for {shards} shards") } else { String::new() };
+    (count > limit).then(|| {
+        format!(
+            "The Subscription has {count} Streams, which exceeds the limit of {limit}{with}; split \
+             them across several Subscriptions"
+        )
+    })
+}
+
+fn resolved_refs(resolution: &StreamResolution, size_error: Option<String>) -> DesiredCondition {
     let no =
         |reason, text: String| DesiredCondition::new(types::RESOLVED_REFS, False, reason, text);
     let names = |names: &std::collections::BTreeSet<String>| {
@@ -210,11 +224,7 @@ fn resolved_refs(resolution: &StreamResolution) -> DesiredCondition {
     let count = resolution.streams.len();
     if let Some(text) = &resolution.bad_selector {
         no(reasons::INVALID_SPEC, format!("spec.selector: {text}"))
-    } else if count > SUBSCRIPTION_STREAMS_MAX {
-        let text = format!(
-            "The Subscription has {count} Streams, which exceeds the limit of \
-             {SUBSCRIPTION_STREAMS_MAX}; split them across several Subscriptions"
-        );
+    } else if let Some(text) = size_error {
         no(reasons::INVALID_SPEC, text)
     } else if !resolution.forbidden.is_empty() {
         let text = format!(
@@ -351,6 +361,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             paused: true,
             mode: pb::DeliveryMode::Exclusive.into(),
             ack_timeout_ms: 5_000,
+            shards: 4,
             service_accounts: vec![
                 "spiffe://td/ns/shop/sa/a".into(),
                 "spiffe://td/ns/shop/sa/b".into(),
@@ -362,7 +373,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     fn full_subscription() -> Subscription {
         subscription(
         "{streams: [{name: orders}, {name: bills}], startFrom: {position: Latest}, state: Paused,
-          delivery: {mode: Exclusive, ackTimeoutSeconds: 5}, serviceAccounts: [b, a, b]}",
+          delivery: {mode: Exclusive, shards: 4, ackTimeoutSeconds: 5}, serviceAccounts: [b, a, b]}",
     )
     }
 
@@ -464,6 +475,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             "AheadOfStream",
             "RecordsLost",
             "Rejected",
+            "ShardMismatch",
         ] {
             assert_eq!(ready_with(halt), DesiredCondition::new("Ready", False, halt, "halted"));
         }
@@ -621,5 +633,20 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         };
         assert_eq!(count(1_024), (true, "ResolvedRefs"));
         assert_eq!(count(1_025), (false, "InvalidSpec"));
+    }
+
+    #[test]
+    fn selector_that_outgrows_its_shards_is_reported() {
+        let sharded = subscription("{selector: {matchLabels: {}}, delivery: {shards: 64}}");
+        let [fits, outgrown] = [16, 17].map(|count| {
+            let streams = (0..count).map(|n| programmed_stream(&format!("s{n}"), BOUND_SPEC));
+            Fixture::new(streams.collect(), empty_lookup()).decide(&sharded)
+        });
+        assert!(matches!(fits.step, SubscriptionAction::Put { .. }), "{fits:?}");
+        assert_eq!(outgrown.step, SubscriptionAction::Idle);
+        let text = "The Subscription has 17 Streams, which exceeds the limit of 16 for 64 shards; \
+                    split them across several Subscriptions";
+        let expected = DesiredCondition::new("ResolvedRefs", False, "InvalidSpec", text);
+        assert_eq!(outgrown.desired[1], expected);
     }
 }

@@ -30,6 +30,7 @@ pub(super) fn skips(
                 resume_at: resume_at.transpose()?,
                 reason: skip.reason.clone(),
                 to_offset: skip.to_offset.map_or(0, |offset| offset.try_into().unwrap_or(0)),
+                key: skip.key.clone().into(),
             });
         }
     }
@@ -112,6 +113,8 @@ mod tests {
     fn crd_has_the_limits_of_the_protocol() {
         assert_eq!(crd::SKIPS_MAX, limits::SKIPS_MAX);
         assert_eq!(crd::SKIP_REASON_BYTES_MAX, limits::SKIP_REASON_BYTES_MAX);
+        assert_eq!(crd::KEY_BYTES_MAX, limits::KEY_BYTES_MAX);
+        assert_eq!(crd::STREAMS_MAX, limits::SUBSCRIPTION_STREAMS_MAX);
         assert_eq!(crd::PARKED_IN_A_ROW_MAX.try_into(), Ok(limits::PARKED_IN_A_ROW_MAX));
         let largest = u64::try_from(crd::STREAM_ID_MAX).unwrap();
         assert!(StreamId::new(largest).is_some() && StreamId::new(largest + 1).is_none());
@@ -120,9 +123,9 @@ mod tests {
     #[test]
     fn only_skips_of_declared_streams_are_passed() {
         let subscription = subscription(
-            "{skips: [{stream: a, streamId: 7, epoch: 0, offset: 3, toOffset: 6, reason: bad},
+            "{skips: [{stream: a, streamId: 7, epoch: 0, offset: 3, toOffset: 6, key: k, reason: bad},
               {stream: gone, streamId: 8, epoch: 0, offset: 3, reason: bad},
-              {stream: a, namespace: web, streamId: 9, epoch: 1, offset: 4, reason: lost,
+              {stream: a, namespace: web, streamId: 9, epoch: 1, offset: 4, toOffset: 8, reason: lost,
                resumeAt: {streamId: 9, epoch: 2, offset: 1}}]}",
         );
         let at = |stream_id, epoch, offset| Some(pb::Position { stream_id, epoch, offset });
@@ -131,11 +134,11 @@ mod tests {
             at,
             resume_at,
             reason: reason.into(),
-            to_offset: 0,
+            ..pb::Skip::default()
         };
         let expected = vec![
-            pb::Skip { to_offset: 6, ..skip("shop/a", at(7, 0, 3), None, "bad") },
-            skip("web/a", at(9, 1, 4), at(9, 2, 1), "lost"),
+            pb::Skip { to_offset: 6, key: "k".into(), ..skip("shop/a", at(7, 0, 3), None, "bad") },
+            pb::Skip { to_offset: 8, ..skip("web/a", at(9, 1, 4), at(9, 2, 1), "lost") },
         ];
         assert_eq!(skips(&subscription, &["shop/a".into(), "web/a".into()]), Ok(expected));
     }

@@ -1,0 +1,17 @@
+apiVersion: pyramid.dev/v1alpha1
+kind: Subscription
+metadata:
+  name: orders-projector
+spec:
+  streams:
+    - name: orders
+---
+apiVersion: pyramid.dev/v1alpha1
+kind: Subscription
+metadata:
+  name: orders-projector
+spec:
+  streams:
+    - name: orders
+  delivery:
+    shards: 32

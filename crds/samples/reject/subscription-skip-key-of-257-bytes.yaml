@@ -1,0 +1,10 @@
+# rejected by a rule: the key of a skip must have at most 256 bytes
+apiVersion: pyramid.dev/v1alpha1
+kind: Subscription
+metadata:
+  name: orders-projector
+spec:
+  streams:
+    - name: orders
+  skips:
+    - {stream: orders, streamId: 7, epoch: 0, offset: 5, key: ééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééx, reason: bad}
