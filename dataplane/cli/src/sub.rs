@@ -58,6 +58,8 @@ enum Command {
     Pause(manage::PauseArgs),
     /// Continue delivery after `pyramid sub pause`.
     Resume(manage::ResumeArgs),
+    /// Raise the number of shards, so that more keys are handled in parallel.
+    Scale(manage::ScaleArgs),
     /// Create or update a subscription of a Writer outside Kubernetes.
     Create(manage::CreateArgs),
     /// Delete a subscription.
@@ -76,6 +78,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Unskip(args) => skip::unskip(args, backend, output).await,
         Command::Pause(args) => manage::set_paused(&args.name, true, backend, output).await,
         Command::Resume(args) => manage::set_paused(&args.name, false, backend, output).await,
+        Command::Scale(args) => manage::scale(args, backend, output).await,
         Command::Create(args) => manage::create(args, backend.admin().await?, output).await,
         Command::Remove(args) => manage::remove(args, backend, output).await,
     }

@@ -1,14 +1,14 @@
-//! `pyramid sub create`, `remove`, `pause`, `resume` and `retry`.
+//! `pyramid sub create`, `scale`, `remove`, `pause`, `resume` and `retry`.
 
 use anyhow::ensure;
-use pyramid_protocol::StreamName;
-use pyramid_protocol::limits::PARKED_IN_A_ROW_MAX;
+use pyramid_protocol::limits::{PARKED_IN_A_ROW_MAX, SHARDS_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{ShardCount, StreamName};
 use pyramid_runtime::{Clock, SystemClock};
 use serde_json::json;
 
 use super::client::SubscriptionClient;
-use super::model::{Change, StreamProgress, Summary};
+use super::model::{Change, StreamProgress, Summary, is_raise};
 use super::status::STREAM_ROWS_MAX;
 use super::writer;
 use crate::admin::{AdminConnection, CallerIdentity};
@@ -21,6 +21,7 @@ use crate::output::{Output, confirm, format_time, pluralize, print_notice};
 Examples:
   pyramid sub create billing --stream orders --allow spiffe://example.org/ns/shop/sa/billing
   pyramid sub create billing --stream orders --allow billing --park-to orders-parked
+  pyramid sub create billing --stream orders --allow billing --exclusive --shards 8
 
 With that identity, `pyramid-pusher --subscriptions billing` can then push the streams. Repeating
 the command replaces these settings, and keeps the skips, a pause and the applications' positions.
@@ -40,9 +41,14 @@ pub(super) struct CreateArgs {
     #[arg(long, value_name = "IDENTITY")]
     allow: Vec<IdentityArg>,
 
-    /// Push each stream to one pusher at a time, instead of to all of them.
+    /// Push each stream or shard to one pusher at a time, instead of to all of them.
     #[arg(long)]
     exclusive: bool,
+
+    /// Divide each stream by key into 1, 2, 4, ... 64 shards, which are pushed in parallel. The
+    /// number is never lowered. Default: 1, or the current number.
+    #[arg(long, value_name = "N", value_parser = parse_shards)]
+    shards: Option<ShardCount>,
 
     /// Start an application that has no position at the end of each stream, instead of at its start.
     #[arg(long)]
@@ -50,6 +56,36 @@ pub(super) struct CreateArgs {
 
     #[command(flatten)]
     parking: ParkingArgs,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid sub scale dev-orders --shards 8 --yes
+
+Each stream is divided by key into shards. They are pushed in parallel, each in order, and spread
+over the Pods of an Exclusive subscription. This also works while delivery runs, and on a backlog.
+
+The number is never lowered, so check the handler with `pyramid test-app` first. On a cluster, this
+sets spec.delivery.shards; if you keep the Subscription in Git, copy it there.")]
+pub(super) struct ScaleArgs {
+    /// Name of the subscription.
+    name: String,
+
+    /// New number of shards: 2, 4, 8, 16, 32 or 64.
+    #[arg(long, value_name = "N", value_parser = parse_shards)]
+    shards: ShardCount,
+
+    /// Do not ask for confirmation. Required if standard input is not a terminal.
+    #[arg(long)]
+    yes: bool,
+}
+
+fn parse_shards(text: &str) -> Result<ShardCount, String> {
+    let count = text.parse::<u32>().ok().filter(|count| *count > 0);
+    count
+        .and_then(|count| ShardCount::new(count).ok())
+        .ok_or_else(|| format!("expected a power of two from 1 to {SHARDS_MAX}"))
 }
 
 /// The flags that park rejected records.
@@ -130,7 +166,7 @@ pub(super) async fn create(
     mut admin: AdminConnection,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let CreateArgs { name, streams, allow, exclusive, from_latest, parking } = args;
+    let CreateArgs { name, streams, allow, exclusive, shards, from_latest, parking } = args;
     ensure!(
         !allow.is_empty() || *admin.caller() == CallerIdentity::Anonymous,
         "no pusher could attach; pass --allow with the identity in its certificate"
@@ -147,12 +183,49 @@ pub(super) async fn create(
         mode: mode.into(),
         service_accounts,
         parking: parking.to_request(),
+        shards: shards.map_or(0, ShardCount::get),
         ..pb::PutSubscription::default()
     };
     let is_new = writer::declare(&mut admin, &wanted).await?;
     let verb = if is_new { "created" } else { "updated" };
     output
         .print(&format!("{verb} subscription {name}"), &json!({ "name": name, "created": is_new }))
+}
+
+pub(super) async fn scale(
+    args: ScaleArgs,
+    backend: BackendArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let mut client = SubscriptionClient::open(backend).await?;
+    let (name, shards) = (client.resolve(&args.name), args.shards.get());
+    let summary = client.get(&name, 1).await?.summary;
+    if is_raise(&name, summary.shards, shards)? {
+        check_total(&summary, shards)?;
+        if !args.yes {
+            print_notice("The number of shards can never be lowered again.");
+            confirm(&format!("Raise subscription {name} to {shards} shards?")).await?;
+        }
+    }
+    let changed = client.update(&name, &Change::RaiseShards(shards)).await?;
+    let count = pluralize(shards.into(), "shard");
+    let lines = if changed {
+        vec![format!("raised subscription {name} to {count}"), next_steps(&summary)]
+    } else {
+        vec![format!("subscription {name} already has {count}")]
+    };
+    output.print_all(lines, [name.to_json(&json!({ "changed": changed, "shards": shards }))])
+}
+
+/// The API server cannot check this limit for a selector, and would not let the raise be undone.
+fn check_total(summary: &Summary, shards: u32) -> anyhow::Result<()> {
+    let streams = summary.stream_count.unwrap_or(0);
+    ensure!(
+        streams.saturating_mul(shards.into()) <= SUBSCRIPTION_STREAMS_MAX as u64,
+        "{streams} streams with {shards} shards each exceed the limit of \
+         {SUBSCRIPTION_STREAMS_MAX} shards in total; use several subscriptions"
+    );
+    Ok(())
 }
 
 pub(super) async fn remove(
@@ -232,4 +305,17 @@ pub(super) fn next_steps(summary: &Summary) -> String {
         String::new()
     };
     format!("{obstacle}Watch the progress with `pyramid sub status {name}`.")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_are_limited_alone_and_in_total() {
+        let valid = ["0", "1", "3", "64", "128"].map(|text| parse_shards(text).is_ok());
+        assert_eq!(valid, [false, true, false, true, false]);
+        let with = |count| Summary { stream_count: Some(count), ..Summary::default() };
+        assert_eq!([16, 17].map(|count| check_total(&with(count), 64).is_ok()), [true, false]);
+    }
 }

@@ -1,6 +1,7 @@
 //! A subscription as the commands see it on any backend, and the changes that they make to it.
 
 use anyhow::{anyhow, bail, ensure};
+use bytes::Bytes;
 use pyramid_protocol::limits::SKIPS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use serde::Serialize;
@@ -81,6 +82,8 @@ pub(super) struct Summary {
     /// Whether the position in some stream has not been reported recently.
     pub(super) has_stale_stream: bool,
     pub(super) stream_count: Option<u64>,
+    /// The number of shards of each stream. 0 is the same as 1.
+    pub(super) shards: u32,
     pub(super) pushers: Option<u64>,
     pub(super) lag_records: Option<u64>,
     pub(super) lag_seconds: Option<u64>,
@@ -117,10 +120,12 @@ pub(super) struct Subscription {
     pub(super) streams_omitted: u64,
 }
 
-/// The progress of one application in one stream. The fields are the JSON output.
+/// The progress of one application in one stream or shard. The fields are the JSON output.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(super) struct StreamProgress {
     pub(super) stream: String,
+    /// The name of the stream, or of its shard: `orders#5/32`.
+    pub(super) cursor: String,
     pub(super) pod: Option<String>,
     pub(super) state: Option<String>,
     pub(super) stream_id: Option<u64>,
@@ -160,17 +165,19 @@ impl StreamProgress {
 
     /// Returns whether delivery is halted because the stream lacks the application's position.
     pub(super) fn needs_move(&self) -> bool {
-        self.is_halted() && !self.is(PushState::HaltedRejected)
+        self.is_halted() && !self.is(PushState::HaltedRejected) && !self.is(PushState::HaltedShards)
     }
 }
 
-/// Records that are left out or, with `resume_at`, a position that a halted application leaves.
+/// Records that are left out or, with `resume_at`, positions that a halted application leaves.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Skip {
     pub(super) stream: String,
     pub(super) at: pb::Position,
-    /// The offset after the last record, unless there is only one.
+    /// The offset after the last record or position, unless there is only one.
     pub(super) to_offset: Option<u64>,
+    /// If not empty, only the records with this key are left out.
+    pub(super) key: Bytes,
     pub(super) resume_at: Option<pb::Position>,
     pub(super) reason: String,
 }
@@ -183,12 +190,45 @@ impl Skip {
 
     /// Returns whether `other` adds nothing to this skip or move.
     pub(super) fn covers(&self, other: &Self) -> bool {
-        if self.resume_at.is_some() || other.resume_at.is_some() {
-            return (self.at, self.resume_at) == (other.at, other.resume_at);
-        }
-        (self.at.stream_id, self.at.epoch) == (other.at.stream_id, other.at.epoch)
-            && self.at.offset <= other.at.offset
+        self.resume_at == other.resume_at
+            && (self.key.is_empty() || self.key == other.key)
+            && self.contains(other.at)
             && other.end() <= self.end()
+    }
+
+    /// Returns whether the position is in the range.
+    pub(super) fn contains(&self, position: pb::Position) -> bool {
+        (self.at.stream_id, self.at.epoch) == (position.stream_id, position.epoch)
+            && (self.at.offset..self.end()).contains(&position.offset)
+    }
+
+    /// Returns whether both have the same position and key, which identify an entry.
+    pub(super) fn is_same_entry(&self, other: &Self) -> bool {
+        self.at == other.at && self.key == other.key
+    }
+
+    /// Returns whether both would move one position to different targets.
+    fn contradicts(&self, other: &Self) -> bool {
+        self.resume_at.zip(other.resume_at).is_some_and(|(one, other)| one != other)
+            && (self.contains(other.at) || other.contains(self.at))
+    }
+
+    /// Returns `prefix` and the key as an argument of a command, or nothing without a key.
+    pub(super) fn key_after(&self, prefix: &str) -> String {
+        let key = self.key_text().map(|key| format!("{prefix}{}", argument(&key)));
+        key.unwrap_or_default()
+    }
+
+    pub(super) fn key_text(&self) -> Option<String> {
+        (!self.key.is_empty()).then(|| String::from_utf8_lossy(&self.key).into_owned())
+    }
+
+    /// Returns `from 7:1:5`, or `from 7:1:5 through 9` for a range.
+    pub(super) fn origin(&self) -> String {
+        match self.to_offset {
+            Some(end) => format!("from {} through {}", token(self.at), end.saturating_sub(1)),
+            None => format!("from {}", token(self.at)),
+        }
     }
 
     /// Returns `offset 5` or `offsets 5 to 9`, which includes both.
@@ -200,13 +240,13 @@ impl Skip {
     }
 
     pub(super) fn to_json(&self) -> Value {
-        let Self { stream, at, to_offset, resume_at, reason } = self;
+        let Self { stream, at, to_offset, resume_at, reason, .. } = self;
         let resume_at = resume_at.map(|pb::Position { stream_id, epoch, offset }| {
             json!({ "stream_id": stream_id, "epoch": epoch, "offset": offset })
         });
         json!({
             "stream": stream, "stream_id": at.stream_id, "epoch": at.epoch, "offset": at.offset,
-            "to_offset": to_offset, "resume_at": resume_at, "reason": reason,
+            "to_offset": to_offset, "key": self.key_text(), "resume_at": resume_at, "reason": reason,
         })
     }
 }
@@ -216,6 +256,8 @@ impl Skip {
 pub(super) struct Settings {
     pub(super) paused: bool,
     pub(super) retry_token: String,
+    /// 0 is the same as 1.
+    pub(super) shards: u32,
     pub(super) skips: Vec<Skip>,
 }
 
@@ -225,8 +267,9 @@ pub(super) struct Settings {
 pub(super) enum Change {
     SetPaused(bool),
     Retry { token: String },
+    RaiseShards(u32),
     AddSkip(Skip),
-    RemoveSkip { at: pb::Position },
+    RemoveSkip(Skip),
 }
 
 impl Change {
@@ -240,15 +283,28 @@ impl Change {
         match self {
             Self::SetPaused(paused) => new.paused = *paused,
             Self::Retry { token } => new.retry_token.clone_from(token),
+            Self::RaiseShards(shards) if is_raise(name, old.shards, *shards)? => {
+                new.shards = *shards
+            }
             Self::AddSkip(skip) if is_new_skip(name, &old.skips, skip)? => {
                 new.skips.retain(|existing| !skip.covers(existing));
                 new.skips.push(skip.clone());
             }
-            Self::AddSkip(_) => {}
-            Self::RemoveSkip { at } => new.skips.retain(|skip| skip.at != *at),
+            Self::RaiseShards(_) | Self::AddSkip(_) => {}
+            Self::RemoveSkip(skip) => new.skips.retain(|it| !it.is_same_entry(skip)),
         }
         Ok((new != *old).then_some(new))
     }
+}
+
+/// Returns whether `wanted` is more than the `current` number of shards. Fails if it is less.
+pub(super) fn is_raise(name: &SubscriptionName, current: u32, wanted: u32) -> anyhow::Result<bool> {
+    ensure!(
+        wanted >= current,
+        "subscription {name} has {current} shards, and the number of shards cannot be lowered; \
+         run fewer Pods"
+    );
+    Ok(wanted > current.max(1))
 }
 
 /// Returns whether no entry of the list covers `skip`. Fails if it is new, but cannot be added even
@@ -262,12 +318,13 @@ pub(super) fn is_new_skip(
         return Ok(false);
     }
     let kept: Vec<_> = skips.iter().filter(|existing| !skip.covers(existing)).collect();
-    if let Some(existing) = kept.iter().find(|existing| existing.at == skip.at) {
+    if let Some(existing) = kept.iter().find(|it| it.is_same_entry(skip) || it.contradicts(skip)) {
         bail!(
             "subscription {name} already has another skip or move at this position; remove it with \
-             `pyramid sub unskip {name} --stream {} --offset {}`",
+             `pyramid sub unskip {name} --stream {} --offset {}{}`",
             argument(&existing.stream),
-            token(existing.at)
+            token(existing.at),
+            existing.key_after(" --key ")
         );
     }
     ensure!(
@@ -293,12 +350,13 @@ pub(super) mod tests {
 
     pub(in crate::sub) fn skip(offset: u64) -> Skip {
         let (stream, reason) = ("orders".to_owned(), "bad".to_owned());
-        Skip { stream, at: at(offset), to_offset: None, resume_at: None, reason }
+        Skip { stream, at: at(offset), to_offset: None, key: Bytes::new(), resume_at: None, reason }
     }
 
     pub(in crate::sub) fn progress(state: PushState, accepted: u64) -> StreamProgress {
         StreamProgress {
             stream: "orders".to_owned(),
+            cursor: "orders".to_owned(),
             pod: Some("web-0".to_owned()),
             state: Some(state.as_str_name().to_owned()),
             stream_id: Some(7),
@@ -318,7 +376,8 @@ pub(super) mod tests {
             Change::SetPaused(true),
             Change::Retry { token: "1".to_owned() },
             Change::AddSkip(skip(5)),
-            Change::RemoveSkip { at: at(0) },
+            Change::RemoveSkip(skip(0)),
+            Change::RaiseShards(4),
         ] {
             let once = change.apply(&name(), &with_skips(1)).unwrap().unwrap();
             assert_eq!(change.apply(&name(), &once).unwrap(), None, "{change:?}");
@@ -350,6 +409,47 @@ pub(super) mod tests {
         let change = Change::AddSkip(Skip { resume_at: Some(at(9)), ..skip(0) });
         let error = change.apply(&name(), &with_skips(1)).unwrap_err().to_string();
         assert!(error.ends_with("unskip billing --stream orders --offset 7:1:0`"), "{error}");
+    }
+
+    fn added(skips: &[Skip], skip: &Skip) -> anyhow::Result<Option<Vec<Skip>>> {
+        let old = Settings { skips: skips.to_vec(), ..Settings::default() };
+        Ok(Change::AddSkip(skip.clone()).apply(&name(), &old)?.map(|new| new.skips))
+    }
+
+    #[test]
+    fn skip_of_a_key_covers_only_that_key() {
+        let range = |key: &'static str| Skip { to_offset: Some(9), key: key.into(), ..skip(1) };
+        let (all, a, b) = (range(""), range("a"), range("b"));
+        let skips = [a.clone(), skip(5)];
+        assert_eq!(added(&skips, &b).unwrap(), Some(vec![a.clone(), skip(5), b.clone()]));
+        assert_eq!(added(&skips, &all).unwrap(), Some(vec![all.clone()]));
+        assert_eq!(added(&[all], &a).unwrap(), None);
+        let old = Settings { skips: vec![a.clone(), b.clone()], ..Settings::default() };
+        assert_eq!(Change::RemoveSkip(a).apply(&name(), &old).unwrap().unwrap().skips, [b]);
+    }
+
+    #[test]
+    fn moves_overlap_only_with_the_same_target() {
+        let moved =
+            |from, end, to| Skip { to_offset: Some(end), resume_at: Some(at(to)), ..skip(from) };
+        let existing = [moved(3, 6, 50)];
+        assert_eq!(added(&existing, &moved(4, 6, 50)).unwrap(), None);
+        assert_eq!(added(&existing, &moved(2, 9, 50)).unwrap(), Some(vec![moved(2, 9, 50)]));
+        let is_refused = |(from, end)| added(&existing, &moved(from, end, 60)).is_err();
+        assert_eq!([(0, 3), (0, 4), (5, 9), (6, 9)].map(is_refused), [false, true, true, false]);
+    }
+
+    #[test]
+    fn shards_are_never_lowered() {
+        let raised =
+            [(0, 1), (0, 2), (4, 4), (4, 2)].map(|(old, new)| is_raise(&name(), old, new).ok());
+        assert_eq!(raised, [Some(false), Some(true), Some(false), None]);
+    }
+
+    #[test]
+    fn only_a_missing_position_needs_a_move() {
+        let states = [PushState::HaltedTrimmed, PushState::HaltedRejected, PushState::HaltedShards];
+        assert_eq!(states.map(|state| progress(state, 0).needs_move()), [true, false, false]);
     }
 
     #[test]

@@ -158,6 +158,9 @@ fn settings_patch(object: &Object, old: &Settings, new: &Settings) -> Value {
         let state = if new.paused { State::Paused } else { State::Active };
         spec.insert("state".to_owned(), json!(state));
     }
+    if new.shards != old.shards {
+        spec.insert("delivery".to_owned(), json!({ "shards": new.shards }));
+    }
     if new.skips != old.skips {
         // Existing entries stay as they were written, so that they still match their manifest.
         let entry = |skip: &Skip| {
@@ -174,7 +177,7 @@ fn settings_patch(object: &Object, old: &Settings, new: &Settings) -> Value {
 }
 
 fn new_entry(skip: &Skip, own_namespace: &str) -> Value {
-    let Skip { stream, at, to_offset, resume_at, reason } = skip;
+    let Skip { stream, at, to_offset, resume_at, reason, .. } = skip;
     let (namespace, stream) = stream.split_once('/').unwrap_or((own_namespace, stream));
     let resume_at = resume_at.map(|pb::Position { stream_id, epoch, offset }| {
         json!({ "streamId": stream_id, "epoch": epoch, "offset": offset })
@@ -182,7 +185,7 @@ fn new_entry(skip: &Skip, own_namespace: &str) -> Value {
     let mut entry = json!({
         "stream": stream, "namespace": (namespace != own_namespace).then_some(namespace),
         "streamId": at.stream_id, "epoch": at.epoch, "offset": at.offset,
-        "toOffset": to_offset, "reason": reason, "resumeAt": resume_at,
+        "toOffset": to_offset, "key": skip.key_text(), "reason": reason, "resumeAt": resume_at,
     });
     if let Some(fields) = entry.as_object_mut() {
         fields.retain(|_, value| !value.is_null());
@@ -201,6 +204,7 @@ fn to_settings(object: &Object) -> anyhow::Result<Settings> {
             stream: format!("{}/{}", skip.namespace_or(&own), skip.stream),
             at: position(skip.stream_id, skip.epoch, skip.offset)?,
             to_offset: to_count(skip.to_offset),
+            key: skip.key.clone().into(),
             resume_at: match &skip.resume_at {
                 Some(to) => Some(position(to.stream_id, to.epoch, to.offset)?),
                 None => None,
@@ -213,6 +217,7 @@ fn to_settings(object: &Object) -> anyhow::Result<Settings> {
     Ok(Settings {
         paused: object.spec.state == State::Paused,
         retry_token: object.annotations().get(annotation::RETRY).cloned().unwrap_or_default(),
+        shards: object.spec.delivery.shards.try_into().unwrap_or(1),
         skips: skips.ok_or_else(invalid)?,
     })
 }
@@ -222,7 +227,7 @@ fn to_count(number: Option<impl TryInto<u64>>) -> Option<u64> {
 }
 
 fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscription> {
-    let Settings { paused, skips, .. } = to_settings(object)?;
+    let Settings { paused, shards, skips, .. } = to_settings(object)?;
     let status = object.status.clone().unwrap_or_default();
     let mut streams: Vec<_> = status.streams.iter().map(to_progress).collect();
     let condition = |kind| find(&status.conditions, kind).map(|it| it.status.as_str());
@@ -235,6 +240,7 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
         has_retrying_stream: streams.iter().any(|stream| stream.is(PushState::Retrying)),
         has_stale_stream: !matches!(condition(types::CAUGHT_UP), Some("True" | "False")),
         stream_count: to_count(status.stream_count),
+        shards,
         pushers: to_count(status.connected_pushers),
         lag_records: to_count(status.lag_records),
         lag_seconds: to_count(status.lag_seconds),
@@ -243,7 +249,7 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
         parked_time_ms: to_count(status.last_parked_time.as_ref().map(|it| it.0.as_millisecond())),
         message: message(&status),
     };
-    let stream_count = summary.stream_count.unwrap_or(0).max(streams.len() as u64);
+    let rows = (summary.stream_count.unwrap_or(0) * u64::from(shards)).max(streams.len() as u64);
     streams.truncate(usize::try_from(streams_max)?);
     let own = object.namespace().unwrap_or_default();
     let park_to = object.spec.on_reject.as_ref().map(|it| &it.park_to);
@@ -251,7 +257,7 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
         summary,
         park_to: park_to.map(|it| format!("{}/{}", it.namespace_or(&own), it.name)),
         skips,
-        streams_omitted: stream_count - streams.len() as u64,
+        streams_omitted: rows - streams.len() as u64,
         streams,
     })
 }
@@ -259,8 +265,10 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
 fn to_progress(stream: &StreamLag) -> StreamProgress {
     let (accepted_offset, lag_records) =
         (to_count(stream.accepted_offset), to_count(stream.lag_records));
+    let name = format!("{}/{}", stream.namespace, stream.name);
     let mut progress = StreamProgress {
-        stream: format!("{}/{}", stream.namespace, stream.name),
+        cursor: stream.shard.as_ref().map_or_else(|| name.clone(), |it| format!("{name}#{it}")),
+        stream: name,
         pod: stream.active_pod.clone(),
         state: stream.state.clone(),
         stream_id: to_count(stream.stream_id),
@@ -374,9 +382,23 @@ mod tests {
 
     #[test]
     fn range_survives_the_object() {
-        let range = Skip { stream: "shop/orders".to_owned(), to_offset: Some(9), ..skip(3) };
+        let range = Skip {
+            stream: "shop/orders".to_owned(),
+            to_offset: Some(9),
+            key: "k".into(),
+            ..skip(3)
+        };
         let object = object(&json!({"skips": [new_entry(&range, "shop")]}), &Value::Null);
         assert_eq!(to_settings(&object).unwrap().skips, [range]);
+    }
+
+    #[test]
+    fn rows_name_their_shard_and_the_others_are_counted() {
+        let row = json!({"name": "x", "namespace": "shop", "shard": "5/32"});
+        let status = json!({"streamCount": 2, "streams": [row]});
+        let object = object(&json!({"delivery": {"shards": 32}}), &status);
+        let found = to_subscription(&object, 10).unwrap();
+        assert_eq!((&*found.streams[0].cursor, found.streams_omitted), ("shop/x#5/32", 63));
     }
 
     #[test]
@@ -387,6 +409,10 @@ mod tests {
         assert_eq!(
             patch(&none, Settings { paused: true, ..Settings::default() }),
             json!({"metadata": metadata, "spec": {"state": "Paused"}})
+        );
+        assert_eq!(
+            patch(&none, Settings { shards: 8, ..Settings::default() }),
+            json!({"metadata": metadata, "spec": {"delivery": {"shards": 8}}})
         );
         let stream = "bank/orders".to_owned();
         let skips = vec![Skip { stream, resume_at: Some(at(9)), ..skip(3) }];

@@ -3,9 +3,11 @@
 //! What a command is about to do goes to standard error, and its result to standard output.
 
 use anyhow::{bail, ensure};
-use pyramid_protocol::limits::SKIP_REASON_BYTES_MAX;
+use bytes::Bytes;
+use pyramid_protocol::limits::{KEY_BYTES_MAX, SKIP_REASON_BYTES_MAX};
 use pyramid_protocol::pb::v1::{self as pb, PushState};
-use pyramid_protocol::{PositionToken, StreamName};
+use pyramid_protocol::shard::cursor_name;
+use pyramid_protocol::{KeyHash, PositionToken, ShardCount, StreamName};
 use serde_json::json;
 
 use super::client::SubscriptionClient;
@@ -46,10 +48,12 @@ Examples:
   pyramid sub skip dev-orders --stream orders --offset 7 --reason 'unknown item'
   pyramid sub skip dev-orders --stream orders --offset 8 --reason 'ticket 4711' --yes
   pyramid sub skip dev-orders --stream orders --offset 9 --to-offset 99 --reason 'bad batch' --yes
+  pyramid sub skip dev-orders --stream orders --offset 99 --to-offset 999 --key a --reason spam --yes
 
 The command shows the first record and the size of a range, and asks for confirmation. The records
 stay in the stream, but no pusher of this subscription delivers them, not even in a later replay.
 The application receives a push without records instead, which moves its position past them.
+It warns if another Pod or shard may have applied some of them already.
 
 A subscription holds up to 100 skips. A range counts as one, and replaces the skips in it.
 `pyramid sub status` lists them, and `pyramid sub unskip` removes one. On a cluster they are in
@@ -66,6 +70,10 @@ pub(super) struct SkipArgs {
     #[arg(long, value_name = "OFFSET")]
     to_offset: Option<OffsetArg>,
 
+    /// Skip only the records with this key. Default: all records.
+    #[arg(long, value_name = "KEY", value_parser = parse_key)]
+    key: Option<Bytes>,
+
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -74,6 +82,8 @@ pub(super) struct SkipArgs {
 #[command(after_help = "\
 Examples:
   pyramid sub move dev-orders --stream orders --from 4711:1:20 --to 4711:1:500 --reason trimmed
+  pyramid sub move dev-orders --stream orders --from 4711:1:20 --through 90 --to 4711:1:500 \\
+    --reason trimmed
 
 Delivery halts if the stream lacks the application's position, because it was trimmed, recreated or
 recovered with data loss, or if the next records are lost. `pyramid sub status` then prints this
@@ -81,7 +91,7 @@ command with both positions.
 
 A move accepts that the application's data no longer matches the stream. If that is not acceptable,
 rebuild the data instead. The move applies only while an application is halted at exactly --from,
-and counts as one of the subscription's 100 skips.")]
+or between --from and --through, and counts as one of the subscription's 100 skips.")]
 pub(super) struct MoveArgs {
     #[command(flatten)]
     target: StreamArgs,
@@ -89,6 +99,10 @@ pub(super) struct MoveArgs {
     /// Position at which the application is halted.
     #[arg(long, value_name = "ID:EPOCH:OFFSET")]
     from: PositionToken,
+
+    /// Also move the shards that are halted after --from, up to this offset (inclusive).
+    #[arg(long, value_name = "OFFSET")]
+    through: Option<OffsetArg>,
 
     /// Position at which it continues.
     #[arg(long, value_name = "ID:EPOCH:OFFSET")]
@@ -112,6 +126,17 @@ pub(super) struct UnskipArgs {
     /// Offset or position at which the skip or the move starts.
     #[arg(long, value_name = "OFFSET")]
     offset: OffsetArg,
+
+    /// Key of the skip, if it has one.
+    #[arg(long, value_name = "KEY", value_parser = parse_key)]
+    key: Option<Bytes>,
+}
+
+fn parse_key(text: &str) -> Result<Bytes, String> {
+    if text.is_empty() || text.len() > KEY_BYTES_MAX {
+        return Err(format!("expected a key of 1 to {KEY_BYTES_MAX} bytes"));
+    }
+    Ok(text.to_owned().into())
 }
 
 fn parse_reason(text: &str) -> Result<String, String> {
@@ -152,8 +177,8 @@ impl SubscribedStream {
         Ok(())
     }
 
-    /// Shows the record at `offset` and returns its position.
-    async fn show_record(&self, offset: u64) -> anyhow::Result<pb::Position> {
+    /// Shows the record at `offset` and returns its position, and its key if it can be read.
+    async fn show_record(&self, offset: u64) -> anyhow::Result<(pb::Position, Option<Bytes>)> {
         let Self { client, subscription, stream } = self;
         let name = &subscription.summary.name;
         let lookup = async {
@@ -163,7 +188,7 @@ impl SubscribedStream {
             Ok(RecordLookup::Found { at, time_ms, record }) => {
                 print_notice(&format!("record at offset {offset} of stream {stream}:"));
                 record::describe(at, time_ms, &record).iter().for_each(|line| print_notice(line));
-                Ok(at)
+                Ok((at, Some(record.key)))
             }
             Ok(RecordLookup::NotAppended { next_offset }) => bail!(
                 "stream {stream} has no record at offset {offset}, because its next offset is \
@@ -185,7 +210,7 @@ impl SubscribedStream {
                 };
                 print_notice(&format!("warning: the record cannot be shown: {cause}"));
                 print_notice(&format!("using position {} from the subscription", token(at)));
-                Ok(at)
+                Ok((at, None))
             }
         }
     }
@@ -246,32 +271,47 @@ pub(super) async fn skip(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let SkipArgs { target, offset, to_offset, confirm: ConfirmArgs { reason, yes } } = args;
+    let SkipArgs { target, offset, to_offset, key, confirm: ConfirmArgs { reason, yes } } = args;
     let mut target = SubscribedStream::open(&target, backend).await?;
     target.ensure_subscribed().await?;
-    let at = target.show_record(offset.get()).await?;
+    let (at, first_key) = target.show_record(offset.get()).await?;
     offset.resolve(at.stream_id, at.epoch)?;
     let to_offset = match to_offset {
         Some(to_offset) => Some(target.check_end(at, to_offset).await?),
         None => None,
     };
+    ensure!(
+        to_offset.is_some() || key.is_none() || first_key.is_none() || key == first_key,
+        "the record has another key, so nothing would be skipped; pass --to-offset for a range"
+    );
     let Subscription { summary, streams, skips, .. } = &target.subscription;
     let (name, stream) = (summary.name.clone(), target.stream.to_string());
-    let skip = Skip { stream: stream.clone(), at, to_offset, resume_at: None, reason };
+    let only_key = key.clone().or(first_key.filter(|_| to_offset.is_none()));
+    let cursors = affected_cursors(&stream, ShardCount::new(summary.shards)?, only_key.as_deref());
+    let reports: Vec<_> =
+        streams.iter().filter(|it| cursors.contains(&it.cursor)).cloned().collect();
+    let key = key.unwrap_or_default();
+    let skip = Skip { stream: stream.clone(), at, to_offset, key, resume_at: None, reason };
+    let is_sharded_range = summary.shards > 1 && to_offset.is_some();
     let notices = [
         to_offset.map(|_| range_notice(&skip, skips)),
-        skip_warning(streams, at.offset),
-        divergence_warning(streams, &skip),
+        skip_warning(&reports, at.offset),
+        divergence_warning(&reports, &skip),
+        shard_warning(&reports, &cursors, at.offset).filter(|_| is_sharded_range),
     ];
     let notices: Vec<_> = notices.into_iter().flatten().collect();
-    let offsets = skip.offsets();
+    let offsets = format!("{}{}", skip.offsets(), skip.key_after(" with key "));
     let question = format!("Never deliver {offsets} to subscription {name}?");
     let changed = target.add(&skip, &notices, (!yes).then_some(&question)).await?;
     let done = if changed {
+        let rest = if skip.key.is_empty() {
+            format!("then the records from offset {}", skip.end())
+        } else {
+            "the records with other keys as usual".to_owned()
+        };
         format!(
             "skipped {offsets} of stream {stream} in subscription {name}\nAn application gets a \
-             push without records there, and then the records from offset {}.",
-            skip.end()
+             push without records there, and {rest}."
         )
     } else {
         format!(
@@ -286,7 +326,7 @@ pub(super) async fn move_position(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let MoveArgs { target, from, to, confirm: ConfirmArgs { reason, yes } } = args;
+    let MoveArgs { target, from, through, to, confirm: ConfirmArgs { reason, yes } } = args;
     ensure!(from != to, "--from and --to are the same position");
     let mut target = SubscribedStream::open(&target, backend).await?;
     target.ensure_subscribed().await?;
@@ -295,11 +335,15 @@ pub(super) async fn move_position(
     let skip = Skip {
         stream: stream.to_string(),
         at,
-        to_offset: None,
+        to_offset: through.map(|through| move_end(at, through)).transpose()?,
+        key: Bytes::new(),
         resume_at: Some(resume_at),
         reason,
     };
     let mut notices = vec![move_consequence(at, resume_at)];
+    notices.extend(through.map(|through| {
+        format!("Shards that are halted later, up to offset {}, continue there too.", through.get())
+    }));
     // An existing move stays valid after its target has been trimmed.
     if is_new_skip(&name, &subscription.skips, &skip)? {
         let range =
@@ -312,19 +356,20 @@ pub(super) async fn move_position(
             )),
         }
     }
-    if !subscription.streams.iter().any(|it| it.needs_move() && it.accepted() == Some(at)) {
+    let mut halted = subscription.streams.iter().filter(|it| it.needs_move());
+    if !halted.any(|it| it.accepted().is_some_and(|position| skip.contains(position))) {
         notices.push(format!(
             "warning: no application is reported as halted at {from} by a position that the stream \
              lacks; the move has no effect until one is"
         ));
     }
-    let positions = format!("from {from} to {to} in stream {stream}");
+    let positions = format!("{} to {to} in stream {stream}", skip.origin());
     let question = format!("Move subscription {name} {positions}?");
     let changed = target.add(&skip, &notices, (!yes).then_some(&question)).await?;
     let done = if changed {
         format!(
-            "subscription {name} has a new move {positions}\nAn application that is halted at \
-             {from} gets a push without records, and then the records from offset {}.",
+            "subscription {name} has a new move {positions}\nAn application that is halted \
+             there gets a push without records, and then the records from offset {}.",
             resume_at.offset
         )
     } else {
@@ -338,15 +383,19 @@ pub(super) async fn unskip(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let UnskipArgs { target, offset } = args;
+    let UnskipArgs { target, offset, key } = args;
     let SubscribedStream { mut client, subscription, stream } =
         SubscribedStream::open(&target, backend).await?;
-    let skip = find_skip(&subscription, stream.as_str(), |at| offset.matches(at))?;
+    let key = key.unwrap_or_default();
+    let skip = find_skip(&subscription, stream.as_str(), &key, |at| offset.matches(at))?;
     let name = &subscription.summary.name;
-    let changed = client.update(name, &Change::RemoveSkip { at: skip.at }).await?;
+    let changed = client.update(name, &Change::RemoveSkip(skip.clone())).await?;
     // A record that survived a recovery can be skipped in both epochs.
-    let is_twin =
-        |it: &&Skip| it.at != skip.at && pb::Position { epoch: skip.at.epoch, ..it.at } == skip.at;
+    let is_twin = |it: &&Skip| {
+        it.at != skip.at
+            && it.key == skip.key
+            && pb::Position { epoch: skip.at.epoch, ..it.at } == skip.at
+    };
     let effect = match subscription.skips.iter().find(is_twin) {
         Some(twin) => format!("the skip at {} may name the same record", token(twin.at)),
         None => "it no longer applies to an application that reaches that position".to_owned(),
@@ -364,22 +413,65 @@ fn range_notice(range: &Skip, existing: &[Skip]) -> String {
         0 => String::new(),
         count => format!(", and replaces {}", pluralize(count as u64, "earlier skip")),
     };
-    format!("The skip covers {records}, at {}{replaced}.", range.offsets())
+    let among = range.key_text().map(|key| format!("those with key {} among ", argument(&key)));
+    format!(
+        "The skip covers {}{records}, at {}{replaced}.",
+        among.unwrap_or_default(),
+        range.offsets()
+    )
 }
 
-/// Returns the only skip of a stream whose position is wanted.
+/// Returns the exclusive end of a move's range.
+fn move_end(from: pb::Position, through: OffsetArg) -> anyhow::Result<u64> {
+    let last = through.resolve(from.stream_id, from.epoch)?;
+    ensure!(
+        last >= from.offset,
+        "--through must be at least {}, the offset of --from",
+        from.offset
+    );
+    Ok(last.saturating_add(1))
+}
+
+/// Returns the cursors that receive the records with this key, or all of the stream's cursors.
+fn affected_cursors(stream: &str, count: ShardCount, key: Option<&[u8]>) -> Vec<String> {
+    let shards = count.shards().filter(|it| key.is_none_or(|key| it.contains(KeyHash::of(key))));
+    shards.map(|shard| cursor_name(stream, shard.to_field())).collect()
+}
+
+/// Returns a warning unless the reports show that none of these shards has passed `offset`. The
+/// status of a cluster omits the shards that have come furthest.
+fn shard_warning(reports: &[StreamProgress], cursors: &[String], offset: u64) -> Option<String> {
+    let positions = reports.iter().filter_map(|it| Some((it.accepted_offset?, &it.cursor)));
+    let cause = match positions.clone().max() {
+        Some((furthest, cursor)) if furthest > offset => {
+            format!("shard {} is already at offset {furthest}", argument(cursor))
+        }
+        Some(_) | None => {
+            let is_known = |cursor: &String| positions.clone().any(|(_, it)| it == cursor);
+            let unknown = cursors.iter().find(|cursor| !is_known(cursor))?;
+            format!("the status has no position for shard {}", argument(unknown))
+        }
+    };
+    Some(format!("warning: {cause}; it may have applied part of the range, which stays applied"))
+}
+
+/// Returns the only skip of a stream and key whose position is wanted.
 fn find_skip<'a>(
     subscription: &'a Subscription,
     stream: &str,
+    key: &[u8],
     is_wanted: impl Fn(pb::Position) -> bool,
 ) -> anyhow::Result<&'a Skip> {
     let name = &subscription.summary.name;
-    let found = subscription.skips.iter().filter(|it| it.stream == stream && is_wanted(it.at));
+    let found = subscription
+        .skips
+        .iter()
+        .filter(|it| it.stream == stream && it.key == key && is_wanted(it.at));
     match found.collect::<Vec<_>>()[..] {
         [skip] => Ok(skip),
         [] => bail!(
             "subscription {name} has no such skip in stream {}; list its skips with `pyramid sub \
-             status {name}`",
+             status {name}`, and pass --key if it has one",
             argument(stream)
         ),
         ref several => bail!(
@@ -513,6 +605,44 @@ mod tests {
     }
 
     #[test]
+    fn key_has_a_length_limit() {
+        let is_valid = |len| parse_key(&"x".repeat(len)).is_ok();
+        let lens = [0, 1, KEY_BYTES_MAX, KEY_BYTES_MAX + 1];
+        assert_eq!(lens.map(is_valid), [false, true, true, false]);
+    }
+
+    #[test]
+    fn key_affects_one_shard() {
+        let count = ShardCount::new(32).unwrap();
+        assert_eq!(affected_cursors("orders", count, Some(b"customer-17")), ["orders#27/32"]);
+        assert_eq!(affected_cursors("orders", count, None).len(), 32);
+        assert_eq!(affected_cursors("orders", ShardCount::ONE, Some(b"a")), ["orders"]);
+    }
+
+    #[test]
+    fn range_warns_unless_no_shard_has_entered_it() {
+        let cursors = affected_cursors("orders", ShardCount::new(2).unwrap(), None);
+        let warning = |offsets: &[u64]| {
+            let report = |(cursor, offset): (&String, &u64)| StreamProgress {
+                cursor: cursor.clone(),
+                ..progress(PushState::Pushing, *offset)
+            };
+            let reports: Vec<_> = cursors.iter().zip(offsets).map(report).collect();
+            shard_warning(&reports, &cursors, 5).unwrap_or_default()
+        };
+        assert_eq!(warning(&[5, 3]), "");
+        let (passed, omitted) = (warning(&[5, 6]), warning(&[5]));
+        assert!(passed.contains("#1/2") && passed.contains("already at offset 6;"), "{passed}");
+        assert!(omitted.contains("#1/2") && omitted.contains("has no position"), "{omitted}");
+    }
+
+    #[test]
+    fn through_is_inclusive() {
+        let end = |text: &str| move_end(at(5), text.parse().unwrap()).ok();
+        assert_eq!(["4", "5", "7:1:9", "7:2:9"].map(end), [None, Some(6), Some(10), None]);
+    }
+
+    #[test]
     fn unreadable_record_needs_a_rejection_or_a_skip_there() {
         let position = |state, accepted, skips: &[Skip]| {
             let (streams, skips) = (vec![progress(state, accepted)], skips.to_vec());
@@ -552,9 +682,10 @@ mod tests {
     fn offset_in_two_epochs_needs_a_position() {
         let later = Skip { at: pb::Position { epoch: 2, ..at(5) }, ..skip(5) };
         let subscription = Subscription { skips: vec![skip(5), later], ..Subscription::default() };
-        let error = find_skip(&subscription, "orders", |it| it.offset == 5).unwrap_err();
+        let error = find_skip(&subscription, "orders", b"", |it| it.offset == 5).unwrap_err();
         assert!(error.to_string().ends_with("one of 7:1:5, 7:2:5"), "{error}");
-        assert_eq!(find_skip(&subscription, "orders", |it| it == at(5)).unwrap(), &skip(5));
-        assert!(find_skip(&subscription, "other", |it| it == at(5)).is_err());
+        assert_eq!(find_skip(&subscription, "orders", b"", |it| it == at(5)).unwrap(), &skip(5));
+        assert!(find_skip(&subscription, "other", b"", |it| it == at(5)).is_err());
+        assert!(find_skip(&subscription, "orders", b"k", |it| it == at(5)).is_err());
     }
 }

@@ -26,6 +26,7 @@ Examples:
 
 LAG is the number of records that the application has not accepted yet, and LAG-TIME is the age of
 the oldest of them. A value that is not known is shown as `unknown`, and is null in JSON.
+With shards, SHARDS shows their number, and each stream counts with its slowest shard.
 Once a subscription has parked records, PARKED and LAST-PARKED show how many, and when.
 
 States, of which the first that applies is shown:
@@ -54,6 +55,9 @@ The worst streams come first: halted ones, then retrying ones, then those with t
 Writer shows each stream once per pusher. A cluster shows the 10 streams in the Subscription's
 status. The totals in the first line cover all streams.
 
+Each shard has its own row, such as orders#5/32. Its LAG counts all records after its position, also
+those of other shards. If only one shard lags, it has a hot key.
+
 ACCEPTED is the offset that the application has stored, and SOURCE is where that position is from:
   reported    A pusher has reported it recently
   remembered  A pusher reported it earlier, so the application may have come further
@@ -65,7 +69,7 @@ States of a stream:
   PUSHING    Records are being delivered
   WAITING    The application has accepted all records
   PAUSED     The subscription is paused
-  STANDBY    Another Pod holds the stream
+  STANDBY    Another Pod holds the stream or shard
   RETRYING   Delivery is failing, or has made no progress for 30 s; the next line shows the cause
   HALTED_*   Delivery has stopped; the next line shows the cause and the command that ends it")]
 pub(super) struct StatusArgs {
@@ -128,6 +132,7 @@ fn summary_json(summary: &Summary) -> Value {
         "state": summary.state(),
         "paused": summary.paused,
         "stream_count": summary.stream_count,
+        "shards": summary.shards.max(1),
         "pushers": summary.pushers,
         "lag_records": summary.lag_records,
         "lag_seconds": summary.lag_seconds,
@@ -168,10 +173,12 @@ fn format_age(seconds: Option<u64>) -> String {
 
 fn summary_table(summaries: &[Summary]) -> Vec<String> {
     let has_parked = summaries.iter().any(|summary| summary.parked_time_ms.is_some());
+    let has_shards = summaries.iter().any(|summary| summary.shards > 1);
     let row = |summary: &Summary| {
-        let counts = [summary.stream_count, summary.pushers, summary.lag_records];
         let mut row = vec![summary.name.to_string(), summary.state().to_owned()];
-        row.extend(counts.map(format_count));
+        row.push(format_count(summary.stream_count));
+        row.extend(has_shards.then(|| summary.shards.max(1).to_string()));
+        row.extend([summary.pushers, summary.lag_records].map(format_count));
         row.push(format_age(summary.lag_seconds));
         if has_parked {
             row.push(format_count(summary.parked_records));
@@ -179,7 +186,9 @@ fn summary_table(summaries: &[Summary]) -> Vec<String> {
         }
         row
     };
-    let mut heading = vec!["SUBSCRIPTION", "STATE", "STREAMS", "PUSHERS", "LAG", "LAG-TIME"];
+    let mut heading = vec!["SUBSCRIPTION", "STATE", "STREAMS"];
+    heading.extend(has_shards.then_some("SHARDS"));
+    heading.extend(["PUSHERS", "LAG", "LAG-TIME"]);
     if has_parked {
         heading.extend(["PARKED", "LAST-PARKED"]);
     }
@@ -211,10 +220,12 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
     let parked = summary.parked_records.zip(summary.parked_time_ms).map(|(records, time_ms)| {
         format!(", {} parked, the last at {}", pluralize(records, "record"), format_time(time_ms))
     });
+    let shards = (summary.shards > 1).then(|| format!("{} shards, ", summary.shards));
     let totals = format!(
-        "{}: {}, {}, lag {}, lag time {}{}",
+        "{}: {}, {}{}, lag {}, lag time {}{}",
         summary.name,
         summary.state(),
+        shards.unwrap_or_default(),
         counted(summary.pushers, "pusher"),
         summary.lag_records.map_or(UNKNOWN.to_owned(), |lag| pluralize(lag, "record")),
         format_age(summary.lag_seconds),
@@ -227,18 +238,23 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
 fn describe_skip(skip: &Skip) -> String {
     let Skip { stream, at, resume_at, reason, .. } = skip;
     match resume_at {
-        None => format!("{stream} {} ({}): {reason}", skip.offsets(), token(*at)),
-        Some(to) => format!("{stream} from {} to {}: {reason}", token(*at), token(*to)),
+        None => format!(
+            "{stream} {} ({}){}: {reason}",
+            skip.offsets(),
+            token(*at),
+            skip.key_after(", key ")
+        ),
+        Some(to) => format!("{stream} {} to {}: {reason}", skip.origin(), token(*to)),
     }
 }
 
-/// Returns a row per stream and pusher, each followed by its notes.
+/// Returns a row per cursor and pusher, each followed by its notes.
 fn stream_table(streams: &[StreamProgress]) -> Vec<String> {
     if streams.is_empty() {
         return Vec::new();
     }
     let row = |it: &StreamProgress| {
-        let texts = [Some(&*it.stream), it.pod.as_deref(), it.state.as_deref(), it.position_source];
+        let texts = [Some(&*it.cursor), it.pod.as_deref(), it.state.as_deref(), it.position_source];
         // The cells are escaped before they are aligned.
         let mut row = texts.map(|text| escape_for_terminal(text.unwrap_or("-")).into()).to_vec();
         let offset = |offset: Option<u64>| offset.map_or("-".to_owned(), |it| it.to_string());
@@ -291,7 +307,7 @@ mod tests {
         let expected = json!({
             "name": "billing", "state": "UNKNOWN", "paused": false, "stream_count": null,
             "pushers": null, "lag_records": null, "lag_seconds": null, "message": "",
-            "parked_records": null, "parked_time_ms": null,
+            "parked_records": null, "parked_time_ms": null, "shards": 1,
         });
         assert_eq!(summary_json(&unknown), expected);
     }
@@ -363,6 +379,29 @@ mod tests {
             "    orders from 7:1:4 to 7:1:6: bad",
         ];
         assert_eq!(status_lines(&retrying("text")), expected);
+    }
+
+    #[test]
+    fn shards_keys_and_ranged_moves_are_shown() {
+        let mut sharded = retrying("text");
+        sharded.summary.shards = 32;
+        sharded.streams[0].cursor = "orders#5/32".to_owned();
+        sharded.skips[0].key = "a b".into();
+        sharded.skips[1].to_offset = Some(6);
+        let lines = status_lines(&sharded);
+        assert_eq!(
+            lines[0],
+            "billing: RETRYING, 32 shards, 1 pusher, lag unknown, lag time unknown"
+        );
+        assert!(lines[3].starts_with("  orders#5/32  text  "), "{lines:?}");
+        let skips = [
+            "    orders offset 2 (7:1:2), key 'a b': text",
+            "    orders from 7:1:4 through 5 to 7:1:6: bad",
+        ];
+        assert_eq!(lines[9..], skips);
+        let table = summary_table(&[sharded.summary, retrying("text").summary]);
+        let column = table.iter().map(|row| row.split_whitespace().nth(3).unwrap());
+        assert_eq!(column.collect::<Vec<_>>(), ["SHARDS", "32", "1"]);
     }
 
     #[test]

@@ -2,10 +2,11 @@
 
 use anyhow::bail;
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState, Reason};
+use pyramid_protocol::shard::cursor_name;
 
 use super::model::{
     Change, Settings, Skip, StreamProgress, Subscription, SubscriptionName, Summary,
-    UPDATE_ATTEMPTS_MAX,
+    UPDATE_ATTEMPTS_MAX, is_raise,
 };
 use crate::admin::AdminConnection;
 
@@ -77,19 +78,24 @@ pub(crate) async fn set_paused(
     update(admin, &name_of(name), &Change::SetPaused(paused)).await.map(drop)
 }
 
-/// Creates a subscription or replaces its declaration, but keeps its skips and its pause. Returns
-/// whether the subscription is new.
+/// Creates a subscription or replaces its declaration, but keeps its skips, its pause and, if
+/// `wanted` has none, its number of shards. Returns whether the subscription is new.
 pub(crate) async fn declare(
     admin: &mut AdminConnection,
     wanted: &pb::PutSubscription,
 ) -> anyhow::Result<bool> {
+    let name = name_of(&wanted.name);
     let next = |old: Option<&pb::PutSubscription>| {
         let Some(old) = old else { return Ok(Some(wanted.clone())) };
         let new = pb::PutSubscription { object: old.object.clone(), ..wanted.clone() };
-        let new = with_settings(new, to_settings(old));
+        let mut settings = to_settings(old);
+        if wanted.shards != 0 && is_raise(&name, old.shards, wanted.shards)? {
+            settings.shards = wanted.shards;
+        }
+        let new = with_settings(new, settings);
         Ok((new != *old).then_some(new))
     };
-    let replaced = put(admin, &name_of(&wanted.name), next).await?;
+    let replaced = put(admin, &name, next).await?;
     Ok(replaced.is_some_and(|object| object.uid.is_empty()))
 }
 
@@ -127,20 +133,25 @@ pub(super) async fn remove(
 
 fn to_settings(declared: &pb::PutSubscription) -> Settings {
     let skips = declared.skips.iter().cloned().map(|skip| {
-        let pb::Skip { stream, at, to_offset, resume_at, reason } = skip;
+        let pb::Skip { stream, at, to_offset, key, resume_at, reason } = skip;
         let to_offset = (to_offset > 0).then_some(to_offset);
-        Skip { stream, at: at.unwrap_or_default(), to_offset, resume_at, reason }
+        Skip { stream, at: at.unwrap_or_default(), to_offset, key, resume_at, reason }
     });
     let retry_token = declared.retry_token.clone();
-    Settings { paused: declared.paused, retry_token, skips: skips.collect() }
+    Settings {
+        paused: declared.paused,
+        retry_token,
+        shards: declared.shards,
+        skips: skips.collect(),
+    }
 }
 
 fn with_settings(declared: pb::PutSubscription, settings: Settings) -> pb::PutSubscription {
-    let Settings { paused, retry_token, skips } = settings;
-    let skips = skips.into_iter().map(|Skip { stream, at, to_offset, resume_at, reason }| {
-        pb::Skip { stream, at: Some(at), to_offset: to_offset.unwrap_or(0), resume_at, reason }
+    let Settings { paused, retry_token, shards, skips } = settings;
+    let skips = skips.into_iter().map(|Skip { stream, at, to_offset, key, resume_at, reason }| {
+        pb::Skip { stream, at: Some(at), to_offset: to_offset.unwrap_or(0), key, resume_at, reason }
     });
-    pb::PutSubscription { paused, retry_token, skips: skips.collect(), ..declared }
+    pb::PutSubscription { paused, retry_token, shards, skips: skips.collect(), ..declared }
 }
 
 /// Rounds up, so that a record that is waiting never has an age of 0.
@@ -159,6 +170,7 @@ fn to_summary(stats: &pb::SubscriptionStats) -> Summary {
         has_retrying_stream: stats.retrying_streams > 0,
         has_stale_stream: stats.stale_streams > 0,
         stream_count: Some(stats.stream_count.into()),
+        shards: stats.shards,
         pushers: Some(stats.pusher_count.into()),
         lag_records: stats.lag_records,
         lag_seconds: stats.lag_ms.map(to_seconds),
@@ -186,6 +198,7 @@ fn to_progress(progress: pb::StreamProgress) -> StreamProgress {
         None | Some(_) => report.message,
     };
     StreamProgress {
+        cursor: cursor_name(&report.stream, report.shard),
         stream: report.stream,
         pod: non_empty(progress.pod),
         state: (state != PushState::Unspecified).then(|| state.as_str_name().to_owned()),

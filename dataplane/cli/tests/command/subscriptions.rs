@@ -181,7 +181,7 @@ fn skip_is_confirmed_and_survives_restarts() {
     let position = application.database.lock().unwrap().position.unwrap();
     let entry = json!({
         "stream": "orders", "stream_id": position.stream_id, "epoch": position.epoch, "offset": 1,
-        "to_offset": null, "resume_at": null, "reason": "test",
+        "to_offset": null, "key": null, "resume_at": null, "reason": "test",
     });
     assert_eq!(again, json!({"name": "dev-orders", "changed": false, "skip": entry}));
 
@@ -321,6 +321,33 @@ fn concurrent_changes_and_create_keep_every_skip() {
         );
     }
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "a\nb\nc\nd\n");
+}
+
+#[test]
+fn shards_are_raised_kept_and_never_lowered() {
+    let dev = DevProcess::start().with_orders(&["a", "b", "c"]);
+    let create = "create billing --stream orders --allow billing";
+    let status = || sub(&dev, "status billing --output json").json().remove(0);
+    sub(&dev, &format!("{create} --shards 2")).ok();
+    assert_eq!(status()["streams"][1]["cursor"], "orders#1/2");
+    assert!(sub(&dev, "scale billing --shards 4").expect_failure(1).contains("pass --yes"));
+    let raised = sub(&dev, "scale billing --shards 4 --yes").ok();
+    assert!(raised.starts_with("raised subscription billing to 4 shards\n"), "{raised}");
+    sub(&dev, create).ok();
+    for lower in [format!("{create} --shards 1"), "scale billing --shards 2 --yes".to_owned()] {
+        let error = sub(&dev, &lower).expect_failure(1);
+        assert!(error.contains("has 4 shards, and the number of shards cannot be"), "{error}");
+    }
+    assert_eq!((&status()["shards"], &status()["lag_records"]), (&json!(4), &json!(3)));
+
+    let record = "billing --stream orders --offset 0 --key k";
+    let error = sub(&dev, &format!("skip {record} --reason x --yes")).expect_failure(1);
+    assert!(error.contains("the record has another key"), "{error}");
+    let skipped = sub(&dev, &format!("skip {record} --to-offset 3 --reason x --yes"));
+    assert!(skipped.stderr.contains("may have applied part of the range"), "{skipped:?}");
+    assert_eq!(status()["skips"][0]["key"], "k");
+    sub(&dev, &format!("unskip {record}")).ok();
+    assert_eq!(status()["skips"], json!([]));
 }
 
 #[test]

@@ -70,13 +70,13 @@ async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
     let expected = json!({
         "name": "projector", "namespace": "shop", "state": "HALTED", "paused": false,
         "stream_count": 3, "pushers": 1, "lag_records": 2, "lag_seconds": 90, "message": "",
-        "parked_records": 0, "parked_time_ms": null,
+        "parked_records": 0, "parked_time_ms": null, "shards": 1,
         "park_to": null, "skips": [], "streams_omitted": 2,
         "streams": [{
             "stream": "shop/orders", "pod": "web-0", "state": "HALTED_REJECTED", "stream_id": id,
             "epoch": epoch, "accepted_offset": 1, "next_offset": 3, "lag_records": 2,
             "lag_seconds": 90, "position_source": "operator", "message": "no such item\u{1b}[2J",
-            "furthest_offset": null, "record_fails": false,
+            "furthest_offset": null, "record_fails": false, "cursor": "shop/orders",
             "expiring_records": null, "retrying_seconds": null, "push_records": null,
             "version": null,
         }],
@@ -178,7 +178,10 @@ async fn check_permissions(cluster: &TestCluster, id: u64, epoch: u64) {
 }
 
 fn entry(id: u64, epoch: u64, offset: u64) -> Value {
-    json!({"stream": "orders", "streamId": id, "epoch": epoch, "offset": offset, "reason": "x"})
+    json!({
+        "stream": "orders", "streamId": id, "epoch": epoch, "offset": offset, "key": "",
+        "reason": "x",
+    })
 }
 
 async fn check_skips(cluster: &TestCluster, id: u64, epoch: u64) {
@@ -210,4 +213,7 @@ async fn check_skips(cluster: &TestCluster, id: u64, epoch: u64) {
     assert_eq!(skip(0).code, Some(0));
     let error = skip(1).expect_failure(1);
     assert!(error.contains("`pyramid sub unskip shop/projector --stream "), "{error}");
+
+    sub(cluster, "scale projector --shards 8 --yes").ok();
+    assert_eq!(spec(cluster).await["delivery"]["shards"], 8);
 }
