@@ -47,3 +47,15 @@ class Manifests(TestCase):
         dev.wait()
         self.start_dev("-f", "orders.yaml")
         self.assertEqual(self.retention_ms(), 60_000)
+
+    def test_reload_raises_the_shards_but_never_lowers_them(self):
+        def subscription(shards):
+            spec = {"streams": [{"name": "orders"}], "delivery": {"shards": shards}}
+            return {"apiVersion": "pyramid.dev/v1alpha1", "kind": "Subscription", "metadata": {"name": "billing"}, "spec": spec}
+
+        (self.directory / "billing.yaml").write_text(json.dumps(subscription(2)))
+        self.start_dev("-f", "billing.yaml")
+        for shards, expected in [(4, 4), (1, 4), (16, 16)]:
+            self.save("billing.yaml", subscription(shards))
+            self.assertEqual(json.loads(self.pyramid("sub", "ls", "--output=json"))["shards"], expected)
+        self.assertIn("warning: subscription billing keeps its 4 shards", self.logged())

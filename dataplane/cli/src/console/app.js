@@ -55,10 +55,10 @@ const worstFirst = (all) => all.toSorted((a, b) => severity(b) - severity(a) || 
 /** Explains a failing stream. The commands are built here, because a message can quote a record. */
 function failure(subscription, row) {
   const [name, offset] = [[fullName(subscription)], row.accepted_offset];
-  if (!hasBadRecord(row)) return h("p", h("strong", row.stream, row.retrying_seconds != null && `, for ${duration(row.retrying_seconds)}`, ": "), row.message);
+  if (!hasBadRecord(row)) return h("p", h("strong", row.cursor, row.retrying_seconds != null && `, for ${duration(row.retrying_seconds)}`, ": "), row.message);
   const reason = row.message.replace(/^(the application rejected the )?record at offset \d+: /, "").replace(/; (fix the cause and|if the record is the cause,) run `pyramid sub [^]*$/, "");
   return [
-    h("p", row.record_fails ? "The application fails on " : "The application rejected ", link(`record ${offset} of ${row.stream}`, "stream", { name: row.stream, record: offset }), ": ", h("strong", reason)),
+    h("p", row.record_fails ? "The application fails on " : "The application rejected ", link(`record ${offset} of ${row.cursor}`, "stream", { name: row.stream, record: offset }), ": ", h("strong", reason)),
     h("p.muted", "Fix the cause and deliver it again, or continue without it:"),
     command("sub retry", name),
     command("sub skip", name, { stream: row.stream, offset, reason: "TEXT" }),
@@ -234,14 +234,14 @@ async function subscriptionCard(it, signal) {
     const [cause, ...commands] = failure(it, row);
     return [cause, error ? h("p.muted", `The record cannot be shown: ${error}`) : records.map(recordBody), commands];
   });
-  const row = (row) => [link(row.stream, "stream", { name: row.stream }), row.pod ?? "none", row.state && badge(row.state), row.accepted_offset ?? "unknown", number(row.lag_records), duration(row.lag_seconds)];
+  const row = (row) => [link(row.cursor, "stream", { name: row.stream }), row.pod ?? "none", row.state && badge(row.state), row.accepted_offset ?? "unknown", number(row.lag_records), duration(row.lag_seconds)];
   return h(["section.card", "section.card.warn", "section.card.bad"][severity(it)],
     h("h2", link(it.name, "subscriptions", { name: it.name }), " ", badge(it.state)),
     h("p.muted", it.lag_records ? `${count(it.lag_records, "record")} behind, the oldest for ${duration(it.lag_seconds)}` : it.lag_records === 0 && "No record is waiting",
-      it.park_to && [" · parks in ", link(it.park_to, "stream", { name: it.park_to })], parked(it) && ` · ${parked(it)}`, it.skips.length > 0 && ` · ${count(it.skips.length, "skip")}`),
+      it.shards > 1 && ` · ${count(it.shards, "shard")}`, it.park_to && [" · parks in ", link(it.park_to, "stream", { name: it.park_to })], parked(it) && ` · ${parked(it)}`, it.skips.length > 0 && ` · ${count(it.skips.length, "skip")}`),
     failing.length ? await Promise.all(failing) : problem(it) && advice(it),
     chart(it.history),
-    table(["Stream", "Pusher", "State", ">At offset", ">Records behind", ">Oldest unread"], it.streams.map(row)),
+    table([it.shards > 1 ? "Shard" : "Stream", "Pusher", "State", ">At offset", ">Records behind", ">Oldest unread"], it.streams.map(row)),
     it.streams.length > 0 && it.streams_omitted > 0 && h("p.muted", `${count(it.streams_omitted, "more row")} with less lag`));
 }
 

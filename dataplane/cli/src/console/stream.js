@@ -47,8 +47,8 @@ function consumers(info, subscriptions) {
   if (subscriptions.error) return unavailable("The consumers", subscriptions.error);
   const { found, unsure } = consumersOf(info.name, subscriptions);
   const name = (it) => link(it.name, "subscriptions", { name: it.name });
-  const rows = found.flatMap((it) => it.streams.filter((row) => row.state !== "STANDBY" || it.streams.every((other) => other.state === "STANDBY")).map((row) => [
-    name(it), row.pod ?? "none",
+  const rows = found.flatMap((it) => it.streams.filter((row) => row.state !== "STANDBY" || it.streams.every((other) => other.cursor !== row.cursor || other.state === "STANDBY")).map((row) => [
+    [name(it), row.cursor !== row.stream && ` ${row.cursor.slice(row.stream.length)}`], row.pod ?? "none",
     [badge(row.state ?? it.state), row.accepted_offset != null && row.accepted_offset < info.first_offset &&
       [" ", h("span.badge.bad", `${number(info.first_offset - row.accepted_offset)} unread records were trimmed`)]],
     h("div.track", sized(`div.${tone(row.state ?? it.state)}`, row.accepted_offset ?? 0, info)),

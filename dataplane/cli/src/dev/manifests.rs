@@ -12,6 +12,8 @@ use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
 use pyramid_crds::subscription::{DeliveryMode, StartPosition, State, StreamRef};
 use pyramid_crds::{GROUP, Stream, Subscription, VERSION, quantity};
+use pyramid_protocol::ShardCount;
+use pyramid_protocol::limits::SUBSCRIPTION_STREAMS_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_pusher::application::{PushLimits, Target};
 use serde::Serialize;
@@ -284,6 +286,11 @@ impl Objects {
         streams.sort_unstable();
         streams.dedup();
         ensure!(!streams.is_empty(), "it selects no Stream of these manifests");
+        let shards = ShardCount::new(positive("delivery.shards", spec.delivery.shards)?)?;
+        ensure!(
+            streams.len() * shards.shards().count() <= SUBSCRIPTION_STREAMS_MAX,
+            "the number of streams times delivery.shards must be at most {SUBSCRIPTION_STREAMS_MAX}"
+        );
         let ack_timeout_seconds: u32 =
             positive("delivery.ackTimeoutSeconds", spec.delivery.ack_timeout_seconds)?;
         let subscription = pb::PutSubscription {
@@ -300,6 +307,7 @@ impl Objects {
             paused: spec.state == State::Paused,
             ack_timeout_ms: ack_timeout_seconds.saturating_mul(1_000),
             parking,
+            shards: shards.get(),
             ..pb::PutSubscription::default()
         };
         Ok(Delivery { subscription, target: target(object)?, has_manifest: true })
@@ -411,6 +419,11 @@ mod tests {
             ("target: {path: /a}", "target.path needs target.protocol HTTP"),
             ("target: {port: 65536}", "target.port is out of range"),
             ("delivery: {maxPushBytes: 0}", "delivery.maxPushBytes is out of range"),
+            ("delivery: {shards: 0}", "delivery.shards is out of range"),
+            (
+                "delivery: {shards: 3}",
+                "the number of shards must be a power of two up to 64, not 3",
+            ),
         ] {
             let spec = format!("spec: {{streams: [{{name: a}}], {fields}}}");
             let error = plan(&[("Subscription", "{name: s}", &spec)]).unwrap_err();

@@ -5,6 +5,9 @@
 //!
 //! Only a start shortens a retention. A reload may see an unfinished edit, such as 6 on the way to
 //! 604800.
+//!
+//! A number of shards is never lowered. That is only a warning, because the subscription can be
+//! removed only while `pyramid dev` runs.
 
 use anyhow::{Context, bail};
 use pyramid_protocol::StreamName;
@@ -39,6 +42,7 @@ pub(super) async fn apply(
         let wanted = pb::PutSubscription {
             object: Some(pb::ObjectRef { uid, ..pb::ObjectRef::default() }),
             service_accounts: vec![pusher.to_owned()],
+            shards: shards_to_declare(admin, subscription).await?,
             ..subscription.clone()
         };
         writer::declare(admin, &wanted).await?;
@@ -61,6 +65,25 @@ pub(super) async fn apply(
         print_notice(&format!("subscriptions of earlier runs were not removed: {error:#}"));
     }
     Ok(created)
+}
+
+/// Returns the number of shards in `wanted`, or the current one if that is higher.
+async fn shards_to_declare(
+    admin: &mut AdminConnection,
+    wanted: &pb::PutSubscription,
+) -> anyhow::Result<u32> {
+    let name = &wanted.name;
+    let current = admin.subscription(name).await?.map_or(0, |it| it.shards);
+    // A subscription from a flag has no number.
+    if (1..current).contains(&wanted.shards) {
+        let quoted = shell_quote(name);
+        print_notice(&format!(
+            "warning: subscription {name} keeps its {current} shards, because the number is never \
+             lowered; to start over, empty the application's database, run `pyramid sub rm \
+             {quoted}` and restart"
+        ));
+    }
+    Ok(wanted.shards.max(current))
 }
 
 /// Returns whether the stream was created. An existing stream keeps its permissions, and without
