@@ -480,8 +480,8 @@ pub struct SubscriptionStatus {
     /// When the last of these records was parked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_parked_time: Option<Time>,
-    /// The delivery state of up to ten Streams or shards: halted ones first, then retrying ones, then
-    /// those with an unknown lag, then those with the largest lag.
+    /// The delivery state of up to ten Streams or shards: halted ones first, then retrying ones,
+    /// then those with an unknown lag, then those with the largest lag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 10), extend("x-kubernetes-list-type" = "atomic"))]
     pub streams: Vec<StreamLag>,

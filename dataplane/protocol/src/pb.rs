@@ -123,7 +123,7 @@ impl stored::v1::Subscription {
 }
 
 impl v1::Skip {
-    /// Returns the stream id, epoch and offset of `at`, and the key. Stored skips are sorted by them.
+    /// Returns the stream id, epoch and offset of `at`, and the key, which order stored skips.
     #[must_use]
     pub fn sort_key(&self) -> (Option<(u64, u32, u64)>, bytes::Bytes) {
         (self.at.map(|at| (at.stream_id, at.epoch, at.offset)), self.key.clone())

@@ -68,14 +68,13 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
     let stream_count = state.resolution.streams.len();
     let decision = |step, desired| SubscriptionDecision { step, stream_count, desired };
     let size_error = size_error(stream_count, state.subscription.spec.delivery.shards);
-    let is_too_large = size_error.is_some();
-    let resolved = resolved_refs(state.resolution, size_error);
+    let resolved = resolved_refs(state.resolution, size_error.clone());
     let outcome = |step, status, reason, text: String| {
         let programmed = DesiredCondition::new(types::PROGRAMMED, status, reason, text);
         decision(step, conditions(state, resolved.clone(), programmed))
     };
     let pending = |step, text: &str| outcome(step, Unknown, reasons::PENDING, text.to_owned());
-    if state.resolution.is_ambiguous() || is_too_large {
+    if state.resolution.is_ambiguous() || size_error.is_some() {
         return pending(SubscriptionAction::Idle, "The Streams could not be resolved");
     }
     if let Some(former) = state.former_writers.first() {
