@@ -273,14 +273,20 @@ impl BytePermit {
         self.bytes -= bytes;
         Self { permit, bytes, usage: Arc::clone(&self.usage) }
     }
+
+    /// Keeps the bytes reserved, but no longer counts them as held by their reader. This is for a
+    /// reader with several consumers, of which one may stall.
+    pub fn detach(&mut self) {
+        let bytes = std::mem::take(&mut self.bytes);
+        if bytes > 0 && self.usage.bytes.fetch_sub(bytes, Ordering::AcqRel) == bytes {
+            self.usage.empty_notify.notify_waiters();
+        }
+    }
 }
 
 impl Drop for BytePermit {
     fn drop(&mut self) {
-        let before = self.usage.bytes.fetch_sub(self.bytes, Ordering::AcqRel);
-        if before == self.bytes && self.bytes > 0 {
-            self.usage.empty_notify.notify_waiters();
-        }
+        self.detach();
     }
 }
 
@@ -340,6 +346,20 @@ mod tests {
         );
         drop(held);
         assert!(try_acquire(&modest, 5).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn detached_bytes_do_not_bar_a_reader_from_the_reserve() {
+        let budget = ByteBudget::new(10);
+        let share = budget.partition(5, 1).share();
+        let mut held = share.acquire(10).await;
+        assert!(try_acquire(&share, 1).is_none());
+        held.detach();
+        let _part = held.split(4);
+        drop(held);
+        assert_eq!(budget.free(), 6);
+        let _pool = budget.share().acquire(6).await;
+        assert!(try_acquire(&share, 5).is_some());
     }
 
     #[tokio::test(start_paused = true)]
