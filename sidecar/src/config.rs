@@ -5,15 +5,15 @@ use std::num::ParseIntError;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pyramid_protocol::limits::NAME_BYTES_MAX;
+use pyramid_protocol::limits::{NAME_BYTES_MAX, SHARDS_MAX};
 use pyramid_runtime::net::is_loopback;
 use pyramid_runtime::{Entropy, SystemEntropy};
 
 use crate::application::{PushLimits, Target};
 use crate::health::Readiness;
 
-/// The default number of concurrent pushes to one application.
-pub const DEFAULT_PUSHES_MAX: usize = 32;
+/// The default number of concurrent pushes to one application. It covers all shards of a stream.
+pub const DEFAULT_PUSHES_MAX: usize = SHARDS_MAX as usize;
 /// The largest value of `--pushes-max`.
 const PUSHES_MAX_LIMIT: usize = 65_536;
 /// The maximum number of subscriptions per pod.
@@ -111,7 +111,7 @@ pub struct Args {
         value_parser = clap::value_parser!(u32).range(1..), help_heading = PUSH_HEADING)]
     push_timeout_ms: u32,
 
-    /// Maximum number of concurrent pushes to one application, across streams (1 to 65536).
+    /// Maximum number of concurrent pushes to one application, across streams and shards (1 to 65536).
     #[arg(long, env = "PYRAMID_PUSHES_MAX", default_value_t = DEFAULT_PUSHES_MAX, value_name = "N",
         help_heading = PUSH_HEADING)]
     pushes_max: usize,

@@ -67,13 +67,14 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+    use crate::config::DEFAULT_PUSHES_MAX;
 
     #[test]
     fn pushes_shrink_instead_of_waiting() {
         let memory = InFlightMemory::factory(1)();
         assert_eq!(memory.push_bytes_max(), PUSH_BYTES_MAX);
         let reserve = |_| memory.reserve(memory.push_bytes_max(), false).now_or_never().unwrap();
-        let sent: Vec<_> = (0..32).map(reserve).collect();
+        let sent: Vec<_> = (0..DEFAULT_PUSHES_MAX).map(reserve).collect();
         assert_eq!(sent.last().unwrap().bytes, PUSH_BYTES_MIN);
         assert!(sent.iter().map(|it| it.bytes).sum::<usize>() <= IN_FLIGHT_BYTES_MAX);
         drop(sent);
