@@ -6,7 +6,7 @@
 //! `application` compares and stores its position in its own transaction, and `negotiation`
 //! interprets its response. After a failed push, the next one is smaller (`push_size`). The `local`
 //! service lets the application append and read through the same pusher. Both directions use gRPC
-//! or HTTP.
+//! or HTTP. The shards of a stream get their records from `shared_reads`.
 //!
 //! A rejected record halts its stream, unless the `settings` of the assignment list it in `skips`
 //! or enable `parking`. `halt_message` names the commands that end a halt. Idle streams take turns
@@ -45,9 +45,11 @@ pub mod pusher;
 mod retry_delays;
 mod routes;
 mod settings;
+mod shared_reads;
 mod skips;
 mod source;
 mod status;
+mod stream_read;
 mod stream_worker;
 mod subscription;
 

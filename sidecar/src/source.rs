@@ -1,69 +1,46 @@
-//! A bounded read-ahead buffer for one stream. It reads chunks while the application lags, and live
-//! batches once it has caught up.
+//! A bounded read-ahead buffer for one cursor. It reads chunks while the application lags, and live
+//! batches once it has caught up. The buffer of a shard has only that shard's records.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
-use pyramid_client::budget::BytePermit;
-use pyramid_client::read::{self, Batches, ReadEvent};
+use pyramid_client::read::{self, Batches};
 use pyramid_client::{ByteBudget, Client, Reader};
 use pyramid_protocol::limits::PUSH_BYTES_MAX;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Batch, Offset, Position, StreamName, batch};
+use pyramid_protocol::{Batch, Cursor, Offset, Position, Shard, StreamName, batch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::metrics::Metrics;
+use crate::shared_reads::{ShardReader, ShardUpdate, SharedReads};
+pub(crate) use crate::stream_read::StreamEnd;
+use crate::stream_read::{BufferedBatch, ReadStatus, ReadTarget};
 
 /// The maximum size of the tag and length that precede a batch in a push.
 const FIELD_LEN_MAX: usize = 6;
 
-/// The read-ahead limit per stream while at least half of the budget is free: one push in flight and
-/// two more.
-const READ_AHEAD_BYTES: usize = 3 * PUSH_BYTES_MAX;
-/// The limit otherwise. It is small, because a stalled stream may have to discard what it has read.
-const SCARCE_READ_AHEAD_BYTES: usize = 512 << 10;
-
 /// The time without progress after which a stream gives up what other streams are waiting for.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads one stream, starting at a position.
+/// Reads one stream or shard, starting at a position.
 pub(crate) struct StreamSource {
-    context: ReadContext,
-    stream: StreamName,
-    /// The reader, which is opened whenever there is none and the buffer is empty.
+    target: ReadTarget,
+    /// The reader of a whole stream, which is opened whenever there is none and the buffer is empty.
     reader: Option<Reader>,
     /// The time of the reader's last item.
     read_at: Instant,
-    /// The start of the first buffered batch, in the stream's current epoch.
+    /// Set for a shard, which never has a reader of its own.
+    shard_reader: Option<ShardReader>,
+    /// The position up to which all records were consumed, in the stream's current epoch.
     position: Position,
+    /// The offset up to which the stream was examined.
+    scanned: Offset,
     buffered: VecDeque<BufferedBatch>,
     buffered_bytes: usize,
-    stream_next: Offset,
-    /// The end of the stream as last reported by the Writer.
-    stream_end: Option<StreamEnd>,
-    /// Whether the read has caught up and has received only live records since.
-    is_live: bool,
-    /// The error that terminated the read.
-    error: Option<read::Error>,
-    /// The reason why the Writer is currently unreachable.
-    interruption: Option<String>,
-}
-
-/// The end of a stream and the time at which it was observed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StreamEnd {
-    pub(crate) end: Offset,
-    pub(crate) at: Instant,
-}
-
-struct BufferedBatch {
-    /// The batch as it is pushed. The records of `batch` are a slice of it.
-    encoded: Bytes,
-    batch: Batch,
-    // The permit holds the batch's share of the memory budget.
-    _permit: BytePermit,
+    status: ReadStatus,
 }
 
 /// The batches for one push. The last one may omit trailing records.
@@ -71,6 +48,8 @@ struct BufferedBatch {
 pub(crate) struct PushContent {
     pub(crate) batches: Vec<Bytes>,
     pub(crate) records: u64,
+    /// The offsets of the records, in ascending order. There is a gap between any two ranges.
+    pub(crate) runs: Vec<Range<Offset>>,
     pub(crate) next: Position,
     /// Set if the push has no records, but moves the application to `next`.
     pub(crate) omitted: Option<pb::Omitted>,
@@ -79,13 +58,23 @@ pub(crate) struct PushContent {
 impl PushContent {
     /// Returns a push that only queries the application's position.
     pub(crate) fn empty(next: Position) -> Self {
-        Self { batches: Vec::new(), records: 0, next, omitted: None }
+        Self { batches: Vec::new(), records: 0, runs: Vec::new(), next, omitted: None }
     }
 
     /// Returns a push that moves the application past the records from `first` to `next`.
     pub(crate) fn omit(cause: pb::OmissionCause, first: Position, next: Position) -> Self {
         let omitted = pb::Omitted { cause: cause.into(), position: Some(first.into()) };
         Self { omitted: Some(omitted), ..Self::empty(next) }
+    }
+
+    /// Adds a batch that has the records at `offsets`.
+    fn add(&mut self, encoded: Bytes, offsets: Range<Offset>) {
+        self.batches.push(encoded);
+        self.records += offsets.end.get() - offsets.start.get();
+        match self.runs.last_mut() {
+            Some(last) if last.end == offsets.start => last.end = offsets.end,
+            _ => self.runs.push(offsets),
+        }
     }
 }
 
@@ -96,6 +85,7 @@ pub(crate) struct ReadContext {
     pub(crate) fetcher: Option<pyramid_storage::Fetcher>,
     pub(crate) budget: ByteBudget,
     pub(crate) metrics: Metrics,
+    pub(crate) shared: SharedReads,
 }
 
 impl ReadContext {
@@ -121,33 +111,36 @@ impl ReadContext {
 }
 
 impl StreamSource {
-    /// Creates a source that starts reading at `position` when it is first polled.
-    pub(crate) fn open(
-        read_context: &ReadContext,
-        stream: &StreamName,
-        position: Position,
-    ) -> Self {
-        Self {
-            context: read_context.clone(),
-            stream: stream.clone(),
+    /// Creates a source that starts reading at `position`.
+    pub(crate) fn open(read_context: &ReadContext, cursor: &Cursor, position: Position) -> Self {
+        let ReadContext { client, fetcher, budget, metrics, shared } = read_context.clone();
+        let target = ReadTarget { stream: cursor.stream.clone(), client, fetcher, budget, metrics };
+        let is_shard = cursor.shard != Shard::WHOLE;
+        let mut source = Self {
+            shard_reader: is_shard.then(|| shared.join(&target, cursor.shard, position)),
+            target,
             reader: None,
             read_at: Instant::now(),
             position,
+            scanned: position.offset,
             buffered: VecDeque::new(),
             buffered_bytes: 0,
-            stream_next: position.offset,
-            stream_end: None,
-            is_live: false,
-            error: None,
-            interruption: None,
-        }
+            status: ReadStatus { stream_next: position.offset, ..ReadStatus::default() },
+        };
+        source.collect_shared();
+        source
     }
 
     /// Reads the next item into the buffer if it has capacity. If the stream has records to push
     /// and has not read for a while, it closes the reader once another stream needs to open a chunk.
     /// This method is cancel safe.
     pub(crate) async fn read_ahead(&mut self) {
-        let (budget, stalls_at) = (self.context.budget.clone(), self.read_at + STALL_TIMEOUT);
+        if let Some(shard_reader) = &self.shard_reader {
+            shard_reader.changed().await;
+            self.collect_shared();
+            return;
+        }
+        let (budget, stalls_at) = (self.target.budget.clone(), self.read_at + STALL_TIMEOUT);
         let may_close = self.reader.is_some() && !self.buffered.is_empty();
         let contended = async {
             sleep_until(stalls_at).await;
@@ -156,97 +149,46 @@ impl StreamSource {
         tokio::select! {
             biased;
             () = self.fill(), if self.can_read_more() => {}
-            () = contended, if may_close => (self.reader, self.is_live) = (None, false),
+            () = contended, if may_close => (self.reader, self.status.is_live) = (None, false),
             () = std::future::pending() => {}
         }
     }
 
     async fn fill(&mut self) {
-        let reader = self.reader.get_or_insert_with(|| {
-            let options = read::Options {
-                follow: true,
-                fetcher: self.context.fetcher.clone(),
-                budget: self.context.budget.clone(),
-                ..read::Options::from_position(self.stream.clone(), self.position)
-            };
-            Reader::new(self.context.client.clone(), options)
-        });
+        let reader = self.reader.get_or_insert_with(|| self.target.open(self.position));
         let item = reader.next().await;
         self.read_at = Instant::now();
-        match item {
-            Some(Ok(ReadEvent::Started { position, first_offset: _, next_offset, is_stale })) => {
-                self.interruption = None;
-                // All buffered records precede a position that is valid in this epoch.
-                self.position.epoch = position.epoch;
-                self.is_live = false;
-                if is_stale {
-                    self.stream_next = self.stream_next.max(next_offset);
-                } else {
-                    self.observe_end(next_offset);
-                }
-            }
-            Some(Ok(ReadEvent::Batches(batches))) => {
-                if let Err(error) = self.buffer(batches) {
-                    self.error = Some(read::Error::NoAnswer { last: error.to_string() });
-                }
-            }
-            Some(Ok(ReadEvent::CaughtUp(next))) => self.handle_caught_up(next),
-            Some(Ok(ReadEvent::Interrupted(message))) => {
-                self.context.metrics.read_failures.inc();
-                self.is_live = false;
-                self.interruption = Some(message);
-            }
-            Some(Err(error)) => {
-                self.context.metrics.read_failures.inc();
-                self.error = Some(error);
-            }
-            None => {
-                let last = "the read from the Writer ended unexpectedly".to_owned();
-                self.error.get_or_insert(read::Error::NoAnswer { last });
-            }
+        // All buffered records precede a position that is valid in a new epoch.
+        if let Some(read) = self.status.apply(item, &mut self.position.epoch, &self.target.metrics)
+        {
+            self.buffer(read);
         }
     }
 
-    /// Records the end of the stream that the Writer reported.
-    fn observe_end(&mut self, end: Offset) {
-        self.stream_next = self.stream_next.max(end);
-        self.stream_end = Some(StreamEnd { end, at: Instant::now() });
-    }
-
-    fn handle_caught_up(&mut self, end: Offset) {
-        self.is_live = true;
-        self.observe_end(end);
-    }
-
-    /// Returns the last known end of the stream, or `None` before the Writer has reported one.
-    /// While the read is live and the buffer is empty, the end is the current position.
-    pub(crate) fn end_of_stream(&self) -> Option<StreamEnd> {
-        if self.is_live && self.buffered.is_empty() && self.interruption.is_none() {
-            return Some(StreamEnd { end: self.position.offset, at: Instant::now() });
-        }
-        self.stream_end
-    }
-
-    fn buffer(&mut self, batches: Batches) -> Result<(), batch::Error> {
-        let Batches { batches, mut permit, origin } = batches;
-        let bytes = batches.iter().map(Batch::encoded_len).sum();
-        self.context.metrics.record_read(origin, bytes);
+    fn buffer(&mut self, read: Batches) {
+        let Batches { batches, mut permit, .. } = read;
         for batch in batches {
-            // Copy once here, so that pushes and retries need no copy and a small batch does not
-            // pin a whole frame in memory.
-            let encoded = batch.encode();
-            let batch = Batch::decode(encoded.clone())?;
-            self.buffered_bytes += encoded.len();
-            self.stream_next = self.stream_next.max(batch.next_offset());
-            let permit = permit.split(encoded.len());
-            self.buffered.push_back(BufferedBatch { encoded, batch, _permit: permit });
+            self.scanned = batch.next_offset();
+            self.buffered_bytes += batch.encoded_len();
+            self.buffered.push_back(BufferedBatch::copy(&batch, &mut permit));
         }
-        Ok(())
+    }
+
+    /// For a shard, buffers what the shared reads have found, and reports what was consumed.
+    fn collect_shared(&mut self) {
+        let Some(shard_reader) = &mut self.shard_reader else { return };
+        let ShardUpdate { batches, scanned, status } = shard_reader.collect(self.position.offset);
+        self.buffered_bytes += batches.iter().map(|it| it.encoded.len()).sum::<usize>();
+        self.buffered.extend(batches);
+        (self.position.epoch, self.scanned) = (scanned.epoch, scanned.offset);
+        let stream_next = status.stream_next.max(self.status.stream_next).max(scanned.offset);
+        self.status = ReadStatus { stream_next, ..status };
     }
 
     /// Buffers the items that are available without waiting, up to a full push.
     pub(crate) fn fill_available(&mut self) {
-        while self.can_read_more() && !self.is_full() {
+        self.collect_shared();
+        while self.shard_reader.is_none() && self.can_read_more() && !self.is_full() {
             if self.fill().now_or_never().is_none() {
                 return;
             }
@@ -255,12 +197,21 @@ impl StreamSource {
 
     /// Returns whether the buffer has capacity and the read is still running.
     fn can_read_more(&self) -> bool {
-        let is_scarce = !self.context.budget.is_half_free();
-        let max = if is_scarce { SCARCE_READ_AHEAD_BYTES } else { READ_AHEAD_BYTES };
+        let has_room = self.buffered_bytes < self.target.read_ahead_bytes();
         let can_open = self.reader.is_some() || self.buffered.is_empty();
-        self.buffered_bytes < max && can_open && self.error.is_none()
+        has_room && can_open && self.status.error.is_none()
     }
 
+    /// Returns the last known end of the stream, or `None` before the Writer has reported one.
+    /// While the read is live and the buffer is empty, the end is the scanned position.
+    pub(crate) fn end_of_stream(&self) -> Option<StreamEnd> {
+        if self.status.is_live && self.buffered.is_empty() {
+            return Some(StreamEnd { end: self.scanned, at: Instant::now() });
+        }
+        self.status.stream_end
+    }
+
+    /// Returns whether no record is buffered. A shard may still have scanned records of others.
     pub(crate) fn is_empty(&self) -> bool {
         self.buffered.is_empty()
     }
@@ -270,23 +221,34 @@ impl StreamSource {
         self.buffered_bytes >= PUSH_BYTES_MAX
     }
 
-    /// Returns the error that ended the read. The records before a damaged chunk are pushed first,
-    /// because reading them again would only end at the same chunk.
+    /// Returns the error that ended the read, which applies to the scanned position. The records
+    /// before a damaged chunk are pushed first, because reading them again would only end at the
+    /// same chunk.
     pub(crate) fn error(&self) -> Option<&read::Error> {
-        let is_damage = match &self.error {
+        let is_damage = match &self.status.error {
             Some(read::Error::Refused(refusal)) => refusal.reason() == pb::Reason::Damaged,
             Some(read::Error::NoAnswer { .. }) | None => false,
         };
-        self.error.as_ref().filter(|_| !is_damage || self.buffered.is_empty())
+        self.status.error.as_ref().filter(|_| !is_damage || self.buffered.is_empty())
     }
 
     pub(crate) fn interruption(&self) -> Option<&str> {
-        self.interruption.as_deref()
+        self.status.interruption.as_deref()
     }
 
-    /// Returns the start of the next push, in the stream's current epoch.
+    /// Returns the position up to which all records were consumed, in the stream's current epoch.
     pub(crate) fn position(&self) -> Position {
         self.position
+    }
+
+    /// Returns the position up to which the stream was examined, in its current epoch.
+    pub(crate) fn scanned(&self) -> Position {
+        Position { offset: self.scanned, ..self.position }
+    }
+
+    /// Returns the offset of the first buffered record.
+    pub(crate) fn first_offset(&self) -> Option<Offset> {
+        self.buffered.front().map(|front| front.batch.base_offset)
     }
 
     /// Returns the offset after the last buffered record.
@@ -306,12 +268,29 @@ impl StreamSource {
         Some(batch.iter().next()?.ok()?.1)
     }
 
+    /// Returns the offsets of the buffered records with this key, in ascending order.
+    pub(crate) fn offsets_of_key(
+        &self,
+        key: &[u8],
+        within: Range<Offset>,
+    ) -> impl Iterator<Item = Offset> {
+        let Range { start, end } = within;
+        let first = self.buffered.partition_point(|it| it.batch.next_offset() <= start);
+        self.buffered
+            .range(first..)
+            .flat_map(|it| it.batch.keys().map_while(Result::ok))
+            .take_while(move |(offset, _)| *offset < end)
+            .filter(move |(offset, found)| *offset >= start && *found == key)
+            .map(|(offset, _)| offset)
+    }
+
     pub(crate) fn stream_next(&self) -> Offset {
-        self.stream_next
+        self.status.stream_next
     }
 
     /// Returns the batches for the next push, with at least one record. The first batch is
     /// shortened to stay within `bytes_max`, and the last one to stay within `records_max`.
+    /// The push ends at the first record that it leaves out, or else at the scanned position.
     /// Fails if a batch that must be shortened was corrupted in memory.
     pub(crate) fn next_push(
         &self,
@@ -323,37 +302,36 @@ impl StreamSource {
         let records_max = too_large.map_or(records_max, |first| {
             records_within(&first.batch, bytes_max).clamp(1, records_max)
         });
-        let mut load = PushContent::empty(self.position);
+        let mut load = PushContent::empty(self.scanned());
         let mut bytes = 0;
         for BufferedBatch { encoded, batch, .. } in &self.buffered {
             let records = u64::from(batch.record_count).min(records_max - load.records);
             let next = Offset::new(batch.base_offset.get().saturating_add(records));
-            let encoded = if next < batch.next_offset() {
+            let encoded = if records > 0 && next < batch.next_offset() {
                 batch.keep_before(next)?.encode()
             } else {
                 encoded.clone()
             };
             bytes += encoded.len() + FIELD_LEN_MAX;
-            if bytes > bytes_max && !load.batches.is_empty() {
+            if records == 0 || (bytes > bytes_max && !load.batches.is_empty()) {
+                load.next.offset = batch.base_offset;
                 break;
             }
-            load.batches.push(encoded);
-            load.records += records;
-            load.next.offset = next;
-            if load.records == records_max {
+            load.add(encoded, batch.base_offset..next);
+            if next < batch.next_offset() {
+                load.next.offset = next;
                 break;
             }
         }
         Ok(load)
     }
 
-    /// Discards the records before `stored`. Returns false if that position is outside the buffer,
-    /// in which case the stream must be reopened.
+    /// Discards the records before `stored`. Returns false if that position is outside the scanned
+    /// range, in which case the stream must be reopened.
     pub(crate) fn advance(&mut self, stored: Position) -> Result<bool, batch::Error> {
-        let end = self.buffer_end();
         let same_history =
             (stored.stream_id, stored.epoch) == (self.position.stream_id, self.position.epoch);
-        if !same_history || stored.offset < self.position.offset || stored.offset > end {
+        if !same_history || !(self.position.offset..=self.scanned).contains(&stored.offset) {
             return Ok(false);
         }
         while let Some(front) = self.buffered.front_mut() {
@@ -371,6 +349,7 @@ impl StreamSource {
             }
         }
         self.position.offset = stored.offset;
+        self.collect_shared();
         Ok(true)
     }
 }
@@ -388,7 +367,7 @@ fn records_within(batch: &Batch, bytes_max: usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use pyramid_client::connection;
-    use pyramid_client::read::BatchOrigin;
+    use pyramid_client::read::{BatchOrigin, ReadEvent};
     use pyramid_protocol::limits::APPEND_BYTES_MAX;
     use pyramid_protocol::{Records, StreamId};
 
@@ -415,11 +394,13 @@ mod tests {
             fetcher: None,
             budget: budget.clone(),
             metrics: Metrics::default(),
+            shared: SharedReads::default(),
         };
-        let mut source = StreamSource::open(&read_context, &"a".parse().unwrap(), position_at(10));
+        let cursor = Cursor::from("a".parse::<StreamName>().unwrap());
+        let mut source = StreamSource::open(&read_context, &cursor, position_at(10));
         assert!(source.fill().now_or_never().is_none(), "this opens the reader");
         let permit = budget.share().acquire(batches.iter().map(Batch::encoded_len).sum()).await;
-        source.buffer(Batches { batches, permit, origin: BatchOrigin::Writer }).unwrap();
+        source.buffer(Batches { batches, permit, origin: BatchOrigin::Writer });
         (source, budget)
     }
 
@@ -512,7 +493,7 @@ mod tests {
         drop(held);
         for base in [12, 14, 16, 18, 20] {
             assert!(source.can_read_more(), "{base}");
-            source.buffer(next_batches(base, &budget).await).unwrap();
+            source.buffer(next_batches(base, &budget).await);
         }
         assert!(!source.can_read_more());
     }
@@ -523,13 +504,14 @@ mod tests {
         assert_eq!(source.end_of_stream(), None);
         let started = Instant::now();
         let stream_end = |end, at| Some(StreamEnd { end: Offset::new(end), at });
-        source.observe_end(Offset::new(20));
+        source.status.observe_end(Offset::new(20));
         tokio::time::advance(Duration::from_secs(3)).await;
         assert_eq!(source.end_of_stream(), stream_end(20, started));
         // The buffer is empty, but the Writer has not reported that the read has caught up.
         source.advance(position_at(12)).unwrap();
         assert_eq!(source.end_of_stream(), stream_end(20, started));
-        source.handle_caught_up(Offset::new(12));
+        let caught_up = Some(Ok(ReadEvent::CaughtUp(Offset::new(12))));
+        source.status.apply(caught_up, &mut 1, &Metrics::default());
         tokio::time::advance(Duration::from_secs(3)).await;
         assert_eq!(source.end_of_stream(), stream_end(12, Instant::now()));
     }

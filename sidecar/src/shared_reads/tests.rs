@@ -1,0 +1,289 @@
+//! Tests the sources of shards against a fake Writer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use pyramid_client::fake_network::FakeConnect;
+use pyramid_client::fake_writer::{DEADLINE, FakeWriter};
+use pyramid_client::{ByteBudget, Client, connection, read};
+use pyramid_protocol::pb::v1::{self as pb, Reason};
+use pyramid_protocol::{Cursor, KeyHash, Offset, Position, Records, Shard, StreamId};
+use pyramid_runtime::SeededEntropy;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{JOIN_WAIT, PROGRESS_INTERVAL, SharedReads};
+use crate::metrics::Metrics;
+use crate::source::{ReadContext, StreamSource};
+use crate::stream_read::READ_AHEAD_BYTES;
+
+const LARGE_RECORD_BYTES: usize = 250_000;
+
+/// A Writer whose streams have `count` shards, and the resources for reading them.
+struct Fixture {
+    writer: FakeWriter,
+    context: ReadContext,
+    count: u32,
+}
+
+impl Fixture {
+    /// Starts with the stream `a` and the budget of a pusher.
+    async fn start(count: u32) -> Self {
+        let writer = FakeWriter::with_streams(&["a"]).await;
+        let options = connection::Options {
+            addresses: writer.addresses(),
+            connect: Arc::new(FakeConnect),
+            entropy: Arc::new(SeededEntropy::new(5)),
+            call_timeout: DEADLINE,
+        };
+        let context = ReadContext {
+            client: Client::new(options).unwrap(),
+            fetcher: Some(writer.fetcher()),
+            budget: ByteBudget::new(20 << 20).partition(6 << 20, 8),
+            metrics: Metrics::default(),
+            shared: SharedReads::default(),
+        };
+        Self { writer, context, count }
+    }
+
+    fn key(&self, index: u32) -> String {
+        let shard = Shard::new(index, self.count).unwrap();
+        let mut keys = (0..u32::MAX).map(|number| number.to_string());
+        keys.find(|key| shard.contains(KeyHash::of(key.as_bytes()))).unwrap()
+    }
+
+    /// Appends `batches` batches, each with one record of `bytes` for each of these shards.
+    fn append(&self, stream: &str, batches: usize, shards: &[u32], bytes: usize) {
+        let record = |index: &u32| pb::Record {
+            key: self.key(*index).into(),
+            value: vec![b'x'; bytes].into(),
+            ..pb::Record::default()
+        };
+        let records = Records::encode(&shards.iter().map(record).collect::<Vec<_>>()).unwrap();
+        for _ in 0..batches {
+            self.writer.change(|state| state.streams.get_mut(stream).unwrap().append(&records));
+        }
+    }
+
+    /// Opens a shard at an offset of the first epoch.
+    fn open(&self, stream: &str, index: u32, offset: u64) -> StreamSource {
+        let id = self.writer.inspect(|state| state.streams[stream].id);
+        let position = Position {
+            stream_id: StreamId::new(id).unwrap(),
+            epoch: 1,
+            offset: Offset::new(offset),
+        };
+        let shard = Shard::new(index, self.count).unwrap();
+        let cursor = Cursor { stream: stream.parse().unwrap(), shard };
+        StreamSource::open(&self.context, &cursor, position)
+    }
+}
+
+/// Reads ahead until the condition holds.
+async fn read_until(source: &mut StreamSource, condition: impl Fn(&StreamSource) -> bool) {
+    let reading = async {
+        while !condition(source) {
+            source.read_ahead().await;
+        }
+    };
+    timeout(DEADLINE, reading).await.unwrap();
+}
+
+/// Consumes the records before `end`, which takes `pace` for each. Returns their offsets.
+async fn drain_at(source: &mut StreamSource, end: u64, pace: Duration) -> Vec<u64> {
+    let mut offsets = Vec::new();
+    while source.position().offset.get() < end {
+        read_until(source, |source| source.scanned() != source.position()).await;
+        let load = source.next_push(usize::MAX, u64::MAX).unwrap();
+        offsets.extend(load.runs.iter().flat_map(|run| run.start.get()..run.end.get()));
+        sleep(pace * u32::try_from(load.records).unwrap()).await;
+        assert_eq!(source.advance(load.next), Ok(true));
+    }
+    offsets
+}
+
+async fn drain(source: &mut StreamSource, end: u64) -> Vec<u64> {
+    drain_at(source, end, Duration::ZERO).await
+}
+
+async fn refusal(source: &mut StreamSource) -> Option<Reason> {
+    read_until(source, |source| source.error().is_some()).await;
+    match source.error()? {
+        read::Error::Refused(refusal) => Some(refusal.reason()),
+        read::Error::NoAnswer { .. } => None,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn push_of_a_shard_ends_at_the_first_record_left_out() {
+    let fixture = Fixture::start(2).await;
+    fixture.append("a", 1, &[1, 0, 0, 1, 0], 1);
+    fixture.append("a", 1, &[0, 1, 1], 1);
+    let mut source = fixture.open("a", 0, 0);
+    read_until(&mut source, |source| source.scanned().offset.get() == 8).await;
+    assert_eq!((source.first_offset(), source.buffer_end().get()), (Some(Offset::new(1)), 6));
+    for (bytes_max, records_max, runs, next) in [
+        (usize::MAX, 1, vec![(1, 2)], 2),
+        (usize::MAX, 2, vec![(1, 3)], 4),
+        (usize::MAX, 3, vec![(1, 3), (4, 5)], 5),
+        (usize::MAX, 4, vec![(1, 3), (4, 6)], 8),
+        (60, 4, vec![(1, 3)], 4),
+    ] {
+        let load = source.next_push(bytes_max, records_max).unwrap();
+        let found: Vec<_> = load.runs.iter().map(|run| (run.start.get(), run.end.get())).collect();
+        assert_eq!((found, load.next.offset.get()), (runs, next));
+    }
+    let of_key = |index| {
+        let key = fixture.key(index);
+        let offsets = source.offsets_of_key(key.as_bytes(), Offset::new(2)..Offset::new(5));
+        offsets.map(Offset::get).collect::<Vec<_>>()
+    };
+    assert_eq!((of_key(0), of_key(1)), (vec![2, 4], vec![]));
+    for (offset, is_kept) in [(9, false), (7, true), (8, true)] {
+        let stored = Position { offset: Offset::new(offset), ..source.position() };
+        assert_eq!(source.advance(stored), Ok(is_kept), "at {offset}");
+    }
+    read_until(&mut source, |it| it.end_of_stream().is_some_and(|it| it.end.get() == 8)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn earliest_shard_reads_for_those_that_start_nearby() {
+    let fixture = Fixture::start(4).await;
+    fixture.append("a", 4, &[0, 1, 2, 3], 1);
+    fixture.writer.ship("a").await;
+    let mut sources = Vec::new();
+    for (index, offset) in [(0, 9), (1, 5), (2, 0), (3, 5)] {
+        sources.push(fixture.open("a", index, offset));
+        sleep(JOIN_WAIT / 4).await;
+    }
+    let offsets = join_all(sources.iter_mut().map(|source| drain(source, 16))).await;
+    assert_eq!(offsets, [vec![12], vec![5, 9, 13], vec![2, 6, 10, 14], vec![7, 11, 15]]);
+    assert_eq!(fixture.writer.inspect(|state| (state.reads, state.locations)), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_shard_stays_behind_and_later_rejoins() {
+    let fixture = Fixture::start(2).await;
+    let (mut stalled, mut other) = (fixture.open("a", 0, 0), fixture.open("a", 1, 0));
+    fixture.append("a", 48, &[0], LARGE_RECORD_BYTES);
+    fixture.append("a", 1, &[1], 1);
+    assert_eq!(drain(&mut other, 49).await, [48]);
+    stalled.fill_available();
+    assert_eq!(
+        stalled.scanned().offset.get(),
+        READ_AHEAD_BYTES.div_ceil(LARGE_RECORD_BYTES) as u64
+    );
+    assert_eq!(stalled.end_of_stream(), None);
+    assert_eq!(drain(&mut stalled, 49).await, (0..48).collect::<Vec<_>>());
+
+    sleep(DEADLINE).await;
+    let sent_bytes = fixture.writer.inspect(|state| state.sent_bytes);
+    fixture.append("a", 1, &[0, 1], 1000);
+    assert_eq!((drain(&mut stalled, 51).await, drain(&mut other, 51).await), (vec![49], vec![50]));
+    assert_eq!((fixture.writer.inspect(|state| state.sent_bytes) - sent_bytes) / 2000, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shard_past_the_safe_offset_joins_no_new_epoch() {
+    let fixture = Fixture::start(2).await;
+    fixture.append("a", 2, &[0, 1], 1);
+    fixture.writer.simulate_data_loss("a", 2);
+    fixture.append("a", 2, &[0, 1], 1);
+    let (mut safe, mut past) = (fixture.open("a", 0, 2), fixture.open("a", 1, 4));
+    read_until(&mut safe, |source| source.position().epoch == 2).await;
+    assert_eq!(drain(&mut safe, 6).await, [2, 4]);
+    assert_eq!(refusal(&mut past).await, Some(Reason::EpochChanged));
+    assert_eq!((past.is_empty(), past.scanned().epoch), (true, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusal_only_reaches_the_shards_at_its_position() {
+    let fixture = Fixture::start(4).await;
+    fixture.append("a", 2, &[0, 1, 2, 3], 1);
+    fixture.writer.trim("a", 4);
+    let [mut first, mut second, mut retained] =
+        [(0, 3), (1, 3), (2, 4)].map(|(index, offset)| fixture.open("a", index, offset));
+    assert_eq!(refusal(&mut first).await, Some(Reason::Trimmed));
+    assert_eq!(refusal(&mut second).await, Some(Reason::Trimmed));
+    assert_eq!(drain(&mut retained, 8).await, [6]);
+    // A later attempt asks the Writer again.
+    fixture.writer.trim("a", 0);
+    assert_eq!(drain(&mut fixture.open("a", 3, 3), 8).await, [3, 7]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_chunk_does_not_stop_shards_after_it() {
+    let fixture = Fixture::start(2).await;
+    fixture.append("a", 1, &[0, 1], 1);
+    fixture.writer.ship("a").await;
+    fixture.writer.store.lose(&fixture.writer.store.objects()[0].0);
+    let (mut before, mut after) = (fixture.open("a", 0, 0), fixture.open("a", 1, 2));
+    read_until(&mut before, |source| source.interruption().is_some()).await;
+    fixture.append("a", 1, &[0, 1], 1);
+    assert_eq!(drain(&mut after, 4).await, [3]);
+    assert_eq!(after.interruption(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_shard_that_holds_the_pool_stops_no_read() {
+    let mut fixture = Fixture::start(2).await;
+    fixture.context.budget = ByteBudget::new(1 << 20).partition(6 << 20, 8);
+    fixture.append("a", 8, &[0], LARGE_RECORD_BYTES);
+    fixture.append("a", 1, &[1], 1);
+    let (_stalled, mut other) = (fixture.open("a", 0, 0), fixture.open("a", 1, 0));
+    assert_eq!(drain(&mut other, 9).await, [8]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_that_is_not_needed_gives_up_its_chunk_at_once() {
+    let mut fixture = Fixture::start(2).await;
+    fixture.context.budget = ByteBudget::new(20 << 20).partition(6 << 20, 1);
+    fixture.append("a", 24, &[0], LARGE_RECORD_BYTES);
+    fixture.append("a", 1, &[1], 1);
+    fixture.writer.ship("a").await;
+    let mut stalled = fixture.open("a", 0, 0);
+    sleep(DEADLINE).await;
+    let started = Instant::now();
+    assert_eq!(drain(&mut fixture.open("a", 1, 23), 25).await, [24]);
+    assert!(started.elapsed() < 3 * JOIN_WAIT, "{:?}", started.elapsed());
+    assert_eq!(drain(&mut stalled, 25).await, (0..24).collect::<Vec<_>>());
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_budget_serves_1024_cursors() {
+    let mut fixture = Fixture::start(64).await;
+    fixture.context.budget = ByteBudget::new(256 << 10).partition(256 << 10, 1);
+    let shards: Vec<u32> = (0..64).collect();
+    let mut sources: Vec<(u32, StreamSource)> = Vec::new();
+    let streams: Vec<_> = (0..16).map(|number| format!("s{number}")).collect();
+    for stream in &streams {
+        fixture.writer.create(stream);
+        fixture.append(stream, 2, &shards, 500);
+        fixture.writer.ship(stream).await;
+        fixture.append(stream, 2, &shards, 500);
+    }
+    for stream in &streams {
+        sources.extend(shards.iter().map(|index| (*index, fixture.open(stream, *index, 0))));
+    }
+    join_all(sources.into_iter().map(|(index, mut source)| async move {
+        let offsets = drain_at(&mut source, 256, Duration::from_millis(index.into())).await;
+        assert_eq!(offsets, (u64::from(index)..256).step_by(64).collect::<Vec<_>>());
+    }))
+    .await;
+    sleep(DEADLINE).await;
+    assert_eq!(fixture.context.budget.free(), 256 << 10, "the reads end with their shards");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_own_records_wake_a_shard_at_once() {
+    let fixture = Fixture::start(2).await;
+    let mut source = fixture.open("a", 0, 0);
+    read_until(&mut source, |source| source.end_of_stream().is_some()).await;
+    for (end, shard, expected) in [(1, 1, PROGRESS_INTERVAL), (2, 0, Duration::ZERO)] {
+        source.fill_available();
+        let started = Instant::now();
+        fixture.append("a", 1, &[shard], 1);
+        read_until(&mut source, |source| source.scanned().offset.get() == end).await;
+        assert_eq!(started.elapsed(), expected);
+    }
+}
