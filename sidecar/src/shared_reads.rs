@@ -42,7 +42,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedReads(Arc<Mutex<Groups>>);
 
-type Groups = BTreeMap<(StreamName, ShardCount), Weak<Mutex<ShardGroup>>>;
+type Groups = BTreeMap<(StreamName, ShardCount), Weak<Mutex<ReadGroup>>>;
 
 impl SharedReads {
     /// Adds a shard at `position`. Its read starts with the first [`ShardReader::collect`].
@@ -56,7 +56,7 @@ impl SharedReads {
         groups.retain(|_, group| group.strong_count() > 0);
         let known = groups.entry((target.stream.clone(), count)).or_default();
         let group = known.upgrade().unwrap_or_else(|| {
-            Arc::new(Mutex::new(ShardGroup {
+            Arc::new(Mutex::new(ReadGroup {
                 target: target.clone(),
                 count,
                 shards: BTreeMap::new(),
@@ -75,7 +75,7 @@ impl SharedReads {
 
 /// Receives the records of one shard, until it is dropped.
 pub(crate) struct ShardReader {
-    group: Arc<Mutex<ShardGroup>>,
+    group: Arc<Mutex<ReadGroup>>,
     id: u64,
     signals: Arc<ShardSignals>,
     joined_at: Instant,
@@ -139,7 +139,7 @@ impl ShardReader {
 impl Drop for ShardReader {
     fn drop(&mut self) {
         let mut group = self.group.lock();
-        let ShardGroup { shards, reads, .. } = &mut *group;
+        let ReadGroup { shards, reads, .. } = &mut *group;
         shards.remove(&self.id);
         reads.retain(|_, read| shards.values().any(|shard| shard.is_at(read.position)));
     }
@@ -147,7 +147,7 @@ impl Drop for ShardReader {
 
 /// The shards of one stream that this pod reads, and their reads. Each read is at a different
 /// position, at which there is at least one shard.
-struct ShardGroup {
+struct ReadGroup {
     target: ReadTarget,
     count: ShardCount,
     shards: BTreeMap<u64, ShardState>,
@@ -182,7 +182,7 @@ impl ShardState {
     }
 }
 
-impl ShardGroup {
+impl ReadGroup {
     fn limits(&self) -> Limits {
         Limits {
             shards: self.count.get() as usize,
@@ -271,7 +271,7 @@ impl ShardGroup {
 
 /// Performs one read.
 struct ReadTask {
-    group: Arc<Mutex<ShardGroup>>,
+    group: Arc<Mutex<ReadGroup>>,
     id: u64,
     target: ReadTarget,
     count: ShardCount,

@@ -184,6 +184,23 @@ async fn full_shard_stays_behind_and_later_rejoins() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn shards_of_similar_speed_drain_a_backlog_together() {
+    let fixture = Fixture::start(64).await;
+    let shards: Vec<u32> = (0..64).collect();
+    for _ in 0..4 {
+        fixture.append("a", 8, &shards, 8000);
+        fixture.writer.ship("a").await;
+    }
+    join_all(shards.iter().map(|&index| {
+        let mut source = fixture.open("a", index, 0);
+        let pace = Duration::from_millis(1000 + u64::from(index));
+        async move { assert_eq!(drain_at(&mut source, 32 * 64, pace).await.len(), 32) }
+    }))
+    .await;
+    assert_eq!(fixture.writer.inspect(|state| (state.reads, state.locations)), (1, 4));
+}
+
+#[tokio::test(start_paused = true)]
 async fn shard_past_the_safe_offset_joins_no_new_epoch() {
     let fixture = Fixture::start(2).await;
     fixture.append("a", 2, &[0, 1], 1);
