@@ -25,6 +25,7 @@ use crate::metrics::Metrics;
 use crate::position_checks::CheckSchedule;
 use crate::routes::{DeliveryRoute, Routes};
 use crate::settings::StreamSettings;
+use crate::shared_reads::SharedReads;
 use crate::source::ReadContext;
 use crate::status::{StatusBoard, SubscribedStream};
 use crate::stream_worker::{StreamWorker, WorkerContext};
@@ -131,6 +132,7 @@ impl SubscriptionTask {
                 fetcher: upstream.fetcher.clone(),
                 budget: self.memory.clone(),
                 metrics: self.metrics.clone(),
+                shared: SharedReads::default(),
             },
             board: self.board.clone(),
             push_slots: Arc::clone(&self.push_slots),
