@@ -11,16 +11,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pyramid_protocol::limits::PROBE_OFFSET;
 use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth, DeliveryMode, push_response};
+use pyramid_protocol::{StreamId, StreamName};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::{self, ApplicationClient};
 use crate::attachment::ReceivedAssignment;
+use crate::cursor_request;
 use crate::metrics::Metrics;
 use crate::settings::StreamSettings;
+use crate::status::SubscribedStream;
 
 /// An application is down after an outage of this length.
 const OUTAGE_MAX: Duration = Duration::from_secs(15);
@@ -183,17 +185,11 @@ fn probe(
     let mut existing = assignment.streams.iter().filter(|it| it.stream_id.is_some());
     let index = turn.checked_rem(existing.clone().count())?;
     let assigned = existing.nth(index)?;
-    let settings = StreamSettings::from_assignment(assignment, assigned, default_timeout)?;
-    let position = pb::Position { stream_id: settings.stream_id, epoch: 0, offset: PROBE_OFFSET };
-    let request = pb::PushRequest {
-        subscription: subscription.to_owned(),
-        stream: assigned.stream.clone(),
-        base: Some(position),
-        batches: Vec::new(),
-        next: Some(position),
-        stream_next_offset: PROBE_OFFSET,
-        omitted: None,
-    };
+    let settings = StreamSettings::from_assignment(assignment, assigned, &[], default_timeout)?;
+    // With shards, no slow push holds a lock on the position of the whole stream.
+    let stream: StreamName = assigned.stream.parse().ok()?;
+    let key = SubscribedStream { subscription: subscription.into(), cursor: stream.into() };
+    let request = cursor_request::probe(&key, StreamId::new(settings.stream_id)?);
     Some((request, settings.push_timeout))
 }
 

@@ -66,7 +66,8 @@ fn push_result(mut bytes: &[u8]) {
     let Ok(base) = pyramid_protocol::Position::try_from(base) else { return };
     let Some(end) = base.offset.advance(records) else { return };
     let next = pyramid_protocol::Position { offset: end, ..base };
-    let pushed = PushSummary { base: has_base.then_some(base), next, records, is_move: false };
+    let runs = (records > 0).then_some(base.offset..end).into_iter().collect();
+    let pushed = PushSummary { base: has_base.then_some(base), next, runs, is_move: false };
     let named = take_position(rest);
     let is_there = !take_number(rest).is_multiple_of(4);
     let (stored, offset) = (is_there.then_some(named), named.offset);
@@ -93,8 +94,7 @@ fn push_result(mut bytes: &[u8]) {
         Ok(PushAction::Resume(position)) => assert_eq!(Some(Position::from(position)), stored),
         Ok(PushAction::Rejected { offset, reason }) => {
             assert!(offset == base.offset && offset < next.offset, "not the first pushed record");
-            let Ok(stream) = "a".parse() else { return };
-            let key = SubscribedStream { subscription: "s".into(), stream };
+            let key = SubscribedStream::whole("s", "a");
             let halt = HaltReason::Rejected { offset, reason, not_parked: None };
             let message = halt_message(&key, &halt, &HaltContext::default());
             assert!(message.len() <= MESSAGE_BYTES_MAX, "the halt message is too long");

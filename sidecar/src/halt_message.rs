@@ -63,7 +63,7 @@ pub(crate) fn failing_record_message(
 /// Returns the commands for the subscription and the stream, or with placeholders if they are too
 /// long.
 fn fit_names(key: &SubscribedStream, commands: impl Fn(&str, &str) -> String) -> String {
-    let named = commands(&key.subscription, key.stream.as_str());
+    let named = commands(&key.subscription, key.cursor.stream.as_str());
     if named.len() > MESSAGE_BYTES_MAX - CAUSE_BYTES_MIN {
         commands("NAME", "STREAM")
     } else {
@@ -164,8 +164,7 @@ mod tests {
     use super::*;
 
     fn message(subscription: &str, stream: &str, halt: &HaltReason) -> String {
-        let key =
-            SubscribedStream { subscription: subscription.into(), stream: stream.parse().unwrap() };
+        let key = SubscribedStream::whole(subscription, stream);
         let (first_offset, next_offset) = (Offset::new(5), Offset::new(20));
         let stream_id = StreamId::new(8).unwrap();
         let stream = Some(StreamView { stream_id, epoch: 2, first_offset, next_offset });
@@ -188,7 +187,7 @@ mod tests {
 
     #[test]
     fn skip_command_survives_a_long_error() {
-        let key = SubscribedStream { subscription: "s".into(), stream: "a".parse().unwrap() };
+        let key = SubscribedStream::whole("s", "a");
         let message = failing_record_message(&key, Offset::new(4), &"e".repeat(MESSAGE_BYTES_MAX));
         assert_eq!(message.len(), MESSAGE_BYTES_MAX);
         assert!(message.ends_with("run `pyramid sub skip s --stream a --offset 4 --reason TEXT`"));

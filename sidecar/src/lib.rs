@@ -25,6 +25,7 @@ pub mod application;
 mod application_health;
 mod attachment;
 pub mod config;
+mod cursor_request;
 mod error;
 mod fault_log;
 #[cfg(any(test, feature = "fuzz"))]

@@ -310,13 +310,14 @@ impl LocalService {
                 return Err(Refusal::new(Reason::NotFound, message).into());
             }
             let applied: Option<Vec<Position>> =
-                statuses.iter().map(|status| position_if_reached(status, position)).collect();
+                statuses.iter().map(|(_, status)| position_if_reached(status, position)).collect();
             let least = applied.into_iter().flatten().min_by_key(|applied| applied.offset);
             if let Some(least) = least {
                 return Ok(least);
             }
             if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
-                let what = statuses.iter().map(describe_status).collect::<Vec<_>>().join("; ");
+                let what = statuses.iter().map(|(_, status)| describe_status(status));
+                let what = what.collect::<Vec<_>>().join("; ");
                 return Err(Status::deadline_exceeded(format!(
                     "position {position} has not been reached yet: {what}"
                 )));

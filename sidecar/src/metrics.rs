@@ -165,7 +165,7 @@ impl Metrics {
         let classified = PushOutcome::from(result.as_ref());
         let step = next_step(pushed, result);
         let outcome = if step.is_ok() { classified } else { PushOutcome::Invalid };
-        if pushed.records > 0 {
+        if pushed.records() > 0 {
             self.pushes.inc(outcome);
             self.push_latency.observe(took);
         } else {
@@ -327,7 +327,7 @@ impl StatusCollector {
             failed_pushes.iter().take(SERIES_MAX).map(|(key, failed)| {
                 let labels = [
                     ("subscription", &*key.subscription),
-                    ("stream", key.stream.as_str()),
+                    ("stream", key.cursor.stream.as_str()),
                     (PushFailure::NAME, failed.reason),
                 ];
                 (labels, failed.first_offset.get())

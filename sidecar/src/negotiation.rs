@@ -4,6 +4,7 @@
 //! records. The pusher guesses the position and is corrected if it is wrong. This module interprets
 //! the responses and decides when a stream must halt for manual intervention.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
@@ -24,34 +25,50 @@ pub(crate) fn truncate_reason(mut text: String) -> String {
 }
 
 /// A summary of a push that was sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PushSummary {
     /// The position that the application last reported, or `None` in a first push.
     pub(crate) base: Option<Position>,
     /// The position that the application stores if it accepts the whole push.
     pub(crate) next: Position,
-    /// The number of records. A position check has none.
-    pub(crate) records: u64,
+    /// The offsets of the records, in order. A position check has none. A shard has gaps before,
+    /// between and after them.
+    pub(crate) runs: Vec<Range<Offset>>,
     /// Whether the push has no records, but moves the application to `next`.
     pub(crate) is_move: bool,
 }
 
 impl PushSummary {
-    /// Returns the offset of the first record.
+    /// Returns the number of records.
+    pub(crate) fn records(&self) -> u64 {
+        records_before(&self.runs, self.next.offset)
+    }
+
+    /// Returns the offset of the first record, or that of `next` if there is none.
     pub(crate) fn first(&self) -> Offset {
-        Offset::new(self.next.offset.get().saturating_sub(self.records))
+        self.runs.first().map_or(self.next.offset, |run| run.start)
+    }
+
+    /// Returns the offsets from the first record to the last one.
+    pub(crate) fn span(&self) -> Range<Offset> {
+        self.first()..self.runs.last().map_or(self.next.offset, |run| run.end)
     }
 
     /// Prefixes an error with the offsets of the pushed records.
     pub(crate) fn describe(&self, error: &str) -> String {
-        let (first, last) = (self.first(), self.next.offset.get().saturating_sub(1));
-        match self.records {
+        let (first, last) = (self.first(), self.span().end.get().saturating_sub(1));
+        match self.records() {
             0 if self.is_move => format!("move to offset {first}: {error}"),
             0 => error.to_owned(),
             1 => format!("record at offset {last}: {error}"),
             _ => format!("records at offsets {first} to {last}: {error}"),
         }
     }
+}
+
+/// Returns the number of offsets in `runs` that precede `end`.
+pub(crate) fn records_before(runs: &[Range<Offset>], end: Offset) -> u64 {
+    runs.iter().map(|run| run.end.min(end).get().saturating_sub(run.start.get())).sum()
 }
 
 /// The action to take after a push response.
@@ -125,6 +142,12 @@ pub(crate) enum ProtocolViolation {
          the record that cannot be processed"
     )]
     RejectedOutside { offset: Offset },
+    /// `Accepted` is the response to a base that no application has stored.
+    #[error(
+        "the application accepted a push although it has not stored its `base`; compare `base` \
+         with the position under `cursor`"
+    )]
+    ProbeAccepted,
 }
 
 /// The reason why a stream is halted until a user intervenes. A halt ends with one of the commands
@@ -197,7 +220,7 @@ pub(crate) fn next_step(
         }
         PushResult::Rejected(pb::Rejected { offset, reason }) => {
             let offset = Offset::new(offset);
-            if !(pushed.first()..pushed.next.offset).contains(&offset) {
+            if !pushed.runs.iter().any(|run| run.contains(&offset)) {
                 Err(ProtocolViolation::RejectedOutside { offset })
             } else if offset == pushed.first() {
                 Ok(PushAction::Rejected { offset, reason: truncate_reason(reason) })
@@ -219,7 +242,7 @@ fn handle_accepted(
         let moved = (accepted == pushed.next).then_some(PushAction::Accepted(accepted));
         return moved.ok_or(ProtocolViolation::NotMoved { next: pushed.next });
     }
-    if pushed.base == Some(accepted) && pushed.records > 0 {
+    if pushed.base == Some(accepted) && pushed.records() > 0 {
         return Ok(PushAction::AcceptedNothing);
     }
     // A new epoch is introduced through `next`, so every position after the base has its epoch.
@@ -399,29 +422,22 @@ mod tests {
         Position { stream_id: StreamId::new(stream_id).unwrap(), ..position_at(offset) }
     }
 
-    /// The number of records in [`push`], which starts at offset 10.
-    const PUSH_RECORDS: u64 = 4;
+    /// Returns a push from offset 10 to `next`, with the records between each pair of offsets.
+    fn push_of(runs: &[(u64, u64)], next: u64) -> PushSummary {
+        let runs = runs.iter().map(|(start, end)| Offset::new(*start)..Offset::new(*end)).collect();
+        PushSummary { base: Some(position_at(10)), next: position_at(next), runs, is_move: false }
+    }
 
     fn push() -> PushSummary {
-        PushSummary {
-            base: Some(position_at(10)),
-            next: position_at(14),
-            records: PUSH_RECORDS,
-            is_move: false,
-        }
+        push_of(&[(10, 14)], 14)
     }
 
     fn position_check() -> PushSummary {
-        PushSummary {
-            base: Some(position_at(10)),
-            next: position_at(10),
-            records: 0,
-            is_move: false,
-        }
+        push_of(&[], 10)
     }
 
     fn first_push() -> PushSummary {
-        PushSummary { base: None, next: position_at(10), records: 0, is_move: false }
+        PushSummary { base: None, ..position_check() }
     }
 
     fn accepted_response(next: Position) -> Option<PushResult> {
@@ -599,17 +615,30 @@ mod tests {
     }
 
     #[test]
+    fn gaps_of_a_push_are_not_its_records() {
+        let pushed = push_of(&[(12, 14), (17, 18)], 20);
+        assert_eq!(pushed.describe("slow"), "records at offsets 12 to 17: slow");
+        assert_eq!(push_of(&[(12, 13)], 20).describe("slow"), "record at offset 12: slow");
+        let before = [12, 13, 17, 18, 20].map(|end| records_before(&pushed.runs, Offset::new(end)));
+        assert_eq!(before, [0, 1, 2, 3, 3]);
+        for offset in 10..=20 {
+            let at = Offset::new(offset);
+            let expected = match offset {
+                12 => Ok(PushAction::Rejected { offset: at, reason: "poison".to_owned() }),
+                13 | 17 => Ok(PushAction::PushBefore(at)),
+                _ => Err(ProtocolViolation::RejectedOutside { offset: at }),
+            };
+            assert_eq!(next_step(&pushed, rejected_response(offset)), expected);
+        }
+    }
+
+    #[test]
     fn long_reason_is_truncated_at_a_char_boundary() {
         for (reason, kept) in [("é".repeat(350), 700), (format!("x{}", "é".repeat(350)), 699)] {
-            let result = PushResult::Rejected(Rejected { offset: 4, reason: reason.clone() });
-            let pushed = PushSummary {
-                base: Some(position_at(4)),
-                next: position_at(5),
-                records: 1,
-                is_move: false,
-            };
+            let result = PushResult::Rejected(Rejected { offset: 10, reason: reason.clone() });
+            let pushed = push_of(&[(10, 11)], 11);
             let step =
-                PushAction::Rejected { offset: Offset::new(4), reason: reason[..kept].to_owned() };
+                PushAction::Rejected { offset: Offset::new(10), reason: reason[..kept].to_owned() };
             assert_eq!(next_step(&pushed, Some(result)), Ok(step));
         }
     }
@@ -707,7 +736,7 @@ mod tests {
     #[test]
     fn error_names_the_records_that_were_pushed() {
         assert_eq!(push().describe("slow"), "records at offsets 10 to 13: slow");
-        let single = PushSummary { next: position_at(11), records: 1, ..push() };
+        let single = push_of(&[(10, 11)], 11);
         assert_eq!(single.describe("slow"), "record at offset 10: slow");
         assert_eq!(position_check().describe("slow"), "slow");
     }

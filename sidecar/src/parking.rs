@@ -67,7 +67,7 @@ impl ParkingTarget {
             return Err(NotParked::AlreadyParked);
         }
         let headers = [
-            ("parked-stream", key.stream.to_string()),
+            ("parked-stream", key.cursor.stream.to_string()),
             (POSITION_HEADER, PositionToken(at).to_string()),
             ("parked-subscription", key.subscription.to_string()),
             ("parked-reason", reason.to_owned()),
@@ -210,7 +210,7 @@ mod tests {
     /// Returns the size of the encoded copy.
     fn park(record: pb::Record, in_a_row: u32) -> Result<usize, NotParked> {
         let target = ParkingTarget { stream: "p".to_owned(), in_a_row_max: 3, refusal: None };
-        let key = SubscribedStream { subscription: "s".into(), stream: "a".parse().unwrap() };
+        let key = SubscribedStream::whole("s", "a");
         let rejected = RejectedRecord { key: &key, at: at(4), record, reason: "poison" };
         // The record is preceded by a tag and a length, which takes three bytes if it is large.
         target.request(rejected, in_a_row).map(|request| request.records.len() - 4)

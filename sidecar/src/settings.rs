@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::Position;
 use pyramid_protocol::pb::v1::{self as pb, StartFrom};
+use pyramid_protocol::{Offset, Position};
 
 use crate::negotiation::HaltReason;
 use crate::parking::{ParkedRun, ParkingTarget};
@@ -30,9 +30,11 @@ pub(crate) struct StreamSettings {
 
 impl StreamSettings {
     /// Returns the settings of an assigned stream, or `None` if the stream does not exist.
+    /// `skips` are those of the stream's first shard.
     pub(crate) fn from_assignment(
         assignment: &pb::Assignment,
         assigned: &pb::AssignedStream,
+        skips: &[pb::Skip],
         default_timeout: Duration,
     ) -> Option<Self> {
         let up_to = assigned.parked_up_to.and_then(|up_to| Position::try_from(up_to).ok());
@@ -49,7 +51,7 @@ impl StreamSettings {
                 0 => default_timeout,
                 ms => Duration::from_millis(ms.into()),
             },
-            skips: Skips::from_assignment(&assigned.skips),
+            skips: Skips::from_assignment(skips),
             retry_token: assignment.retry_token.clone(),
             parking: assignment.parking.as_ref().map(|parking| ParkingTarget {
                 stream: parking.stream.clone(),
@@ -71,8 +73,9 @@ impl StreamSettings {
     /// read again, and then skipped or pushed.
     pub(crate) fn ends_halt(&self, before: &Self, halt: &HaltReason) -> bool {
         let HaltReason::Rejected { offset, .. } = halt else { return false };
+        let rejected = *offset..Offset::new(offset.get().saturating_add(1));
         self.retry_token != before.retry_token
-            || self.skips.has_new_skip(&before.skips, *offset)
+            || self.skips.has_new_skip(&before.skips, &rejected)
             || (self.parking.is_some() && self.is_reconfigured(before))
     }
 }
@@ -84,8 +87,6 @@ pub(crate) fn retry_hash(retry_token: &str) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::Offset;
-
     use super::*;
 
     type Change = fn(&mut pb::Assignment, &mut pb::AssignedStream);
@@ -96,7 +97,13 @@ mod tests {
         for change in changes {
             change(&mut assignment, &mut assigned);
         }
-        StreamSettings::from_assignment(&assignment, &assigned, Duration::from_secs(1)).unwrap()
+        StreamSettings::from_assignment(
+            &assignment,
+            &assigned,
+            &assigned.skips,
+            Duration::from_secs(1),
+        )
+        .unwrap()
     }
 
     fn at(offset: u64) -> pb::Position {

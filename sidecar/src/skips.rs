@@ -1,6 +1,8 @@
 //! [`Skips`]: the records that an administrator has skipped, and the moves that end halts. This
 //! module performs no I/O.
 
+use std::ops::Range;
+
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Position};
 
@@ -55,10 +57,10 @@ impl Skips {
             .unwrap_or(u64::MAX)
     }
 
-    /// Returns whether a skip for this offset, in any epoch, was added since `before`.
-    pub(crate) fn has_new_skip(&self, before: &Self, offset: Offset) -> bool {
+    /// Returns whether a skip for one of these offsets, in any epoch, was added since `before`.
+    pub(crate) fn has_new_skip(&self, before: &Self, offsets: &Range<Offset>) -> bool {
         let mut new = self.ranges.iter().filter(|range| !before.ranges.contains(range));
-        new.any(|(at, end)| (at.offset..*end).contains(&offset))
+        new.any(|(at, end)| at.offset.max(offsets.start) < offsets.end.min(*end))
     }
 
     /// Returns the position at which an application that is halted at `stored` continues.

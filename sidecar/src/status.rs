@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
-use pyramid_protocol::{Offset, Position, StreamName};
+use pyramid_protocol::{Cursor, Offset, Position, StreamName};
 use pyramid_runtime::millis;
 use pyramid_telemetry::health::OutageTimer;
 use tokio::sync::{Notify, watch};
@@ -24,17 +24,27 @@ const STALL_TIME: Duration = Duration::from_secs(30);
 /// The interval at which stalls are looked for, in order to log them.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Identifies a stream within a subscription.
+/// Identifies a stream, or one of its shards, within a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SubscribedStream {
     pub(crate) subscription: Arc<str>,
-    pub(crate) stream: StreamName,
+    pub(crate) cursor: Cursor,
+}
+
+#[cfg(any(test, feature = "fuzz"))]
+impl SubscribedStream {
+    /// Returns the key of a stream without shards.
+    pub(crate) fn whole(subscription: &str, stream: &str) -> Self {
+        let stream: StreamName = stream.parse().expect("the name is valid");
+        Self { subscription: subscription.into(), cursor: stream.into() }
+    }
 }
 
 /// The push status of one stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PushStatus {
-    /// The position that the application last stored, if known.
+    /// The position that the application last stored, if known. For a shard, it is the later
+    /// position up to which the stream has no record for the application.
     pub(crate) accepted: Option<Position>,
     pub(crate) state: PushState,
     /// A human-readable explanation of the state. It may be empty.
@@ -220,14 +230,14 @@ impl StatusBoard {
     }
 
     /// Returns one stalled stream for each subscription and cause.
-    fn stalls(&self) -> BTreeMap<(Arc<str>, &'static str), StreamName> {
+    fn stalls(&self) -> BTreeMap<(Arc<str>, &'static str), Cursor> {
         self.0
             .statuses
             .lock()
             .iter()
             .filter(|(key, status)| self.stalled_for(key, status).is_some())
             .map(|(key, status)| {
-                ((Arc::clone(&key.subscription), status.wait.stall_message()), key.stream.clone())
+                ((Arc::clone(&key.subscription), status.wait.stall_message()), key.cursor.clone())
             })
             .collect()
     }
@@ -293,15 +303,22 @@ impl StatusBoard {
             .collect()
     }
 
-    /// Returns the status of a stream in every subscription that includes it.
-    pub(crate) fn statuses_of(&self, stream: &str) -> Vec<PushStatus> {
+    /// Returns the status of each cursor of a stream, in every subscription that includes it.
+    pub(crate) fn statuses_of(&self, stream: &str) -> Vec<(SubscribedStream, PushStatus)> {
         self.0
             .statuses
             .lock()
             .iter()
-            .filter(|(key, _)| key.stream.as_str() == stream)
-            .map(|(_, status)| status.clone())
+            .filter(|(key, _)| key.cursor.stream.as_str() == stream)
+            .map(|(key, status)| (key.clone(), status.clone()))
             .collect()
+    }
+
+    /// Returns the latest end of a stream that any worker has seen.
+    pub(crate) fn stream_next(&self, stream: &StreamName) -> Offset {
+        let statuses = self.0.statuses.lock();
+        let of_stream = statuses.iter().filter(|(key, _)| key.cursor.stream == *stream);
+        of_stream.map(|(_, status)| status.stream_next).max().unwrap_or_default()
     }
 
     /// Marks a subscription as attached until the returned guard is dropped.
@@ -334,11 +351,11 @@ impl StatusBoard {
         }
     }
 
-    /// Removes the streams that are no longer part of a subscription.
-    pub(crate) fn retain(&self, subscription: &str, has_stream: impl Fn(&StreamName) -> bool) {
+    /// Removes the cursors that are no longer part of a subscription.
+    pub(crate) fn retain(&self, subscription: &str, has_cursor: impl Fn(&Cursor) -> bool) {
         let mut statuses = self.0.statuses.lock();
         let before = statuses.len();
-        statuses.retain(|key, _| &*key.subscription != subscription || has_stream(&key.stream));
+        statuses.retain(|key, _| &*key.subscription != subscription || has_cursor(&key.cursor));
         if statuses.len() < before {
             self.0.version.send_modify(|version| *version += 1);
         }
@@ -357,16 +374,17 @@ impl StatusBoard {
         links.collect()
     }
 
-    /// Returns the number of streams, and the number that have never caught up. A stream on standby
-    /// counts as caught up, because standing by is a healthy state.
+    /// Returns the number of streams, and the number with a cursor that has never caught up. A
+    /// cursor on standby counts as caught up, because standing by is a healthy state.
     pub(crate) fn count_lagging(&self) -> (usize, usize) {
         let statuses = self.0.statuses.lock();
         let caught_up = self.0.caught_up.lock();
-        let is_lagging = |(key, status): &(&SubscribedStream, &PushStatus)| {
-            status.state != PushState::Standby && !caught_up.contains(*key)
-        };
-        let lagging = statuses.iter().filter(is_lagging).count();
-        (statuses.len(), lagging)
+        let mut streams = BTreeMap::<_, bool>::new();
+        for (key, status) in statuses.iter() {
+            let is_lagging = status.state != PushState::Standby && !caught_up.contains(key);
+            *streams.entry((&key.subscription, &key.cursor.stream)).or_default() |= is_lagging;
+        }
+        (streams.len(), streams.values().filter(|is_lagging| **is_lagging).count())
     }
 
     /// Records that a subscription has applied an assignment. Only the first call has an effect.
@@ -439,7 +457,8 @@ fn report(
         failed.record_fails && retrying.is_some() && failed.error == status.message
     });
     let report = pb::StreamReport {
-        stream: key.stream.to_string(),
+        stream: key.cursor.stream.to_string(),
+        shard: key.cursor.shard.to_field(),
         accepted: status.accepted.map(pb::Position::from),
         state: status.state.into(),
         message: match failing_record {
@@ -479,7 +498,7 @@ mod tests {
     async fn report_includes_the_retry_duration() {
         let subscription: Arc<str> = "s".into();
         let board = StatusBoard::new([Arc::clone(&subscription)]);
-        let key = SubscribedStream { subscription, stream: "a".parse().unwrap() };
+        let key = SubscribedStream::whole(&subscription, "a");
         let mut retrying = Vec::new();
         for (state, push_records) in [
             (PushState::Pushing, 8),
@@ -502,7 +521,7 @@ mod tests {
     async fn only_progress_or_idleness_ends_a_stall() {
         let subscription: Arc<str> = "s".into();
         let board = StatusBoard::new([Arc::clone(&subscription)]);
-        let key = SubscribedStream { subscription, stream: "a".parse().unwrap() };
+        let key = SubscribedStream::whole(&subscription, "a");
         let (tick, stalled) = (Duration::from_millis(1), PushState::Retrying);
         for (state, offset, wait, expected) in [
             (PushState::Waiting, 0, STALL_TIME, PushState::Waiting),
@@ -526,10 +545,7 @@ mod tests {
     async fn waiting_for_a_turn_is_no_stall_while_others_progress() {
         let subscription: Arc<str> = "s".into();
         let board = StatusBoard::new([Arc::clone(&subscription)]);
-        let [waiting, busy] = ["a", "b"].map(|name| SubscribedStream {
-            subscription: Arc::clone(&subscription),
-            stream: name.parse().unwrap(),
-        });
+        let [waiting, busy] = ["a", "b"].map(|name| SubscribedStream::whole(&subscription, name));
         board.update(&waiting, |status| status.state = PushState::Pushing);
         tokio::time::advance(STALL_TIME).await;
         let accepted = pb::Position { stream_id: 1, epoch: 1, offset: 1 }.try_into().ok();
@@ -548,7 +564,7 @@ mod tests {
     async fn old_error_does_not_hide_a_stall() {
         let subscription: Arc<str> = "s".into();
         let board = StatusBoard::new([Arc::clone(&subscription)]);
-        let key = SubscribedStream { subscription, stream: "a".parse().unwrap() };
+        let key = SubscribedStream::whole(&subscription, "a");
         board.update(&key, |it| (it.state, it.message) = (PushState::Retrying, "500".to_owned()));
         board.set_wait(&key, WaitCause::Application);
         let message = || board.all().remove(0).report.unwrap().message;

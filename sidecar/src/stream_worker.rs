@@ -4,6 +4,7 @@
 mod halts;
 mod turns;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use self::turns::RetrySlot;
 use crate::application::{self, ApplicationClient};
 use crate::application_health::HealthMonitor;
 use crate::config::Timing;
+use crate::cursor_request;
 use crate::fault_log::FaultLog;
 use crate::graceful_stop::GracefulStop;
 use crate::health::has_caught_up;
@@ -29,7 +31,7 @@ use crate::lease::{self, Lease};
 use crate::metrics::{PushFailure, PushOutcome};
 use crate::negotiation::{
     HaltReason, PushAction, PushSummary, RefusalAction, StreamView, check_against_leader,
-    classify_refused_read,
+    classify_refused_read, records_before,
 };
 use crate::parking::{Omission, OmissionTracker};
 use crate::position_checks::{CheckCause, CheckSchedule, must_check_all};
@@ -263,7 +265,7 @@ impl StreamWorker {
     async fn deliver(&mut self, stored: Position) -> Result<(), WorkerStopped> {
         if self.source.is_none() {
             self.source =
-                Some(StreamSource::open(&self.shared.read_context, &self.key.stream, stored));
+                Some(StreamSource::open(&self.shared.read_context, &self.key.cursor, stored));
         }
         let Some(source) = &mut self.source else { return Ok(()) };
         if let Some(error) = source.error().cloned() {
@@ -369,19 +371,19 @@ impl StreamWorker {
             return Ok(PushResult::Failed);
         }
         self.shared.board.set_wait(&self.key, WaitCause::Application);
-        let PushContent { next, records, .. } = load;
-        let pushed = PushSummary { base, next, records, is_move: load.omitted.is_some() };
+        let (pushed, records) = (summary(base, &load), load.records);
         let bytes = load.batches.iter().map(Bytes::len).sum();
         let _reservation = self.reservation.take_if(|_| records > 0);
         let request = self.request(base, load);
         let push_timeout = self.applied.push_timeout;
-        let deadline = self.size.timeout(pushed.records, push_timeout);
+        let deadline = self.size.timeout(records, push_timeout);
         let started_at = Instant::now();
         // The connection may have been lost while this push waited for a slot.
         self.handle_events();
         let result = {
-            let result = self.application.push_within_limit(request, pushed.records, deadline);
-            let skipped = wait_until_skipped(self.settings.clone(), pushed);
+            let result = self.application.push_within_limit(request, records, deadline);
+            let skipped =
+                wait_until_skipped(self.settings.clone(), Arc::clone(&self.applied), pushed.span());
             let contended = self.shared.wait_for_memory_contention(started_at);
             tokio::pin!(result, skipped, contended);
             loop {
@@ -421,7 +423,7 @@ impl StreamWorker {
             self.retry_slot = RetrySlot::NotNeeded;
         }
         self.shared.application_health.record_push(&result);
-        self.shared.read_context.metrics.record_push(pushed.records, bytes);
+        self.shared.read_context.metrics.record_push(records, bytes);
         match result {
             Ok(response) => {
                 self.handle_response(&pushed, started_at.elapsed(), response.result).await
@@ -446,7 +448,7 @@ impl StreamWorker {
         if is_timeout {
             self.retry_slot = RetrySlot::Needed;
         }
-        self.size.record_failure(pushed.records, is_timeout);
+        self.size.record_failure(pushed.records(), is_timeout);
         self.handle_push_failure(pushed, reason.text(), &error.to_string()).await
     }
 
@@ -465,14 +467,12 @@ impl StreamWorker {
 
     fn request(&self, base: Option<Position>, load: PushContent) -> pb::PushRequest {
         let known = self.source.as_ref().map_or(Offset::START, StreamSource::stream_next);
+        let known = known.max(self.shared.board.stream_next(&self.key.cursor.stream));
         pb::PushRequest {
-            subscription: self.key.subscription.to_string(),
-            stream: self.key.stream.to_string(),
-            base: base.map(pb::Position::from),
             batches: load.batches,
-            next: Some(load.next.into()),
-            stream_next_offset: known.max(self.known_stream_next()).max(load.next.offset).get(),
+            stream_next_offset: known.max(load.next.offset).get(),
             omitted: load.omitted,
+            ..cursor_request::empty(&self.key, base, load.next)
         }
     }
 
@@ -489,11 +489,11 @@ impl StreamWorker {
                 let error = violation.to_string();
                 if self.shared.faults.admit(&error, Instant::now()) {
                     tracing::error!(
-                        stream = %self.key.stream, subscription = &*self.key.subscription,
+                        stream = %self.key.cursor, subscription = &*self.key.subscription,
                         "{error}"
                     );
                 }
-                self.size.record_failure(pushed.records, false);
+                self.size.record_failure(pushed.records(), false);
                 return self.handle_push_failure(pushed, PushOutcome::Invalid.text(), &error).await;
             }
         };
@@ -514,7 +514,7 @@ impl StreamWorker {
             PushAction::AcceptedNothing => {
                 let message = "the application accepted none of the records; it should return NotReady if \
                  it cannot process them now";
-                self.size.record_failure(pushed.records, false);
+                self.size.record_failure(pushed.records(), false);
                 self.handle_push_failure(pushed, PushOutcome::Invalid.text(), message).await
             }
             PushAction::Wait(advised) => {
@@ -526,7 +526,7 @@ impl StreamWorker {
                 self.retry_after(wait, error, None).await
             }
             PushAction::PushBefore(rejected) => {
-                self.size.record_rejection(pushed.records, rejected);
+                self.size.record_rejection(pushed.records(), rejected);
                 Ok(PushResult::Failed)
             }
             PushAction::Rejected { offset, reason } => {
@@ -553,14 +553,14 @@ impl StreamWorker {
         self.failed_push = None;
         if let Some(position) = actual {
             tracing::info!(
-                stream = %self.key.stream, subscription = &*self.key.subscription,
+                stream = %self.key.cursor, subscription = &*self.key.subscription,
                 "resuming at the application's position {position}"
             );
             self.track_omissions(position);
             self.resume_at(position);
         } else {
             tracing::warn!(
-                stream = %self.key.stream, subscription = &*self.key.subscription,
+                stream = %self.key.cursor, subscription = &*self.key.subscription,
                 "the application has lost its position; starting over"
             );
             self.stored_position = None;
@@ -572,7 +572,7 @@ impl StreamWorker {
     }
 
     fn handle_accepted(&mut self, pushed: &PushSummary, took: Duration, position: Position) {
-        let records = position.offset.get().saturating_sub(pushed.first().get());
+        let records = records_before(&pushed.runs, position.offset);
         if records > 0 {
             self.size.record_accepted(records, took, self.applied.push_timeout);
             self.omissions.reset();
@@ -596,7 +596,7 @@ impl StreamWorker {
         if let Omission::Skipped(records) = omission {
             self.shared.read_context.metrics.skipped_records.inc_by(records);
             tracing::info!(
-                stream = %self.key.stream, subscription = &*self.key.subscription,
+                stream = %self.key.cursor, subscription = &*self.key.subscription,
                 "skipped the records from offset {} up to {position}",
                 position.offset.get().saturating_sub(records)
             );
@@ -613,7 +613,7 @@ impl StreamWorker {
             Ok(true) => self.update_caught_up(),
             Ok(false) => self.source = None,
             Err(error) => {
-                tracing::error!(stream = %self.key.stream, "discarding the read-ahead buffer: {error}");
+                tracing::error!(stream = %self.key.cursor, "discarding the read-ahead buffer: {error}");
                 self.source = None;
             }
         }
@@ -657,10 +657,11 @@ impl StreamWorker {
         error: &str,
     ) -> String {
         let error = pushed.describe(error);
-        if pushed.records > 0 || pushed.is_move {
-            let first_offset = pushed.base.map_or(pushed.first(), |base| base.offset);
+        if pushed.records() > 0 || pushed.is_move {
+            let moved_from = pushed.base.filter(|_| pushed.is_move);
+            let first_offset = moved_from.map_or(pushed.first(), |base| base.offset);
             // An application that is unreachable or not ready has not looked at the record.
-            let record_fails = pushed.records == 1
+            let record_fails = pushed.records() == 1
                 && [PushFailure::Failed, PushFailure::Timeout]
                     .map(PushFailure::text)
                     .contains(&reason);
@@ -732,7 +733,7 @@ impl StreamWorker {
             && self.shared.faults.admit(fault.unwrap_or(error), Instant::now())
         {
             tracing::warn!(
-                stream = %self.key.stream, subscription = &*self.key.subscription, "{message}"
+                stream = %self.key.cursor, subscription = &*self.key.subscription, "{message}"
             );
         }
     }
@@ -755,11 +756,6 @@ impl StreamWorker {
 
     fn set_stream_next(&self, stream_next: Offset) {
         self.shared.board.update(&self.key, |status| status.stream_next = stream_next);
-    }
-
-    fn known_stream_next(&self) -> Offset {
-        let statuses = self.shared.board.statuses_of(self.key.stream.as_str());
-        statuses.iter().map(|status| status.stream_next).max().unwrap_or_default()
     }
 
     /// Marks the stream as caught up if the application has reached its end.
@@ -804,8 +800,10 @@ impl StreamWorker {
 
     /// Fetches the leader's view of the stream. On failure, backs off and returns `None`.
     async fn fetch_from_leader(&mut self) -> Result<Option<StreamView>, WorkerStopped> {
-        let request =
-            pb::GetStreamRequest { stream: self.key.stream.to_string(), min_next_offset: None };
+        let request = pb::GetStreamRequest {
+            stream: self.key.cursor.stream.to_string(),
+            min_next_offset: None,
+        };
         let client = self.shared.read_context.client.clone();
         let result = tokio::select! {
             biased;
@@ -865,13 +863,19 @@ async fn read_ahead(source: Option<&mut StreamSource>) {
     }
 }
 
-/// Waits until one of the pushed records is skipped.
+fn summary(base: Option<Position>, load: &PushContent) -> PushSummary {
+    let passes_records = base.is_some_and(|base| base.offset != load.next.offset);
+    let is_move = load.omitted.is_some() || (load.records == 0 && passes_records);
+    PushSummary { base, next: load.next, runs: load.runs.clone(), is_move }
+}
+
+/// Waits until a skip is added for one of these offsets.
 async fn wait_until_skipped(
     mut settings: watch::Receiver<Arc<StreamSettings>>,
-    pushed: PushSummary,
+    before: Arc<StreamSettings>,
+    pushed: Range<Offset>,
 ) {
-    let first = Position { offset: pushed.first(), ..pushed.next };
-    let is_skipped = |now: &Arc<StreamSettings>| now.skips.records_max(first) < pushed.records;
+    let is_skipped = |now: &Arc<StreamSettings>| now.skips.has_new_skip(&before.skips, &pushed);
     if settings.wait_for(is_skipped).await.is_err() {
         std::future::pending::<()>().await;
     }

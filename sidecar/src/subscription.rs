@@ -1,12 +1,13 @@
 //! Runs one subscription: follows its route, keeps it attached, and runs a worker for each of its
-//! streams.
+//! streams, or for each of their shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pyramid_client::ByteBudget;
-use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::PushState;
+use pyramid_protocol::shard::cursor_name;
+use pyramid_protocol::{Cursor, Shard};
 use pyramid_runtime::net::Connect;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinError, JoinSet};
@@ -169,8 +170,8 @@ pub(crate) struct WorkerSet {
     shared: WorkerContext,
     subscription: Arc<str>,
     application: ApplicationClient,
-    running: BTreeMap<StreamName, RunningWorker>,
-    tasks: JoinSet<StreamName>,
+    running: BTreeMap<Cursor, RunningWorker>,
+    tasks: JoinSet<Cursor>,
 }
 
 struct RunningWorker {
@@ -188,7 +189,7 @@ impl WorkerSet {
         Self { shared, subscription, application, running: BTreeMap::new(), tasks: JoinSet::new() }
     }
 
-    /// Runs one worker per assigned stream, until it is stopped and all workers have exited.
+    /// Runs one worker per assigned cursor, until it is stopped and all workers have exited.
     pub(crate) async fn run(
         mut self,
         mut assigned: watch::Receiver<Option<ReceivedAssignment>>,
@@ -216,10 +217,10 @@ impl WorkerSet {
     }
 
     /// Removes an exited worker. If its stream was reassigned, the next reconciliation restarts it.
-    fn handle_exit(&mut self, ended: Result<StreamName, JoinError>) -> Result<(), Error> {
-        let stream = ended.map_err(Error::Task)?;
-        self.running.remove(&stream);
-        self.shared.board.remove(&self.key(&stream));
+    fn handle_exit(&mut self, ended: Result<Cursor, JoinError>) -> Result<(), Error> {
+        let cursor = ended.map_err(Error::Task)?;
+        self.running.remove(&cursor);
+        self.shared.board.remove(&self.key(&cursor));
         Ok(())
     }
 
@@ -228,39 +229,43 @@ impl WorkerSet {
         let ReceivedAssignment { assignment, received_at, .. } = assigned;
         let push_timeout = self.shared.timing.push_timeout;
         let mut wanted = BTreeMap::new();
+        let mut skips = BTreeMap::new();
         for assigned in &assignment.streams {
-            let Ok(stream) = assigned.stream.parse::<StreamName>() else {
-                tracing::error!(
-                    "the Writer assigned a stream with the invalid name {:?}",
-                    assigned.stream
-                );
+            let (Ok(stream), Ok(shard)) =
+                (assigned.stream.parse(), Shard::from_field(assigned.shard))
+            else {
+                let name = cursor_name(&assigned.stream, assigned.shard);
+                tracing::error!("the Writer assigned a stream with the invalid name {name:?}");
                 continue;
             };
-            let settings = StreamSettings::from_assignment(assignment, assigned, push_timeout);
+            let cursor = Cursor { stream, shard };
+            let skips = *skips.entry(&assigned.stream).or_insert(assigned.skips.as_slice());
+            let settings =
+                StreamSettings::from_assignment(assignment, assigned, skips, push_timeout);
             let lease = Lease::from_assignment(assignment.mode(), assigned, *received_at);
-            wanted.insert(stream, settings.map(|settings| (settings, lease)));
+            wanted.insert(cursor, settings.map(|settings| (settings, lease)));
         }
-        for (stream, running) in &self.running {
-            if !matches!(wanted.get(stream), Some(Some(_))) {
+        for (cursor, running) in &self.running {
+            if !matches!(wanted.get(cursor), Some(Some(_))) {
                 running.stop.cancel();
             }
         }
         // A nonexistent stream has no worker that would remove its status on exit.
-        self.shared.board.retain(&self.subscription, |stream| {
-            wanted.contains_key(stream) || self.running.contains_key(stream)
+        self.shared.board.retain(&self.subscription, |cursor| {
+            wanted.contains_key(cursor) || self.running.contains_key(cursor)
         });
-        for (stream, wanted) in wanted {
-            match (wanted, self.running.get(&stream)) {
+        for (cursor, wanted) in wanted {
+            match (wanted, self.running.get(&cursor)) {
                 (Some((settings, lease)), Some(running)) => {
                     if **running.settings.borrow() != settings {
                         running.settings.send_replace(Arc::new(settings));
                     }
                     running.lease.send_if_modified(|now| std::mem::replace(now, lease) != lease);
                 }
-                (Some((settings, lease)), None) => self.start(stream, settings, lease, stop),
+                (Some((settings, lease)), None) => self.start(cursor, settings, lease, stop),
                 (None, Some(_)) => {}
                 (None, None) => {
-                    self.shared.board.update(&self.key(&stream), |status| {
+                    self.shared.board.update(&self.key(&cursor), |status| {
                         status.state = PushState::Retrying;
                         "the stream does not exist, or this pod may not read it"
                             .clone_into(&mut status.message);
@@ -272,31 +277,31 @@ impl WorkerSet {
 
     fn start(
         &mut self,
-        stream: StreamName,
+        cursor: Cursor,
         settings: StreamSettings,
         lease: Lease,
         stop: &CancellationToken,
     ) {
-        self.shared.board.update(&self.key(&stream), |status| status.state = PushState::Asking);
+        self.shared.board.update(&self.key(&cursor), |status| status.state = PushState::Asking);
         let (settings, settings_rx) = watch::channel(Arc::new(settings));
         let (lease, lease_rx) = watch::channel(lease);
         let stop = stop.child_token();
         let worker = StreamWorker::new(
             self.shared.clone(),
-            self.key(&stream),
+            self.key(&cursor),
             self.application.clone(),
             settings_rx,
             lease_rx,
             stop.clone(),
         );
-        self.running.insert(stream.clone(), RunningWorker { settings, lease, stop });
+        self.running.insert(cursor.clone(), RunningWorker { settings, lease, stop });
         self.tasks.spawn(async move {
             worker.run().await;
-            stream
+            cursor
         });
     }
 
-    fn key(&self, stream: &StreamName) -> SubscribedStream {
-        SubscribedStream { subscription: Arc::clone(&self.subscription), stream: stream.clone() }
+    fn key(&self, cursor: &Cursor) -> SubscribedStream {
+        SubscribedStream { subscription: Arc::clone(&self.subscription), cursor: cursor.clone() }
     }
 }

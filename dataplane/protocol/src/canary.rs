@@ -80,6 +80,10 @@ pub enum Canary {
     DeletesWithinWindow = 31,
     /// An archive object counts although an earlier one is still being uploaded.
     ArchivesPastGap = 32,
+    /// A split stores the positions of the new shards, but does not seal their parent.
+    SplitsWithoutSeal = 33,
+    /// A new shard starts at offset 0 instead of its parent's position.
+    ShardStartsAtZero = 34,
 }
 
 impl Canary {

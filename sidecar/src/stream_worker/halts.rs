@@ -78,7 +78,7 @@ impl StreamWorker {
             {
                 Ok(appended) => {
                     tracing::warn!(
-                        stream = %self.key.stream, subscription = &*self.key.subscription,
+                        stream = %self.key.cursor, subscription = &*self.key.subscription,
                         "parked the record at {at} in {}: {reason:?}", target.stream
                     );
                     self.count_parked(appended.append_time_ms);
@@ -133,7 +133,7 @@ impl StreamWorker {
         self.needs_review = true;
         if let Some(message) = self.report_halt(&HaltContext { stream, failed_move: None }) {
             tracing::error!(
-                stream = %self.key.stream, subscription = &*self.key.subscription,
+                stream = %self.key.cursor, subscription = &*self.key.subscription,
                 "stream halted: {message}"
             );
         }
@@ -155,7 +155,7 @@ impl StreamWorker {
     /// Reads at the position again, because the lost objects may have been restored, or the loss may
     /// reach further than was known. Without a response, the halt stays as it is.
     async fn review_loss(&mut self, stored: Position) -> Result<(), WorkerStopped> {
-        let probe = self.shared.read_context.probe(&self.key.stream, stored);
+        let probe = self.shared.read_context.probe(&self.key.cursor.stream, stored);
         let probe = timeout(self.shared.timing.call_timeout, probe);
         let probed = self.stop.run_until_cancelled(probe).await.ok_or(WorkerStopped)?;
         if let Ok(refusal) = probed {
@@ -203,7 +203,7 @@ impl StreamWorker {
         if let PushResult::At(position) = self.push(Some(stored), load).await? {
             self.halt = None;
             tracing::warn!(
-                stream = %self.key.stream, subscription = &*self.key.subscription,
+                stream = %self.key.cursor, subscription = &*self.key.subscription,
                 "the application has moved from {stored} to {position}"
             );
         }

@@ -36,18 +36,22 @@ struct FakeConsumerService(Arc<SharedState<ApplicationState>>);
 #[derive(Default)]
 pub(crate) struct ApplicationState {
     pub(crate) database: FakeDatabase,
-    /// The injected fault for each stream. Streams without one behave correctly.
+    /// The mistake with which the handler stores positions, if it makes one.
+    pub(crate) mistake: Option<HandlerMistake>,
+    /// The injected fault for each cursor. Cursors without one behave correctly.
     pub(crate) faults: BTreeMap<String, ApplicationFault>,
-    /// The number of empty pushes per stream.
+    /// The number of empty pushes per cursor.
     pub(crate) position_checks: BTreeMap<String, usize>,
     /// The number of probes, which are not counted as position checks.
     pub(crate) probes: usize,
-    /// The number of non-empty pushes per stream.
+    /// The number of non-empty pushes per cursor.
     pub(crate) pushes: BTreeMap<String, usize>,
     /// The offsets of the pushes that moved the position without records, without repetitions.
     moves: Vec<(u64, u64)>,
     /// What each of those pushes has named as omitted.
     pub(crate) omitted: Vec<pb::Omitted>,
+    /// The number of splits that were accepted.
+    pub(crate) splits: usize,
     in_flight: BTreeMap<String, usize>,
     violations: Vec<String>,
 }
@@ -55,8 +59,19 @@ pub(crate) struct ApplicationState {
 /// The positions and effects, which a real application stores in one database.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct FakeDatabase {
+    /// The position of each cursor.
     pub(crate) positions: BTreeMap<String, pb::Position>,
+    /// The records of each stream, in the order in which they were applied.
     pub(crate) tables: BTreeMap<String, Vec<(u64, String)>>,
+}
+
+/// A way in which a handler works without shards, but not with them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HandlerMistake {
+    /// It stores `next` under `stream`.
+    IgnoresCursor,
+    /// It stores `next` under `cursor`.
+    IgnoresPositions,
 }
 
 #[derive(Clone, Debug)]
@@ -181,7 +196,9 @@ impl ApplicationState {
 
     /// Applies the position and the effects atomically, or not at all.
     fn transact(&mut self, request: &pb::PushRequest, batches: &[Batch], up_to: u64) -> PushResult {
-        let stored = self.database.positions.get(&request.stream).copied();
+        let ignores_cursor = self.mistake == Some(HandlerMistake::IgnoresCursor);
+        let cursor = if ignores_cursor { &request.stream } else { &request.cursor };
+        let stored = self.database.positions.get(cursor).copied();
         if stored != request.base {
             return PushResult::WrongOffset(pb::WrongOffset { stored });
         }
@@ -193,7 +210,12 @@ impl ApplicationState {
             }
         }
         let next = request.next.map(|next| pb::Position { offset: next.offset.min(up_to), ..next });
-        self.database.positions.insert(request.stream.clone(), next.unwrap());
+        if next == request.next && self.mistake.is_none() {
+            self.database.positions.extend(request.positions.clone());
+            self.splits += usize::from(request.positions.len() > 1);
+        } else {
+            self.database.positions.insert(cursor.clone(), next.unwrap());
+        }
         PushResult::Accepted(pb::Accepted { next })
     }
 
@@ -203,10 +225,21 @@ impl ApplicationState {
             return;
         }
         let mut broken = Vec::new();
-        let in_flight = self.in_flight.entry(request.stream.clone()).or_default();
-        *in_flight += 1;
-        if *in_flight > 1 {
-            broken.push("concurrent pushes of one stream".to_owned());
+        let is_shard = request.cursor != request.stream;
+        let is_split = request.positions.len() > 1;
+        let only_next = BTreeMap::from([(request.cursor.clone(), request.next.unwrap())]);
+        if is_split && (request.next != request.base || !batches.is_empty()) {
+            broken.push("a split that moves its position".to_owned());
+        }
+        if !is_split && request.positions != only_next {
+            broken.push(format!("a push that stores {:?}", request.positions));
+        }
+        if is_exclusive(request) {
+            let in_flight = self.in_flight.entry(request.cursor.clone()).or_default();
+            *in_flight += 1;
+            if *in_flight > 1 {
+                broken.push("concurrent pushes of one cursor".to_owned());
+            }
         }
         let bytes: usize = batches.iter().map(Batch::encoded_len).sum();
         if bytes > PUSH_BYTES_MAX && batches.len() > 1 {
@@ -215,10 +248,15 @@ impl ApplicationState {
         let next = request.next.unwrap().offset;
         let mut at = request.base.map_or(next, |base| base.offset);
         for batch in batches {
-            if batch.base_offset != Offset::new(at) || batch.verify().is_err() {
+            let has_gap = batch.base_offset > Offset::new(at) && !is_shard;
+            if has_gap || batch.base_offset < Offset::new(at) || batch.verify().is_err() {
                 broken.push(format!("a batch at {} after {at}", batch.base_offset));
             }
             at = batch.next_offset().get();
+        }
+        if is_shard && request.omitted.is_none() {
+            // The rest belongs to other shards.
+            at = at.max(next);
         }
         if (at != next && request.omitted.is_none())
             || (!batches.is_empty() && request.omitted.is_some())
@@ -235,19 +273,31 @@ impl ApplicationState {
         if at != next || request.stream_next_offset < next {
             broken.push(format!("a push that ends at {at} but has next = {next}"));
         }
-        if request.base.is_none() && !batches.is_empty() {
-            broken.push("a first push with records".to_owned());
+        if request.base.is_none() && (is_shard || !batches.is_empty()) {
+            broken.push("a first push with records, or for a shard".to_owned());
         }
         self.violations.extend(broken);
         let counts = if batches.is_empty() { &mut self.position_checks } else { &mut self.pushes };
-        *counts.entry(request.stream.clone()).or_default() += 1;
+        *counts.entry(request.cursor.clone()).or_default() += 1;
     }
+}
+
+fn offsets_of(batches: &[Batch]) -> Vec<u64> {
+    batches.iter().flat_map(Batch::iter).map(|record| record.unwrap().0.get()).collect()
 }
 
 fn is_probe(request: &pb::PushRequest) -> bool {
     request.base.is_some_and(|base| base.offset == PROBE_OFFSET)
         && request.next == request.base
         && request.batches.is_empty()
+}
+
+/// Returns whether no other such push of the cursor may be in flight. Any worker may split a
+/// position or take it into a new epoch.
+fn is_exclusive(request: &pb::PushRequest) -> bool {
+    let concerns_shards = request.cursor != request.stream || request.positions.len() > 1;
+    let keeps_offset = request.base.map(|it| it.offset) == request.next.map(|it| it.offset);
+    !(is_probe(request) || (concerns_shards && keeps_offset))
 }
 
 /// Counts a push as finished when dropped, even if the caller disconnected.
@@ -273,18 +323,16 @@ impl Consumer for FakeConsumerService {
         let request = request.into_inner();
         let batches: Vec<_> =
             request.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap()).collect();
-        let stream = request.stream.clone();
+        let cursor = request.cursor.clone();
         let _in_flight =
-            (!is_probe(&request)).then(|| InFlightGuard(Arc::clone(&self.0), stream.clone()));
+            is_exclusive(&request).then(|| InFlightGuard(Arc::clone(&self.0), cursor.clone()));
         let fault = self.0.change(|state| {
             state.check_rules(&request, &batches);
-            state.faults.get(&stream).cloned()
+            state.faults.get(&cursor).cloned()
         });
         let all = |state: &mut ApplicationState| state.transact(&request, &batches, u64::MAX);
-        let start = request.base.map_or(0, |base| base.offset);
-        let contains = |offset: &u64| {
-            !batches.is_empty() && (start..request.next.unwrap().offset).contains(offset)
-        };
+        let offsets = offsets_of(&batches);
+        let contains = |offset: &u64| offsets.binary_search(offset).is_ok();
         let reject = |offsets: &[u64]| match offsets.iter().copied().find(contains) {
             Some(offset) => {
                 PushResult::Rejected(pb::Rejected { offset, reason: "poison".to_owned() })
@@ -299,7 +347,8 @@ impl Consumer for FakeConsumerService {
                 | ApplicationFault::HangAfterApply,
             ) if batches.is_empty() => Some(self.0.change(all)),
             Some(ApplicationFault::Partial(records)) => Some(self.0.change(|state| {
-                let up_to = if batches.is_empty() { u64::MAX } else { start + records };
+                let last = offsets.get(usize::try_from(records).unwrap() - 1);
+                let up_to = last.map_or(u64::MAX, |last| last + 1);
                 state.transact(&request, &batches, up_to)
             })),
             Some(ApplicationFault::NotReady(retry_after_ms)) => {
@@ -325,7 +374,7 @@ impl Consumer for FakeConsumerService {
             }
             Some(ApplicationFault::RejectAfter(opened)) => {
                 opened.cancelled().await;
-                Some(reject(&[start]))
+                Some(reject(&offsets))
             }
             Some(ApplicationFault::RejectAt(offset)) => Some(reject(&[offset])),
             Some(ApplicationFault::RejectEach(offsets)) => Some(reject(&offsets)),
