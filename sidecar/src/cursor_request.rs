@@ -45,7 +45,7 @@ pub(crate) fn empty(
         stream_next_offset: next.offset.get(),
         omitted: None,
         cursor: key.cursor.to_string(),
-        positions: [(key.cursor.to_string(), next.into())].into(),
+        positions: [(key.cursor.to_string(), pb::Position::from(next))].into(),
     }
 }
 

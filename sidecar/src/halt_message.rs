@@ -23,6 +23,50 @@ pub(crate) struct HaltContext {
     pub(crate) stream: Option<StreamView>,
     /// The reason why the move that an administrator has recorded was not made.
     pub(crate) failed_move: Option<String>,
+    /// The shards that the suggested move covers, if the stream has shards and they are known.
+    pub(crate) shards: Option<HaltedShards>,
+}
+
+/// The shards of a stream that lack their position for the same reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct HaltedShards {
+    indexes: Vec<usize>,
+    /// The lowest of their positions, and the highest offset.
+    from: Position,
+    through: Offset,
+}
+
+impl HaltedShards {
+    /// Finds the shards that share `halt`, given the position of each index.
+    pub(crate) fn find(
+        halt: &HaltReason,
+        stream: StreamView,
+        positions: &[Position],
+    ) -> Option<Self> {
+        let after = |offset: Offset| offset.get().saturating_add(1)..u64::MAX;
+        let (stored, offsets) = match *halt {
+            HaltReason::StreamReplaced { stored, .. } => (stored, 0..u64::MAX),
+            HaltReason::EpochChanged { stored, safe } => {
+                (stored, after(safe.unwrap_or(stream.next_offset)))
+            }
+            HaltReason::SiblingPastLoss { past, safe } => (past, after(safe)),
+            HaltReason::Trimmed { stored } => (stored, 0..stream.first_offset.get()),
+            HaltReason::RecordsLost { stored, end } => (stored, stored.offset.get()..end.get()),
+            HaltReason::AheadOfStream { stored, next } => (stored, after(next)),
+            HaltReason::Rejected { .. } | HaltReason::Shards(_) => return None,
+        };
+        let mut found = Self { indexes: Vec::new(), from: stored, through: stored.offset };
+        for (index, at) in positions.iter().enumerate() {
+            if (at.stream_id, at.epoch) == (stored.stream_id, stored.epoch)
+                && offsets.contains(&at.offset.get())
+            {
+                found.indexes.push(index);
+                found.from.offset = found.from.offset.min(at.offset);
+                found.through = found.through.max(at.offset);
+            }
+        }
+        (!found.indexes.is_empty()).then_some(found)
+    }
 }
 
 /// Returns the message for a halt, of at most [`MESSAGE_BYTES_MAX`] bytes.
@@ -31,14 +75,17 @@ pub(crate) fn halt_message(
     halt: &HaltReason,
     context: &HaltContext,
 ) -> String {
-    let commands = fit_names(key, |name, stream| advice(name, stream, halt, context.stream));
+    let commands = fit_names(key, |name, stream| advice(name, stream, halt, context));
     let room = MESSAGE_BYTES_MAX - commands.len();
     let note = match (halt, &context.failed_move) {
         (HaltReason::Rejected { not_parked: Some(why), .. }, _) => {
             format!("; the record was not parked, because {why}")
         }
         (_, Some(why)) => format!("; the recorded move was not made: {why}"),
-        (_, None) => String::new(),
+        (_, None) => context.shards.as_ref().map_or_else(String::new, |shards| {
+            let indexes: Vec<String> = shards.indexes.iter().map(usize::to_string).collect();
+            format!("; affected shards: {}", indexes.join(", "))
+        }),
     };
     let cause = cause(halt);
     let note = truncate(&note, room - cause.len().min(room / 2));
@@ -83,6 +130,11 @@ fn cause(halt: &HaltReason) -> String {
             };
             format!("the application is at {stored}, but the Writer has lost records {lost}")
         }
+        HaltReason::SiblingPastLoss { past, safe } => format!(
+            "this shard waits for another one, which is at {past}, although the Writer has lost \
+             records from offset {safe} on"
+        ),
+        HaltReason::Shards(fault) => fault.to_string(),
         HaltReason::Trimmed { stored } => {
             format!("the application is at {stored}, but the next records were trimmed")
         }
@@ -120,7 +172,7 @@ fn skip_command(subscription: &str, stream: &str, offset: Offset) -> String {
     command("skip", subscription, &flags)
 }
 
-fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<StreamView>) -> String {
+fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltContext) -> String {
     let (stored, lead_in, offset) = match *halt {
         HaltReason::Rejected { offset, ref not_parked, .. } => {
             let skip = skip_command(subscription, stream, offset);
@@ -133,6 +185,11 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<Stre
             (stored, "decide what to do with the old records, then", Some(Offset::START))
         }
         HaltReason::EpochChanged { stored, safe } => (stored, "undo their effects, then", safe),
+        HaltReason::SiblingPastLoss { past, safe } => {
+            (past, "undo their effects, then", Some(safe))
+        }
+        // No command ends it, and its cause names the fix.
+        HaltReason::Shards(_) => return String::new(),
         HaltReason::Trimmed { stored } => {
             (stored, "restore the missing data, then", Some(stored.offset))
         }
@@ -143,7 +200,7 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<Stre
         ),
         HaltReason::AheadOfStream { stored, next } => (stored, "find the cause, then", Some(next)),
     };
-    let to = match (view, offset) {
+    let to = match (context.stream, offset) {
         (Some(StreamView { stream_id, epoch, first_offset, .. }), Some(offset)) => {
             let offset = offset.max(first_offset);
             PositionToken(Position { stream_id, epoch, offset }).to_string()
@@ -153,7 +210,11 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<Stre
         (None, _) => "ID:EPOCH:OFFSET".to_owned(),
     };
     let stream = stream_flag(stream);
-    let flags = format!("{stream} --from {} --to {to} --reason TEXT", PositionToken(stored));
+    let from = match &context.shards {
+        Some(shards) => format!("{} --through {}", PositionToken(shards.from), shards.through),
+        None => PositionToken(stored).to_string(),
+    };
+    let flags = format!("{stream} --from {from} --to {to} --reason TEXT");
     format!("; {lead_in} run {}", command("move", subscription, &flags))
 }
 
@@ -168,7 +229,7 @@ mod tests {
         let (first_offset, next_offset) = (Offset::new(5), Offset::new(20));
         let stream_id = StreamId::new(8).unwrap();
         let stream = Some(StreamView { stream_id, epoch: 2, first_offset, next_offset });
-        halt_message(&key, halt, &HaltContext { stream, failed_move: None })
+        halt_message(&key, halt, &HaltContext { stream, ..HaltContext::default() })
     }
 
     fn rejected(reason: &str, not_parked: Option<NotParked>) -> HaltReason {
@@ -212,6 +273,41 @@ mod tests {
     }
 
     #[test]
+    fn one_move_covers_the_shards_with_the_same_halt() {
+        let stream_id = StreamId::new(8).unwrap();
+        let at = |epoch, offset| Position { stream_id, epoch, offset: Offset::new(offset) };
+        let (first_offset, next_offset) = (Offset::new(5), Offset::new(20));
+        let stream = StreamView { stream_id, epoch: 2, first_offset, next_offset };
+        let positions = [3, 4, 5, 9, 10, 30].map(|offset| at(1, offset));
+        let positions = [&positions[..], &[at(2, 4), at(2, 12)]].concat();
+        let safe = Offset::new(9);
+        for (halt, shards, flags) in [
+            (HaltReason::Trimmed { stored: at(1, 4) }, "0, 1", "8:1:3 --through 4 --to 8:2:5"),
+            (
+                HaltReason::EpochChanged { stored: at(1, 10), safe: Some(safe) },
+                "4, 5",
+                "8:1:10 --through 30 --to 8:2:9",
+            ),
+            (
+                HaltReason::SiblingPastLoss { past: at(1, 30), safe },
+                "4, 5",
+                "8:1:10 --through 30 --to 8:2:9",
+            ),
+            (
+                HaltReason::RecordsLost { stored: at(1, 5), end: Offset::new(10) },
+                "2, 3",
+                "8:1:5 --through 9 --to 8:2:10",
+            ),
+        ] {
+            let found = HaltedShards::find(&halt, stream, &positions);
+            let context = HaltContext { stream: Some(stream), failed_move: None, shards: found };
+            let message = halt_message(&SubscribedStream::whole("s", "a"), &halt, &context);
+            assert!(message.contains(&format!("; affected shards: {shards};")), "{message}");
+            assert!(message.ends_with(&format!("--from {flags} --reason TEXT`")), "{message}");
+        }
+    }
+
+    #[test]
     fn restoring_lost_records_needs_no_move() {
         let stream_id = StreamId::new(8).unwrap();
         let stored = Position { stream_id, epoch: 2, offset: Offset::new(6) };
@@ -235,7 +331,7 @@ mod tests {
     fn commands_survive_long_reasons_and_names() {
         let halt = rejected(&"r".repeat(700), Some(NotParked::Refused("w".repeat(2000))));
         let subscription = "s".repeat(256);
-        let fixed = advice(&subscription, "a", &halt, None).len() - 1;
+        let fixed = advice(&subscription, "a", &halt, &HaltContext::default()).len() - 1;
         let longest = "a".repeat(MESSAGE_BYTES_MAX - CAUSE_BYTES_MIN - fixed);
         for (stream, shown) in
             [("a", "a"), (&longest, &longest), (&format!("{longest}a"), "STREAM")]

@@ -12,6 +12,9 @@
 //! or enable `parking`. `halt_message` names the commands that end a halt. Idle streams take turns
 //! in `position_checks`.
 //!
+//! With shards, a stream has one worker per shard. The `resolver` finds or splits its position, and
+//! the `shard_group` lets the shards enter a new epoch together.
+//!
 //! In a [`pod`], the pusher is configured with names only. The namespace's bootstrap configuration
 //! provides the addresses of the Writers and the issuer, a service account token is exchanged for a
 //! certificate, and the `routes` are built from both. `lease` tracks which pusher may push an
@@ -43,9 +46,11 @@ pub mod pod;
 mod position_checks;
 mod push_size;
 pub mod pusher;
+mod resolver;
 mod retry_delays;
 mod routes;
 mod settings;
+mod shard_group;
 mod shared_reads;
 mod skips;
 mod source;

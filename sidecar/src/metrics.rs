@@ -13,6 +13,7 @@ use pyramid_telemetry::metrics::{
 };
 
 use crate::application;
+use crate::cursor_request::{self, Reply};
 use crate::negotiation::{ProtocolViolation, PushAction, PushSummary, next_step};
 use crate::status::StatusBoard;
 
@@ -174,6 +175,21 @@ impl Metrics {
         step
     }
 
+    /// Counts a push that only reads or replaces positions.
+    pub(crate) fn record_reply(&self, result: &Result<Reply, cursor_request::Error>) {
+        let outcome = match result {
+            Ok(Reply::Accepted) => PushOutcome::Accepted,
+            Ok(Reply::Stored(_)) => PushOutcome::WrongOffset,
+            Err(cursor_request::Error::NotReady) => PushOutcome::NotReady,
+            Err(cursor_request::Error::Violation(_)) => PushOutcome::Invalid,
+            Err(cursor_request::Error::Application(error)) => {
+                self.push_failures.inc(error.into());
+                return;
+            }
+        };
+        self.position_checks.inc(outcome);
+    }
+
     /// Builds the registry with all metrics of the pusher.
     pub(crate) fn registry(&self, board: StatusBoard, certificate: WatchCertificate) -> Registry {
         let mut registry = Registry::with_prefix(PREFIX);
@@ -281,65 +297,72 @@ impl StatusCollector {
         let streams = self.0.all();
         let mut states: BTreeMap<&str, u64> =
             PushState::ALL.iter().map(|state| (state.text(), 0)).collect();
-        let (mut lags, mut retrying) = (Vec::new(), Vec::new());
+        // A stream with shards has the values of its worst one.
+        let (mut lags, mut retrying) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
         for stream in &streams {
             let Some(report) = &stream.report else { continue };
             *states.entry(report.state().text()).or_default() += 1;
-            if report.state() == PushState::Retrying && retrying.len() < SERIES_MAX {
-                let labels = [("subscription", &*stream.subscription), ("stream", &*report.stream)];
-                retrying.push((labels, report.retrying_ms / 1_000));
+            let labels = [("subscription", &*stream.subscription), ("stream", &*report.stream)];
+            if report.state() == PushState::Retrying {
+                let seconds = retrying.entry(labels).or_default();
+                *seconds = (*seconds).max(report.retrying_ms / 1_000);
             }
             // The lag is unknown until the application has responded.
             if let Some(accepted) = &report.accepted {
-                let lag = stream.stream_next_offset.saturating_sub(accepted.offset);
-                lags.push((stream.subscription.as_str(), report.stream.as_str(), lag));
+                let lag = lags.entry(labels).or_default();
+                *lag = (*lag).max(stream.stream_next_offset.saturating_sub(accepted.offset));
             }
         }
         scrape.gauges(
             "streams",
             None,
-            "Number of streams, by the delivery state reported to the Writer",
+            "Number of streams or their shards, by the delivery state reported to the Writer",
             states.iter().map(|(state, count)| ([(PushState::NAME, *state)], *count)),
         )?;
-        let per_stream = if lags.len() > SERIES_MAX { &[][..] } else { &lags };
+        let lag_series = if lags.len() > SERIES_MAX { 0 } else { lags.len() };
         scrape.gauges(
             "stream_lag_records",
             None,
             "Records not yet accepted by the application, by subscription and stream (up to \
              1000 streams)",
-            per_stream.iter().map(|(subscription, stream, lag)| {
-                ([("subscription", *subscription), ("stream", *stream)], *lag)
-            }),
+            lags.iter().take(lag_series).map(|(labels, lag)| (*labels, *lag)),
         )?;
         scrape.gauges(
             "stream_retrying",
             Some(Unit::Seconds),
             "Time that a stream has been RETRYING, by subscription and stream (up to 1000 \
              streams)",
-            retrying,
+            retrying.into_iter().take(SERIES_MAX),
         )?;
+        self.encode_failed_pushes(scrape)?;
+        scrape.gauge(
+            "lag_records",
+            None,
+            "Records not yet accepted by applications, summed over all streams",
+            lags.values().fold(0_u64, |sum, lag| sum.saturating_add(*lag)),
+        )?;
+        let largest = lags.values().copied().max().unwrap_or(0);
+        scrape.gauge("lag_max_records", None, "Largest lag of any stream", largest)
+    }
+
+    fn encode_failed_pushes(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         let failed_pushes = self.0.failed_pushes();
+        let mut offsets = BTreeMap::new();
+        for (key, failed) in &failed_pushes {
+            let labels = [
+                ("subscription", &*key.subscription),
+                ("stream", key.cursor.stream.as_str()),
+                (PushFailure::NAME, failed.reason),
+            ];
+            let lowest = offsets.entry(labels).or_insert(u64::MAX);
+            *lowest = failed.first_offset.get().min(*lowest);
+        }
         scrape.gauges(
             "stream_retrying_offset",
             None,
             "First offset of a failed push that is being retried, by subscription, stream and \
              reason (up to 1000 streams)",
-            failed_pushes.iter().take(SERIES_MAX).map(|(key, failed)| {
-                let labels = [
-                    ("subscription", &*key.subscription),
-                    ("stream", key.cursor.stream.as_str()),
-                    (PushFailure::NAME, failed.reason),
-                ];
-                (labels, failed.first_offset.get())
-            }),
-        )?;
-        scrape.gauge(
-            "lag_records",
-            None,
-            "Records not yet accepted by applications, summed over all streams",
-            lags.iter().fold(0_u64, |sum, (_, _, lag)| sum.saturating_add(*lag)),
-        )?;
-        let largest = lags.iter().map(|(_, _, lag)| *lag).max().unwrap_or(0);
-        scrape.gauge("lag_max_records", None, "Largest lag of any stream", largest)
+            offsets.into_iter().take(SERIES_MAX),
+        )
     }
 }

@@ -13,6 +13,7 @@ use pyramid_protocol::pb::v1::{self as pb, PushState, Reason, Refusal, StartFrom
 use pyramid_protocol::{Canary, Offset, Position, StreamId};
 
 use crate::parking::NotParked;
+use crate::resolver::ShardFault;
 
 /// The maximum length of an error text from the application. The Writer keeps 1,000 bytes of a
 /// report's message, and the advice at its end must fit too.
@@ -166,6 +167,14 @@ pub(crate) enum HaltReason {
         /// The offset up to which the older epoch is still valid, if known.
         safe: Option<Offset>,
     },
+    /// The Writer was recovered with data loss, and another shard is past the surviving records.
+    SiblingPastLoss {
+        /// The position of that shard.
+        past: Position,
+        safe: Offset,
+    },
+    /// The handler or its positions do not fit the subscription's shards.
+    Shards(ShardFault),
     /// The next record that the application needs has been trimmed.
     Trimmed { stored: Position },
     /// The Writer knows that the next record is lost, and has failed to read it.
@@ -196,7 +205,10 @@ impl HaltReason {
     pub(crate) fn state(&self) -> PushState {
         match self {
             Self::StreamReplaced { .. } => PushState::HaltedStreamReplaced,
-            Self::EpochChanged { .. } => PushState::HaltedEpochChanged,
+            Self::EpochChanged { .. } | Self::SiblingPastLoss { .. } => {
+                PushState::HaltedEpochChanged
+            }
+            Self::Shards(_) => PushState::HaltedShards,
             Self::Trimmed { .. } => PushState::HaltedTrimmed,
             Self::RecordsLost { .. } => PushState::HaltedRecordsLost,
             Self::AheadOfStream { .. } => PushState::HaltedAheadOfStream,
@@ -279,6 +291,12 @@ fn handle_wrong_offset(
             }
         }
     }
+}
+
+/// Returns whether an application that is at `actual` instead of `base` has only advanced, as after
+/// a lost response or the push of another pusher.
+pub(crate) fn has_advanced(base: Position, actual: Position) -> bool {
+    actual.stream_id == base.stream_id && actual.epoch >= base.epoch && actual.offset >= base.offset
 }
 
 /// Returns the start position for an application that has no stored position.

@@ -4,7 +4,7 @@
 //! the record. A crash in between parks the record again, with the same `parked-position`.
 
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
-use pyramid_protocol::{Position, PositionToken, Records};
+use pyramid_protocol::{Offset, Position, PositionToken, Records};
 
 use crate::status::SubscribedStream;
 
@@ -105,23 +105,24 @@ pub(crate) struct ParkedRun {
 /// The reason why the application moves past records without accepting them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Omission {
-    /// An administrator has skipped this many records.
-    Skipped(u64),
+    /// An administrator has skipped this many records, the last of which precedes `end`.
+    Skipped { records: u64, end: Offset },
     /// The copy of one record is durable.
     Parked,
 }
 
 impl Omission {
-    pub(crate) fn records(self) -> u64 {
+    /// Returns the offset after the omitted records, which start at `first`.
+    pub(crate) fn end(self, first: Offset) -> Offset {
         match self {
-            Self::Skipped(records) => records,
-            Self::Parked => 1,
+            Self::Skipped { end, .. } => end,
+            Self::Parked => Offset::new(first.get().saturating_add(1)),
         }
     }
 
     pub(crate) fn cause(self) -> pb::OmissionCause {
         match self {
-            Self::Skipped(_) => pb::OmissionCause::Skipped,
+            Self::Skipped { .. } => pb::OmissionCause::Skipped,
             Self::Parked => pb::OmissionCause::Parked,
         }
     }
@@ -131,8 +132,10 @@ impl Omission {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OmissionTracker {
     run: Option<ParkedRun>,
-    /// The record at the application's position, if it is being omitted.
+    /// The application's next record, if it is being omitted.
     pending: Option<(Position, Omission)>,
+    /// The position after the records of other shards that were last passed.
+    foreign_end: Option<Position>,
 }
 
 impl OmissionTracker {
@@ -149,6 +152,12 @@ impl OmissionTracker {
     /// Records that the application is about to be moved past the record at `at`.
     pub(crate) fn start(&mut self, at: Position, omission: Omission) {
         self.pending = Some((at, omission));
+    }
+
+    /// Records that the application is about to be moved to `next`, past records of other shards.
+    /// They do not end a run.
+    pub(crate) fn pass_foreign(&mut self, next: Position) {
+        self.foreign_end = Some(next);
     }
 
     /// Records that the application has accepted records.
@@ -169,20 +178,25 @@ impl OmissionTracker {
         position: Position,
         reported: Option<ParkedRun>,
     ) -> Option<Omission> {
-        // A recovery changes the epoch of a position without moving it.
-        let distance = |from: Position| {
-            let distance = position.offset.get().checked_sub(from.offset.get());
-            distance.filter(|_| from.stream_id == position.stream_id)
-        };
-        let passed = self.pending.take_if(|(at, _)| distance(*at) != Some(0));
-        let completed = passed.filter(|(at, how)| distance(*at) == Some(how.records()));
+        // The position of a shard may precede its next record.
+        let passed = self
+            .pending
+            .take_if(|(at, _)| at.stream_id != position.stream_id || at.offset < position.offset);
+        let completed = passed.filter(|(at, how)| {
+            at.stream_id == position.stream_id && how.end(at.offset) == position.offset
+        });
         let completed = completed.map(|(_, how)| how);
+        // A recovery changes the epoch of a position without moving it.
         let count = |run: Option<ParkedRun>| {
-            run.filter(|run| distance(run.up_to) == Some(0)).map_or(0, |run| run.records)
+            let ends_here = |run: &ParkedRun| {
+                (run.up_to.stream_id, run.up_to.offset) == (position.stream_id, position.offset)
+            };
+            run.filter(ends_here).map_or(0, |run| run.records)
         };
         let own = match completed {
             Some(Omission::Parked) => self.parked_in_a_row().saturating_add(1),
-            Some(Omission::Skipped(_)) => self.parked_in_a_row(),
+            Some(Omission::Skipped { .. }) => self.parked_in_a_row(),
+            None if self.foreign_end == Some(position) => self.parked_in_a_row(),
             None => count(self.run),
         };
         self.run = Some(ParkedRun { up_to: position, records: own.max(count(reported)) });
@@ -192,8 +206,8 @@ impl OmissionTracker {
 
 #[cfg(test)]
 mod tests {
+    use pyramid_protocol::StreamId;
     use pyramid_protocol::limits::{HEADERS_MAX, RECORD_BYTES_MAX};
-    use pyramid_protocol::{Offset, StreamId};
 
     use super::*;
 
@@ -256,13 +270,24 @@ mod tests {
         assert_eq!(tracker.observe(at(4), None), None);
         assert!(tracker.is_parked(at(4)) && !tracker.is_parked(Position { epoch: 3, ..at(4) }));
         assert_eq!(tracker.observe(at(5), None), Some(Omission::Parked));
-        tracker.start(at(5), Omission::Skipped(1));
-        assert_eq!(tracker.observe(at(6), None), Some(Omission::Skipped(1)));
+        let skipped = Omission::Skipped { records: 1, end: Offset::new(6) };
+        tracker.start(at(5), skipped);
+        assert_eq!(tracker.observe(at(6), None), Some(skipped));
         assert_eq!(tracker.observe(Position { epoch: 3, ..at(6) }, None), None);
         assert_eq!(tracker.parked_in_a_row(), 1);
         tracker.start(at(6), Omission::Parked);
         assert_eq!(tracker.observe(at(8), None), None);
         assert_eq!((tracker.parked_in_a_row(), tracker.is_parked(at(6))), (0, false));
+    }
+
+    #[test]
+    fn count_survives_the_records_of_other_shards() {
+        let mut tracker = OmissionTracker::default();
+        tracker.start(at(4), Omission::Parked);
+        assert_eq!(tracker.observe(at(2), None), None);
+        assert_eq!(tracker.observe(at(5), None), Some(Omission::Parked));
+        tracker.pass_foreign(at(9));
+        assert_eq!((tracker.observe(at(9), None), tracker.parked_in_a_row()), (None, 1));
     }
 
     #[test]

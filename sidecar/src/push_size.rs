@@ -63,16 +63,16 @@ impl PushSize {
     }
 
     /// Returns the record limit for a push that starts at `first`, at least 1.
+    pub(crate) fn records_max(&self, first: Offset) -> u64 {
+        self.records_max.min(self.offsets_max(first))
+    }
+
+    /// Returns how many offsets a push that starts at `first` may span, at least 1.
     ///
     /// A push stops before a rejected record, and that record is then pushed alone.
-    pub(crate) fn records_max(&self, first: Offset) -> u64 {
-        match self.rejected_offset {
-            Some(rejected) if first <= rejected => {
-                let before = rejected.get().saturating_sub(first.get());
-                self.records_max.min(before.max(1))
-            }
-            Some(_) | None => self.records_max,
-        }
+    pub(crate) fn offsets_max(&self, first: Offset) -> u64 {
+        let before = self.rejected_offset.and_then(|at| at.get().checked_sub(first.get()));
+        before.map_or(u64::MAX, |before| before.max(1))
     }
 
     /// Returns the timeout for a push of `records` records, given the subscription's `timeout`.

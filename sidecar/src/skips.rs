@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Position};
 
@@ -12,8 +13,10 @@ use pyramid_protocol::{Offset, Position};
 pub(crate) struct Skips {
     /// The position of the first record of each range, and the offset after its last one.
     ranges: Vec<(Position, Offset)>,
-    /// Pairs of a halted position and the position at which the application continues.
-    moves: Vec<(Position, Position)>,
+    /// The ranges in which only the records with one key are skipped.
+    key_ranges: Vec<(Position, Offset, Bytes)>,
+    /// Ranges of halted positions, each with the position at which the application continues.
+    moves: Vec<(Position, Offset, Position)>,
 }
 
 impl Skips {
@@ -22,13 +25,34 @@ impl Skips {
         let mut parsed = Self::default();
         for skip in skips {
             let Some(Ok(at)) = skip.at.map(Position::try_from) else { continue };
+            let end = Offset::new(skip.end_offset());
             match skip.resume_at.map(Position::try_from) {
-                None => parsed.ranges.push((at, Offset::new(skip.end_offset()))),
-                Some(Ok(to)) => parsed.moves.push((at, to)),
+                None if skip.key.is_empty() => parsed.ranges.push((at, end)),
+                None => parsed.key_ranges.push((at, end, skip.key.clone())),
+                Some(Ok(to)) => parsed.moves.push((at, end, to)),
                 Some(Err(_invalid)) => {}
             }
         }
         parsed
+    }
+
+    /// Returns the skips for a push that starts at `first`, in which each skip by key has become a
+    /// range of its next consecutive records. `first_run` finds those within a range of offsets.
+    pub(crate) fn resolve_keys(
+        &self,
+        first: Position,
+        first_run: impl Fn(&[u8], Range<Offset>) -> Option<Range<Offset>>,
+    ) -> Self {
+        let mut ranges = self.ranges.clone();
+        for (at, end, key) in &self.key_ranges {
+            if at.stream_id == first.stream_id
+                && first.offset < *end
+                && let Some(run) = first_run(key, at.offset.max(first.offset)..*end)
+            {
+                ranges.push((Position { offset: run.start, ..*at }, run.end));
+            }
+        }
+        Self { ranges, ..Self::default() }
     }
 
     /// Returns the end of the skip that contains the record at `record`, if there is one.
@@ -41,13 +65,13 @@ impl Skips {
             .max()
     }
 
-    /// Returns how many records a push that starts at `first` may have without containing one that
-    /// may be skipped.
+    /// Returns how many offsets a push that starts at `first` may span without containing a record
+    /// that may be skipped.
     ///
     /// A read can reach a new epoch before the assignment does. The Writer repeats in that epoch
     /// each skip whose record has survived and drops the others, so a skip of an earlier epoch
     /// holds its offset back until then.
-    pub(crate) fn records_max(&self, first: Position) -> u64 {
+    pub(crate) fn offsets_max(&self, first: Position) -> u64 {
         self.ranges
             .iter()
             .filter(|(at, _)| at.stream_id == first.stream_id && at.epoch <= first.epoch)
@@ -59,14 +83,33 @@ impl Skips {
 
     /// Returns whether a skip for one of these offsets, in any epoch, was added since `before`.
     pub(crate) fn has_new_skip(&self, before: &Self, offsets: &Range<Offset>) -> bool {
+        let overlaps =
+            |at: &Position, end: &Offset| at.offset.max(offsets.start) < offsets.end.min(*end);
         let mut new = self.ranges.iter().filter(|range| !before.ranges.contains(range));
-        new.any(|(at, end)| at.offset.max(offsets.start) < offsets.end.min(*end))
+        let mut by_key = self.key_ranges.iter().filter(|range| !before.key_ranges.contains(range));
+        new.any(|(at, end)| overlaps(at, end)) || by_key.any(|(at, end, _)| overlaps(at, end))
     }
 
     /// Returns the position at which an application that is halted at `stored` continues.
     pub(crate) fn move_from(&self, stored: Position) -> Option<Position> {
-        self.moves.iter().find(|(at, _)| *at == stored).map(|(_, to)| *to)
+        self.moves
+            .iter()
+            .filter(|(at, ..)| (at.stream_id, at.epoch) == (stored.stream_id, stored.epoch))
+            .filter(|(at, end, to)| (at.offset..*end).contains(&stored.offset) && *to != stored)
+            // A move that starts later may follow one whose target lies within its own range.
+            .max_by_key(|(at, ..)| at.offset)
+            .map(|(.., to)| *to)
     }
+}
+
+/// Returns the leading offsets that are consecutive.
+pub(crate) fn first_run(mut offsets: impl Iterator<Item = Offset>) -> Option<Range<Offset>> {
+    let start = offsets.next()?;
+    let mut end = start.advance(1)?;
+    while offsets.next() == Some(end) {
+        end = end.advance(1)?;
+    }
+    Some(start..end)
 }
 
 #[cfg(test)]
@@ -89,7 +132,7 @@ mod tests {
     fn push_ends_before_a_skip_of_its_epoch_or_an_earlier_one() {
         let skips = [skip(wire(7, 2, 15), None), skip(wire(7, 2, 10), None)];
         let skips = Skips::from_assignment(&skips);
-        for (first, records_max) in [
+        for (first, offsets_max) in [
             (position(7, 2, 0), 10),
             (position(7, 2, 9), 1),
             (position(7, 2, 10), 0),
@@ -99,7 +142,7 @@ mod tests {
             (position(7, 3, 10), 0),
             (position(8, 2, 10), u64::MAX),
         ] {
-            assert_eq!(skips.records_max(first), records_max, "{first}");
+            assert_eq!(skips.offsets_max(first), offsets_max, "{first}");
         }
     }
 
@@ -107,7 +150,7 @@ mod tests {
     fn range_covers_its_offsets_in_its_epoch() {
         let range = pb::Skip { to_offset: 13, ..skip(wire(7, 2, 10), None) };
         let skips = Skips::from_assignment(&[skip(wire(7, 2, 12), None), range]);
-        for (first, end, records_max) in [
+        for (first, end, offsets_max) in [
             (position(7, 2, 9), None, 1),
             (position(7, 2, 10), Some(13), 0),
             (position(7, 2, 11), Some(13), 0),
@@ -115,9 +158,43 @@ mod tests {
             (position(7, 2, 13), None, u64::MAX),
             (position(7, 3, 11), None, 0),
         ] {
-            let found = (skips.end_of(first), skips.records_max(first));
-            assert_eq!(found, (end.map(Offset::new), records_max), "{first}");
+            let found = (skips.end_of(first), skips.offsets_max(first));
+            assert_eq!(found, (end.map(Offset::new), offsets_max), "{first}");
         }
+    }
+
+    #[test]
+    fn skip_by_key_covers_only_the_records_of_its_key() {
+        let skip = pb::Skip { to_offset: 20, key: "k".into(), ..skip(wire(7, 2, 10), None) };
+        let skips = Skips::from_assignment(&[skip]);
+        let find = |key: &[u8], within: Range<Offset>| {
+            assert_eq!(key, b"k");
+            let offsets = [9, 12, 13, 15, 20].into_iter().map(Offset::new);
+            first_run(offsets.filter(|offset| within.contains(offset)))
+        };
+        for (first, end, offsets_max) in [
+            (position(7, 2, 9), None, 3),
+            (position(7, 2, 12), Some(14), 0),
+            (position(7, 2, 14), None, 1),
+            (position(7, 2, 16), None, u64::MAX),
+            (position(7, 3, 12), None, 0),
+        ] {
+            let skips = skips.resolve_keys(first, find);
+            let found = (skips.end_of(first), skips.offsets_max(first));
+            assert_eq!(found, (end.map(Offset::new), offsets_max), "{first}");
+        }
+        let pushed = Offset::new(19)..Offset::new(21);
+        assert!(skips.has_new_skip(&Skips::default(), &pushed));
+        assert!(!skips.has_new_skip(&skips, &pushed));
+    }
+
+    #[test]
+    fn move_covers_its_range_in_its_epoch() {
+        let range = pb::Skip { to_offset: 13, ..skip(wire(7, 2, 10), Some(wire(7, 3, 5))) };
+        let skips = Skips::from_assignment(&[range]);
+        let is_moved = |offset| skips.move_from(position(7, 2, offset)).is_some();
+        assert_eq!([9, 10, 12, 13].map(is_moved), [false, true, true, false]);
+        assert_eq!(skips.move_from(position(7, 3, 11)), None);
     }
 
     #[test]
@@ -126,7 +203,7 @@ mod tests {
             skip(wire(7, 2, 10), Some(wire(8, 1, 0))),
             skip(wire(7, 2, 11), Some(wire(0, 1, 0))),
         ]);
-        assert_eq!(skips.records_max(position(7, 2, 10)), u64::MAX);
+        assert_eq!(skips.offsets_max(position(7, 2, 10)), u64::MAX);
         assert_eq!(skips.move_from(position(7, 2, 10)), Some(position(8, 1, 0)));
         for other in [position(7, 2, 11), position(7, 1, 10), position(8, 2, 10)] {
             assert_eq!(skips.move_from(other), None, "{other}");

@@ -1,7 +1,9 @@
-//! [`StreamWorker`]: the loop that reads one stream of one subscription and pushes it to the
-//! application.
+//! [`StreamWorker`]: the loop that reads one stream or shard of one subscription and pushes it to
+//! the application.
 
 mod halts;
+mod records;
+mod shards;
 mod turns;
 
 use std::ops::Range;
@@ -12,10 +14,10 @@ use bytes::Bytes;
 use pyramid_client::{connection, read};
 use pyramid_protocol::pb::v1::push_response;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
-use pyramid_protocol::{Offset, Position};
+use pyramid_protocol::{Offset, Position, ShardCount, StreamName};
 use pyramid_telemetry::metrics::Label;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use self::turns::RetrySlot;
@@ -25,19 +27,22 @@ use crate::config::Timing;
 use crate::cursor_request;
 use crate::fault_log::FaultLog;
 use crate::graceful_stop::GracefulStop;
+use crate::halt_message::HaltContext;
 use crate::health::has_caught_up;
 use crate::in_flight::{InFlightMemory, PushReservation};
 use crate::lease::{self, Lease};
 use crate::metrics::{PushFailure, PushOutcome};
 use crate::negotiation::{
     HaltReason, PushAction, PushSummary, RefusalAction, StreamView, check_against_leader,
-    classify_refused_read, records_before,
+    classify_refused_read, has_advanced, records_before,
 };
-use crate::parking::{Omission, OmissionTracker};
+use crate::parking::{Omission, OmissionTracker, ParkedRun};
 use crate::position_checks::{CheckCause, CheckSchedule, must_check_all};
 use crate::push_size::PushSize;
+use crate::resolver::ShardFault;
 use crate::retry_delays::RetryDelays;
 use crate::settings::{StreamSettings, retry_hash};
+use crate::shard_group::ShardGroup;
 use crate::source::{PushContent, ReadContext, StreamSource};
 use crate::status::{FailedPush, StatusBoard, SubscribedStream, WaitCause};
 
@@ -69,20 +74,36 @@ pub(crate) struct WorkerContext {
     pub(crate) graceful_stop: GracefulStop,
 }
 
-/// Pushes one stream.
+impl WorkerContext {
+    /// Fetches the leader's view of a stream. Fails with a message for the status.
+    pub(crate) async fn stream_view(&self, stream: &StreamName) -> Result<StreamView, String> {
+        let request = pb::GetStreamRequest { stream: stream.to_string(), min_next_offset: None };
+        match self.read_context.client.get_stream(request).await {
+            Ok(info) => StreamView::try_from(&info).map_err(|no_id| no_id.to_string()),
+            Err(connection::Error::Refused(refusal)) => {
+                Err(format!("the Writer refused: {}", refusal.message))
+            }
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}
+
+/// Pushes one stream, or one of its shards.
 pub(crate) struct StreamWorker {
     shared: WorkerContext,
     key: SubscribedStream,
     application: ApplicationClient,
+    group: Arc<ShardGroup>,
     settings: watch::Receiver<Arc<StreamSettings>>,
     lease: watch::Receiver<Lease>,
     disconnects: watch::Receiver<u64>,
     mismatches: watch::Receiver<()>,
+    group_progress: watch::Receiver<()>,
     stop: CancellationToken,
 
     /// The settings that the worker has acted on.
     applied: Arc<StreamSettings>,
-    /// The position that the application last reported. If `None`, a first push queries it.
+    /// The position that the application last reported. If `None`, it must be queried.
     stored_position: Option<Position>,
     /// Set if the application's position must be checked before more records are pushed.
     needs_check: Option<CheckCause>,
@@ -104,6 +125,8 @@ pub(crate) struct StreamWorker {
     /// The last failed push other than a position check, until the application makes progress.
     failed_push: Option<FailedPush>,
     last_push: Instant,
+    /// When `stored_position` last changed.
+    moved_at: Instant,
 }
 
 /// The worker was stopped.
@@ -122,6 +145,7 @@ impl StreamWorker {
         shared: WorkerContext,
         key: SubscribedStream,
         application: ApplicationClient,
+        group: Arc<ShardGroup>,
         settings: watch::Receiver<Arc<StreamSettings>>,
         lease: watch::Receiver<Lease>,
         stop: CancellationToken,
@@ -130,9 +154,11 @@ impl StreamWorker {
         Self {
             disconnects: application.disconnects(),
             mismatches: shared.checks.mismatches(),
+            group_progress: group.progress(),
             shared,
             key,
             application,
+            group,
             settings,
             lease,
             stop,
@@ -151,6 +177,7 @@ impl StreamWorker {
             unparked: None,
             failed_push: None,
             last_push: Instant::now(),
+            moved_at: Instant::now(),
         }
     }
 
@@ -182,11 +209,14 @@ impl StreamWorker {
             self.needs_check = Some(CheckCause::Periodic);
         }
         match self.stored_position {
-            None => self.first_push().await,
+            None if self.halt.is_none() && !self.is_shard() => self.first_push().await,
+            None if self.halt.is_none() || self.needs_check.is_some() || self.needs_review => {
+                self.resolve().await
+            }
             Some(stored) if self.needs_check.is_some() => self.check_position(stored).await,
             Some(stored) if self.halt.is_none() => self.deliver(stored).await,
             Some(stored) if self.needs_review => self.review_halt(stored).await,
-            Some(_) => self.wait_for_event().await,
+            Some(_) | None => self.wait_for_event().await,
         }
     }
 
@@ -219,6 +249,10 @@ impl StreamWorker {
             self.mismatches.mark_unchanged();
             self.needs_check = Some(CheckCause::Event);
         }
+        if self.group_progress.has_changed().unwrap_or(false) {
+            self.group_progress.mark_unchanged();
+            self.needs_review = true;
+        }
     }
 
     /// Returns when the periodic position check is next considered.
@@ -248,9 +282,10 @@ impl StreamWorker {
             self.set_state_unless_failing(PushState::Asking);
         }
         // A position check can also introduce a new epoch, once a read has confirmed it at this
-        // offset.
+        // offset. Shards leave that to the gate.
         let confirmed = self.source.as_ref().map(StreamSource::position).filter(|position| {
-            (position.stream_id, position.offset) == (stored.stream_id, stored.offset)
+            !self.is_shard()
+                && (position.stream_id, position.offset) == (stored.stream_id, stored.offset)
         });
         let next = confirmed.unwrap_or(stored);
         if let PushResult::At(position) = self.push(Some(stored), PushContent::empty(next)).await? {
@@ -268,41 +303,24 @@ impl StreamWorker {
                 Some(StreamSource::open(&self.shared.read_context, &self.key.cursor, stored));
         }
         let Some(source) = &mut self.source else { return Ok(()) };
-        if let Some(error) = source.error().cloned() {
-            return self.handle_read_error(stored, error).await;
+        // The records that arrive together with an error get one push.
+        let error = source.error().cloned();
+        if !source.is_empty() {
+            source.fill_available();
         }
-        if source.is_empty() {
-            return self.wait_for_records().await;
+        let first = source.first_offset().map(|offset| Position { offset, ..source.position() });
+        // This follows the last read, because any read can reach a new epoch.
+        if self.is_at_gate(stored) {
+            return self.pass_gate(stored).await;
         }
-        source.fill_available();
-        let (first, time_ms) = (source.position(), source.first_time_ms().unwrap_or(0));
-        self.shared.board.update(&self.key, |status| status.unaccepted_time_ms = time_ms);
-        let unparked = self.unparked.take().filter(|(at, _)| *at == first);
-        if self.omissions.is_parked(first) {
-            return self.omit(stored, first, Omission::Parked).await;
-        }
-        if let Some(end) = self.applied.skips.end_of(first) {
-            let records = end.min(source.buffer_end()).get().saturating_sub(first.offset.get());
-            return self.omit(stored, first, Omission::Skipped(records)).await;
-        }
-        if let Some((at, reason)) = unparked {
-            return self.handle_rejection(at, reason).await;
-        }
-        let before_skip = self.applied.skips.records_max(first);
-        if before_skip == 0 {
-            let message = format!("waiting for the Writer to confirm or drop the skip at {first}");
-            return self.back_off(message).await.map(drop);
-        }
-        let records_max = self.size.records_max(stored.offset).min(before_skip);
-        let records_max = records_max.min(self.application.push_records_max());
-        let reserved_bytes = self.reservation.as_ref().map(|reservation| reservation.bytes);
-        let bytes_max = reserved_bytes.unwrap_or_else(|| self.shared.in_flight.push_bytes_max());
-        match source.next_push(bytes_max.min(self.application.push_bytes_max()), records_max) {
-            Ok(load) => self.reserve_and_push(stored, load).await,
-            Err(error) => {
-                self.source = None;
-                self.back_off(error.to_string()).await.map(drop)
+        self.report_passed(stored);
+        match (self.next_store(stored), error, first) {
+            (Some((next, due)), ..) if due <= Instant::now() => {
+                self.store_scanned(stored, next).await
             }
+            (_, Some(error), _) => self.handle_read_error(stored, error).await,
+            (_, None, Some(first)) => self.push_from(stored, first).await,
+            (store, None, None) => self.wait_for_records(store.map(|(_, due)| due)).await,
         }
     }
 
@@ -315,6 +333,7 @@ impl StreamWorker {
             () = read_ahead(self.source.as_mut()) => {}
             Ok(()) = self.disconnects.changed() => self.disconnects.mark_changed(),
             Ok(()) = self.mismatches.changed() => self.mismatches.mark_changed(),
+            Ok(()) = self.group_progress.changed() => self.group_progress.mark_changed(),
             changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped)?,
             () = lease::wait_until_lost(&mut self.lease) => {}
             () = sleep_until(check_at) => {}
@@ -322,7 +341,8 @@ impl StreamWorker {
         Ok(())
     }
 
-    async fn wait_for_records(&mut self) -> Result<(), WorkerStopped> {
+    /// Waits for records, but at most `until` a shard has to store its position.
+    async fn wait_for_records(&mut self, until: Option<Instant>) -> Result<(), WorkerStopped> {
         let Some(source) = &self.source else { return Ok(()) };
         let interrupted = source.interruption().map(str::to_owned);
         // Until the Writer has responded, the source only knows its own position.
@@ -330,7 +350,7 @@ impl StreamWorker {
         if let Some(end) = end {
             self.set_stream_next(end);
         }
-        let is_at_end = end.is_some_and(|end| end <= source.position().offset);
+        let is_at_end = end.is_some_and(|end| end <= source.scanned().offset);
         self.update_caught_up();
         match interrupted {
             None if is_at_end => self.report_progress(PushState::Waiting),
@@ -342,13 +362,15 @@ impl StreamWorker {
         }
         if is_at_end {
             self.forget_next_push();
-            return self.wait_for_event().await;
-        }
-        if self.shared.read_context.budget.is_contended() {
+        } else if self.shared.read_context.budget.is_contended() {
             self.shared.board.set_wait(&self.key, WaitCause::Memory);
         }
         // The cause can change without an event.
-        timeout(WAIT_CAUSE_INTERVAL, self.wait_for_event()).await.unwrap_or(Ok(()))
+        let update_at = (!is_at_end).then(|| Instant::now() + WAIT_CAUSE_INTERVAL);
+        match until.or(update_at) {
+            Some(until) => timeout_at(until, self.wait_for_event()).await.unwrap_or(Ok(())),
+            None => self.wait_for_event().await,
+        }
     }
 
     /// Sends one push, reads ahead while waiting, and handles the response.
@@ -523,7 +545,7 @@ impl StreamWorker {
                 let error = self.record_failure(pushed, PushOutcome::NotReady.text(), message);
                 let wait =
                     self.delays.after_not_ready(advised, self.shared.read_context.client.entropy());
-                self.retry_after(wait, error, None).await
+                self.retry_after(wait, error, self.is_shard().then_some(message)).await
             }
             PushAction::PushBefore(rejected) => {
                 self.size.record_rejection(pushed.records(), rejected);
@@ -551,24 +573,51 @@ impl StreamWorker {
         }
         self.halt = None;
         self.failed_push = None;
-        if let Some(position) = actual {
-            tracing::info!(
-                stream = %self.key.cursor, subscription = &*self.key.subscription,
-                "resuming at the application's position {position}"
-            );
+        let seal = actual.and_then(ShardCount::of_seal);
+        // After a restore, a shard's position may no longer be the one to which the seals lead.
+        let is_usable = |actual: &Position| {
+            let has_advanced = pushed.base.is_some_and(|base| has_advanced(base, *actual));
+            seal.is_none() && (has_advanced || !self.is_shard())
+        };
+        if let Some(position) = actual.filter(is_usable) {
+            self.log_mismatch(Some(position));
             self.track_omissions(position);
             self.resume_at(position);
         } else {
-            tracing::warn!(
-                stream = %self.key.cursor, subscription = &*self.key.subscription,
-                "the application has lost its position; starting over"
-            );
+            if seal.is_none() {
+                self.log_mismatch(actual);
+            }
+            self.group.forget();
             self.stored_position = None;
             self.source = None;
             self.shared.board.update(&self.key, |status| status.accepted = None);
         }
+        if let Some(count) = seal.filter(|_| !self.is_shard()) {
+            self.halt(HaltReason::Shards(ShardFault::TooFew(count)), &HaltContext::default());
+        }
         let wait = self.delays.after_resume(self.shared.read_context.client.entropy());
         self.pause(Some(wait)).await
+    }
+
+    /// Logs the position that the application has instead of the expected one. A restore affects
+    /// all shards of a stream, so only one of them logs it.
+    fn log_mismatch(&self, actual: Option<Position>) {
+        let event = format!("{} mismatch {}", self.key.cursor.stream, actual.is_some());
+        if self.is_shard() && !self.shared.faults.admit(&event, Instant::now()) {
+            return;
+        }
+        let (stream, subscription) = (&self.key.cursor, &*self.key.subscription);
+        if let Some(position) = actual {
+            tracing::info!(
+                %stream, subscription, "resuming at the application's position {position}"
+            );
+        } else if self.is_shard() {
+            tracing::warn!(%stream, subscription, "the application has lost the shard's position");
+        } else {
+            tracing::warn!(
+                %stream, subscription, "the application has lost its position; starting over"
+            );
+        }
     }
 
     fn handle_accepted(&mut self, pushed: &PushSummary, took: Duration, position: Position) {
@@ -591,29 +640,42 @@ impl StreamWorker {
 
     /// Handles a position that the application reported without accepting records.
     fn track_omissions(&mut self, position: Position) {
-        let Some(omission) = self.omissions.observe(position, self.applied.parked) else { return };
+        // A shard reports a later position than the one that it has stored.
+        let reported = self.applied.parked.map(|run| {
+            let offset = if self.is_shard() { position.offset } else { run.up_to.offset };
+            ParkedRun {
+                up_to: Position { offset: offset.min(run.up_to.offset), ..run.up_to },
+                ..run
+            }
+        });
+        let Some(omission) = self.omissions.observe(position, reported) else { return };
         self.size.record_omission();
-        if let Omission::Skipped(records) = omission {
+        if let Omission::Skipped { records, .. } = omission {
             self.shared.read_context.metrics.skipped_records.inc_by(records);
             tracing::info!(
                 stream = %self.key.cursor, subscription = &*self.key.subscription,
-                "skipped the records from offset {} up to {position}",
-                position.offset.get().saturating_sub(records)
+                "skipped {records} records before {position}"
             );
         }
     }
 
     fn resume_at(&mut self, position: Position) {
         let has_moved = self.stored_position.replace(position) != Some(position);
+        if has_moved {
+            self.moved_at = Instant::now();
+        }
         let kept = match &mut self.source {
-            Some(source) => source.advance(position),
-            None => Ok(true),
+            // The source may be in a later epoch than a position that has not moved.
+            Some(source) if has_moved => source.advance(position),
+            Some(_) | None => Ok(true),
         };
         match kept {
             Ok(true) => self.update_caught_up(),
             Ok(false) => self.source = None,
             Err(error) => {
-                tracing::error!(stream = %self.key.cursor, "discarding the read-ahead buffer: {error}");
+                tracing::error!(
+                    stream = %self.key.cursor, "discarding the read-ahead buffer: {error}"
+                );
                 self.source = None;
             }
         }
@@ -621,10 +683,10 @@ impl StreamWorker {
         let parked_in_a_row = self.omissions.parked_in_a_row();
         let retry_hash = retry_hash(&self.applied.retry_token);
         self.shared.board.update(&self.key, |status| {
-            status.accepted = Some(position);
             status.stream_next = status.stream_next.max(position.offset);
             (status.parked_in_a_row, status.retry_hash) = (parked_in_a_row, retry_hash);
             if has_moved {
+                status.accepted = Some(position);
                 status.unaccepted_time_ms = time_ms.unwrap_or(0);
             }
         });
@@ -641,11 +703,13 @@ impl StreamWorker {
         reason: &'static str,
         error: &str,
     ) -> Result<PushResult, WorkerStopped> {
-        let error = self.record_failure(pushed, reason, error);
+        let described = self.record_failure(pushed, reason, error);
         let wait = self.delays.after_failure(self.shared.read_context.client.entropy());
         // An unreachable application is one fault, whichever records each stream was pushing.
         let fault = (reason == PushFailure::Unreachable.text()).then_some(reason);
-        self.retry_after(wait, error, fault).await
+        // Shards that fail in the same way differ only in their offsets.
+        let fault = fault.or(self.is_shard().then_some(error));
+        self.retry_after(wait, described, fault).await
     }
 
     /// Remembers a failed push, except a position check. Returns the error, prefixed with the
@@ -761,7 +825,8 @@ impl StreamWorker {
     /// Marks the stream as caught up if the application has reached its end.
     fn update_caught_up(&self) {
         let Some((stored, source)) = self.stored_position.zip(self.source.as_ref()) else { return };
-        if has_caught_up(stored.offset, source.end_of_stream(), Instant::now()) {
+        let accepted = self.passed_offset(stored).unwrap_or(stored.offset);
+        if has_caught_up(accepted, source.end_of_stream(), Instant::now()) {
             self.shared.board.mark_caught_up(&self.key);
         }
     }
@@ -772,7 +837,8 @@ impl StreamWorker {
         stored: Position,
         error: read::Error,
     ) -> Result<(), WorkerStopped> {
-        let was_read = self.source.take().is_some_and(|source| !source.is_empty());
+        let was_read =
+            self.source.take().is_some_and(|source| source.scanned().offset > stored.offset);
         if was_read {
             // The refusal applies to a later position, which the application may never reach in
             // this epoch. Reading again from the application's own position gives the relevant
@@ -794,29 +860,15 @@ impl StreamWorker {
         let Some(halt) = halt.or_else(|| check_against_leader(stored, stream)) else {
             return self.back_off(refusal.message).await.map(drop);
         };
-        self.halt(halt, Some(stream));
-        Ok(())
+        self.halt_in(stream, halt).await
     }
 
     /// Fetches the leader's view of the stream. On failure, backs off and returns `None`.
     async fn fetch_from_leader(&mut self) -> Result<Option<StreamView>, WorkerStopped> {
-        let request = pb::GetStreamRequest {
-            stream: self.key.cursor.stream.to_string(),
-            min_next_offset: None,
-        };
-        let client = self.shared.read_context.client.clone();
-        let result = tokio::select! {
-            biased;
-            () = self.stop.cancelled() => return Err(WorkerStopped),
-            result = client.get_stream(request) => result,
-        };
-        let message = match result.as_ref().map(StreamView::try_from) {
-            Ok(Ok(stream)) => return Ok(Some(stream)),
-            Ok(Err(no_id)) => no_id.to_string(),
-            Err(connection::Error::Refused(refusal)) => {
-                format!("the Writer refused: {}", refusal.message)
-            }
-            Err(error) => error.to_string(),
+        let fetching = self.shared.stream_view(&self.key.cursor.stream);
+        let message = match self.stop.run_until_cancelled(fetching).await.ok_or(WorkerStopped)? {
+            Ok(stream) => return Ok(Some(stream)),
+            Err(message) => message,
         };
         self.back_off(message).await?;
         Ok(None)

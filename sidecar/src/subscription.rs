@@ -26,6 +26,7 @@ use crate::metrics::Metrics;
 use crate::position_checks::CheckSchedule;
 use crate::routes::{DeliveryRoute, Routes};
 use crate::settings::StreamSettings;
+use crate::shard_group::ShardGroup;
 use crate::shared_reads::SharedReads;
 use crate::source::ReadContext;
 use crate::status::{StatusBoard, SubscribedStream};
@@ -177,6 +178,7 @@ pub(crate) struct WorkerSet {
 struct RunningWorker {
     settings: watch::Sender<Arc<StreamSettings>>,
     lease: watch::Sender<Lease>,
+    group: Arc<ShardGroup>,
     stop: CancellationToken,
 }
 
@@ -286,15 +288,21 @@ impl WorkerSet {
         let (settings, settings_rx) = watch::channel(Arc::new(settings));
         let (lease, lease_rx) = watch::channel(lease);
         let stop = stop.child_token();
+        let is_sibling = |other: &Cursor| {
+            other.stream == cursor.stream && other.shard.count() == cursor.shard.count()
+        };
+        let sibling = self.running.iter().find(|(other, _)| is_sibling(other));
+        let group = sibling.map_or_else(Arc::default, |(_, running)| Arc::clone(&running.group));
         let worker = StreamWorker::new(
             self.shared.clone(),
             self.key(&cursor),
             self.application.clone(),
+            Arc::clone(&group),
             settings_rx,
             lease_rx,
             stop.clone(),
         );
-        self.running.insert(cursor.clone(), RunningWorker { settings, lease, stop });
+        self.running.insert(cursor.clone(), RunningWorker { settings, lease, group, stop });
         self.tasks.spawn(async move {
             worker.run().await;
             cursor

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pyramid_client::{AppendSession, append};
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_protocol::{Offset, Position, PositionToken};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{PushResult, StreamWorker, WorkerContext, WorkerStopped};
 use crate::halt_message::{HaltContext, halt_message};
@@ -29,7 +29,7 @@ impl StreamWorker {
         omission: Omission,
     ) -> Result<(), WorkerStopped> {
         self.omissions.start(at, omission);
-        let offset = Offset::new(at.offset.get().saturating_add(omission.records()));
+        let offset = omission.end(at.offset);
         let load = PushContent::omit(omission.cause(), at, Position { offset, ..at });
         self.push(Some(stored), load).await.map(drop)
     }
@@ -53,7 +53,8 @@ impl StreamWorker {
             return Ok(());
         }
         let Some(target) = &self.applied.parking else {
-            self.halt(HaltReason::Rejected { offset, reason, not_parked: None }, None);
+            let halt = HaltReason::Rejected { offset, reason, not_parked: None };
+            self.halt(halt, &HaltContext::default());
             return Ok(());
         };
         let Some(source) = &self.source else {
@@ -96,7 +97,8 @@ impl StreamWorker {
                 }
             },
         };
-        self.halt(HaltReason::Rejected { offset, reason, not_parked: Some(not_parked) }, None);
+        let halt = HaltReason::Rejected { offset, reason, not_parked: Some(not_parked) };
+        self.halt(halt, &HaltContext::default());
         Ok(())
     }
 
@@ -120,18 +122,34 @@ impl StreamWorker {
         self.back_off(error).await.map(drop)
     }
 
-    /// Halts the stream. `stream` is the leader's view, unless a record was rejected.
-    pub(super) fn halt(&mut self, halt: HaltReason, stream: Option<StreamView>) {
-        if stream.is_some() {
-            // The stream has no record at the application's position.
-            self.shared.board.update(&self.key, |status| status.unaccepted_time_ms = 0);
-        }
+    /// Halts the stream because of a position that it lacks, given the leader's view.
+    pub(super) async fn halt_in(
+        &mut self,
+        stream: StreamView,
+        halt: HaltReason,
+    ) -> Result<(), WorkerStopped> {
+        self.source = None;
+        let context = self.halt_context(stream, &halt).await?;
+        // The stream has no record at the application's position, and a shard has passed none.
+        self.shared.board.update(&self.key, |status| {
+            (status.accepted, status.unaccepted_time_ms) = (self.stored_position, 0);
+        });
+        self.halt(halt, &context);
+        Ok(())
+    }
+
+    pub(super) fn halt(&mut self, halt: HaltReason, context: &HaltContext) {
+        // The shards of a stream halt together, except on a record.
+        let is_shared = self.is_shard() && !matches!(halt, HaltReason::Rejected { .. });
+        let fault = format!("{} {:?}", self.key.cursor.stream, halt.state());
         self.failed_push = None;
         self.source = None;
         self.forget_next_push();
         self.halt = Some(halt);
         self.needs_review = true;
-        if let Some(message) = self.report_halt(&HaltContext { stream, failed_move: None }) {
+        if let Some(message) = self.report_halt(context)
+            && (!is_shared || self.shared.faults.admit(&fault, Instant::now()))
+        {
             tracing::error!(
                 stream = %self.key.cursor, subscription = &*self.key.subscription,
                 "stream halted: {message}"
@@ -176,6 +194,9 @@ impl StreamWorker {
             self.report_halt(&HaltContext::default());
             return Ok(());
         }
+        if matches!(self.halt, Some(HaltReason::SiblingPastLoss { .. } | HaltReason::Shards(_))) {
+            return self.pass_gate(stored).await;
+        }
         if matches!(self.halt, Some(HaltReason::RecordsLost { .. })) {
             self.review_loss(stored).await?;
             if self.halt.is_none() {
@@ -193,15 +214,18 @@ impl StreamWorker {
         let Some(to) = requested.filter(|to| stream.contains(*to)) else {
             let failed_move =
                 requested.map(|to| format!("the stream does not contain {}", PositionToken(to)));
+            let Some(halt) = self.halt.clone() else { return Ok(()) };
+            let context = self.halt_context(stream, &halt).await?;
             (self.needs_review, self.failed_push) = (false, None);
-            self.report_halt(&HaltContext { stream: Some(stream), failed_move });
+            self.report_halt(&HaltContext { failed_move, ..context });
             return Ok(());
         };
         let failed_move = self.failed_push.as_ref().map(|failed| failed.error.clone());
-        self.report_halt(&HaltContext { stream: Some(stream), failed_move });
+        self.report_halt(&HaltContext { stream: Some(stream), failed_move, shards: None });
         let load = PushContent::omit(pb::OmissionCause::Moved, stored, to);
         if let PushResult::At(position) = self.push(Some(stored), load).await? {
             self.halt = None;
+            self.group.forget();
             tracing::warn!(
                 stream = %self.key.cursor, subscription = &*self.key.subscription,
                 "the application has moved from {stored} to {position}"

@@ -1,0 +1,321 @@
+//! [`Resolver`]: finds the position of a shard, and splits its ancestors on the way. This module
+//! performs no I/O.
+//!
+//! The application's positions of a stream form a tree. The root is the position of the whole
+//! stream, each inner node is a seal that names the number of shards below it, and only the leaves
+//! receive records. A position counts only if the seals lead to it from the root.
+//! `docs/decisions/0037-shards.md` has the reasons.
+
+use std::collections::BTreeMap;
+
+use pyramid_protocol::{Canary, Offset, Position, Shard, ShardCount};
+
+use crate::cursor_request::Reply;
+
+/// The sealed positions of a stream that are known, each with the number of shards in its seal.
+pub(crate) type Seals = BTreeMap<Shard, ShardCount>;
+
+/// The reason why a shard has no position that it may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ShardFault {
+    /// Cursors with different names have the same position.
+    #[error(
+        "the handler keeps one position for all shards; compare `base` with the position under the \
+         push's `cursor`, and store all of its `positions`"
+    )]
+    IgnoresCursor,
+    /// A split had no effect.
+    #[error(
+        "the handler accepted a split but did not store it; store each entry of the push's \
+         `positions`, and replace any stored one"
+    )]
+    IgnoresPositions,
+    /// The database has more shards than the subscription.
+    #[error(
+        "the application's positions are split into more shards than the subscription has; raise \
+         spec.delivery.shards or --shards to at least {0}"
+    )]
+    TooFew(ShardCount),
+    /// A position was deleted, or a split was stored in part.
+    #[error(
+        "the application has sealed a position, but has none for shard {0}; restore its database, or \
+         delete all positions of the stream to start again"
+    )]
+    Missing(Shard),
+}
+
+/// What to do next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Query the position of this shard.
+    Query(Shard),
+    /// Query a cursor that cannot exist, before `parent` is split.
+    TestHandler { parent: Shard, at: Position },
+    /// Send the first push of the whole stream.
+    Start,
+    /// Replace the position of `parent` with [`split_positions`].
+    Split { parent: Shard, at: Position },
+    /// The search has ended.
+    Done(Result<Position, ShardFault>),
+}
+
+/// The search for the position of one shard.
+#[derive(Debug)]
+pub(crate) struct Resolver {
+    leaf: Shard,
+    seals: Seals,
+    step: Step,
+    is_handler_tested: bool,
+    /// The last split that the application has accepted.
+    split: Option<(Shard, Position)>,
+    /// The shard whose position was missing, which may only mean that `seals` was outdated.
+    missing: Option<Shard>,
+}
+
+impl Resolver {
+    /// Starts below `seals`, which were found for the same number of shards.
+    pub(crate) fn new(leaf: Shard, seals: Seals) -> Self {
+        let mut shard = Shard::WHOLE;
+        while let Some(count) = seals.get(&shard).filter(|_| shard != leaf) {
+            shard = leaf.ancestor(*count);
+        }
+        let step = Step::Query(shard);
+        Self { leaf, seals, step, is_handler_tested: false, split: None, missing: None }
+    }
+
+    pub(crate) fn step(&self) -> Step {
+        self.step
+    }
+
+    pub(crate) fn into_seals(self) -> Seals {
+        self.seals
+    }
+
+    /// Takes the application's reply to the current step.
+    pub(crate) fn observe(&mut self, reply: Reply) {
+        self.step = match (self.step, reply) {
+            (Step::Done(_), _) => return,
+            (Step::TestHandler { parent, at }, Reply::Stored(None)) => {
+                self.is_handler_tested = true;
+                Step::Split { parent, at }
+            }
+            (Step::TestHandler { .. }, _) | (Step::Query(_), Reply::Accepted) => {
+                Step::Done(Err(ShardFault::IgnoresCursor))
+            }
+            (Step::Start, _) => Step::Query(Shard::WHOLE),
+            (Step::Split { parent, .. }, Reply::Accepted)
+                if Canary::SplitsWithoutSeal.is_planted() =>
+            {
+                self.after_seal(parent, self.leaf.count())
+            }
+            (Step::Split { parent, at }, Reply::Accepted) => {
+                self.split = Some((parent, at));
+                Step::Query(parent)
+            }
+            (Step::Query(shard) | Step::Split { parent: shard, .. }, Reply::Stored(stored)) => {
+                match stored {
+                    Some(stored) => self.after_position(shard, stored),
+                    None => self.after_missing(shard),
+                }
+            }
+        };
+    }
+
+    fn after_position(&mut self, shard: Shard, stored: Position) -> Step {
+        if let Some(count) = ShardCount::of_seal(stored) {
+            self.after_seal(shard, count)
+        } else if shard == self.leaf {
+            Step::Done(Ok(stored))
+        } else if self.split == Some((shard, stored)) {
+            Step::Done(Err(ShardFault::IgnoresPositions))
+        } else if self.is_handler_tested {
+            Step::Split { parent: shard, at: stored }
+        } else {
+            Step::TestHandler { parent: shard, at: stored }
+        }
+    }
+
+    fn after_seal(&mut self, shard: Shard, count: ShardCount) -> Step {
+        if count <= shard.count() {
+            // This is the seal of an ancestor.
+            Step::Done(Err(ShardFault::IgnoresCursor))
+        } else if count > self.leaf.count() {
+            Step::Done(Err(ShardFault::TooFew(count)))
+        } else {
+            self.seals.insert(shard, count);
+            Step::Query(self.leaf.ancestor(count))
+        }
+    }
+
+    fn after_missing(&mut self, shard: Shard) -> Step {
+        if shard == Shard::WHOLE {
+            return Step::Start;
+        }
+        if self.missing.replace(shard) == Some(shard) {
+            return Step::Done(Err(ShardFault::Missing(shard)));
+        }
+        // The database may have been restored to a time before the split.
+        self.seals.clear();
+        Step::Query(Shard::WHOLE)
+    }
+}
+
+/// Returns the positions that replace that of `parent`, which is `at`, for `count` shards.
+pub(crate) fn split_positions(
+    parent: Shard,
+    at: Position,
+    count: ShardCount,
+) -> impl Iterator<Item = (Shard, Position)> {
+    let seal = if Canary::SplitsWithoutSeal.is_planted() { at } else { count.seal(at) };
+    let offset = if Canary::ShardStartsAtZero.is_planted() { Offset::START } else { at.offset };
+    let children = parent.split(count).map(move |child| (child, Position { offset, ..at }));
+    children.chain([(parent, seal)])
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::StreamId;
+
+    use super::*;
+
+    type Rows = BTreeMap<Shard, Position>;
+
+    fn at(offset: u64) -> Position {
+        Position { stream_id: StreamId::new(7).unwrap(), epoch: 1, offset: Offset::new(offset) }
+    }
+
+    fn shard(index: u32, count: u32) -> Shard {
+        Shard::new(index, count).unwrap()
+    }
+
+    fn count(count: u32) -> ShardCount {
+        ShardCount::new(count).unwrap()
+    }
+
+    /// Follows the handler's rule. A new subscription starts at offset 3.
+    fn correct(rows: &mut Rows, leaf: Shard, step: Step) -> Reply {
+        match step {
+            Step::Query(shard) => Reply::Stored(rows.get(&shard).copied()),
+            Step::Start => {
+                assert_eq!(rows.insert(Shard::WHOLE, at(3)), None);
+                Reply::Accepted
+            }
+            Step::Split { parent, at } if rows.get(&parent) == Some(&at) => {
+                rows.extend(split_positions(parent, at, leaf.count()));
+                Reply::Accepted
+            }
+            Step::Split { parent, .. } => Reply::Stored(rows.get(&parent).copied()),
+            Step::TestHandler { .. } | Step::Done(_) => Reply::Stored(None),
+        }
+    }
+
+    /// Returns the result and the number of requests.
+    fn resolve(
+        leaf: Shard,
+        seals: &mut Seals,
+        mut handler: impl FnMut(Step) -> Reply,
+    ) -> (Result<Position, ShardFault>, usize) {
+        let mut resolver = Resolver::new(leaf, seals.clone());
+        for requests in 0..20 {
+            if let Step::Done(result) = resolver.step() {
+                *seals = resolver.into_seals();
+                return (result, requests);
+            }
+            resolver.observe(handler(resolver.step()));
+        }
+        panic!("the search does not end");
+    }
+
+    fn find(rows: &mut Rows, leaf: Shard) -> Result<Position, ShardFault> {
+        resolve(leaf, &mut Seals::new(), |step| correct(rows, leaf, step)).0
+    }
+
+    #[test]
+    fn new_subscription_starts_once_and_is_then_split() {
+        let (mut rows, mut seals) = (Rows::new(), Seals::new());
+        for leaf in count(64).shards() {
+            let requests = if leaf.index() == 0 { 7 } else { 1 };
+            let found = resolve(leaf, &mut seals, |step| correct(&mut rows, leaf, step));
+            assert_eq!(found, (Ok(at(3)), requests));
+        }
+        assert_eq!((rows.len(), rows[&Shard::WHOLE]), (65, count(64).seal(at(3))));
+    }
+
+    #[test]
+    fn raise_splits_only_the_parent_at_its_own_position() {
+        let mut rows: Rows = split_positions(Shard::WHOLE, at(5), count(2)).collect();
+        rows.insert(shard(1, 2), at(9));
+        assert_eq!(find(&mut rows, shard(3, 4)), Ok(at(9)));
+        let expected = Rows::from([
+            (Shard::WHOLE, count(2).seal(at(5))),
+            (shard(0, 2), at(5)),
+            (shard(1, 2), count(4).seal(at(9))),
+            (shard(1, 4), at(9)),
+            (shard(3, 4), at(9)),
+        ]);
+        assert_eq!(rows, expected);
+    }
+
+    #[test]
+    fn split_follows_a_parent_that_advances() {
+        let (mut rows, leaf) = (Rows::from([(Shard::WHOLE, at(5))]), shard(1, 2));
+        let found = resolve(leaf, &mut Seals::new(), |step| {
+            if matches!(step, Step::TestHandler { .. }) {
+                rows.insert(Shard::WHOLE, at(8));
+            }
+            correct(&mut rows, leaf, step)
+        });
+        assert_eq!(found.0, Ok(at(8)));
+    }
+
+    #[test]
+    fn position_without_a_seal_above_it_is_replaced() {
+        let mut rows = Rows::from([(Shard::WHOLE, at(5)), (shard(1, 2), at(2))]);
+        assert_eq!(find(&mut rows, shard(1, 2)), Ok(at(5)));
+    }
+
+    #[test]
+    fn outdated_seals_are_corrected_after_a_restore() {
+        let (mut rows, leaf) = (Rows::from([(Shard::WHOLE, at(5))]), shard(3, 4));
+        let mut seals = Seals::from([(Shard::WHOLE, count(2)), (shard(1, 2), count(4))]);
+        assert_eq!(resolve(leaf, &mut seals, |step| correct(&mut rows, leaf, step)).0, Ok(at(5)));
+        assert_eq!(seals, Seals::from([(Shard::WHOLE, count(4))]));
+    }
+
+    #[test]
+    fn missing_position_and_too_few_shards_change_nothing() {
+        let mut rows: Rows = split_positions(Shard::WHOLE, at(5), count(4)).collect();
+        rows.remove(&shard(1, 4));
+        let before = rows.clone();
+        for (leaf, fault) in [
+            (shard(1, 4), ShardFault::Missing(shard(1, 4))),
+            (shard(5, 8), ShardFault::Missing(shard(1, 4))),
+            (shard(0, 2), ShardFault::TooFew(count(4))),
+            (Shard::WHOLE, ShardFault::TooFew(count(4))),
+        ] {
+            assert_eq!(find(&mut rows, leaf), Err(fault));
+        }
+        assert_eq!(rows, before);
+    }
+
+    #[test]
+    fn handler_with_one_position_gets_no_split() {
+        for stored in [at(5), count(2).seal(at(5)), count(4).seal(at(5))] {
+            let found = resolve(shard(1, 4), &mut Seals::new(), |step| {
+                assert!(!matches!(step, Step::Split { .. }));
+                Reply::Stored(Some(stored))
+            });
+            assert_eq!(found.0, Err(ShardFault::IgnoresCursor));
+        }
+    }
+
+    #[test]
+    fn split_without_an_effect_is_detected() {
+        let (mut rows, leaf) = (Rows::from([(Shard::WHOLE, at(5))]), shard(1, 2));
+        let found = resolve(leaf, &mut Seals::new(), |step| {
+            let is_split = matches!(step, Step::Split { .. });
+            if is_split { Reply::Accepted } else { correct(&mut rows, leaf, step) }
+        });
+        assert_eq!(found.0, Err(ShardFault::IgnoresPositions));
+    }
+}

@@ -1,0 +1,363 @@
+//! [`ShardGroup`]: what the shards of one stream share in a Pod, and the requests with which they
+//! find their positions and enter a new epoch together.
+//!
+//! After a recovery, an administrator undoes the effects of the lost records, which must not be
+//! mixed with those of the records that replace them. The epoch gate therefore opens only when
+//! every shard's position is in the new epoch. `docs/decisions/0037-shards.md` has the reasons.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use pyramid_client::Reader;
+use pyramid_client::read::{self, ReadEvent};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::shard::cursor_name;
+use pyramid_protocol::{Cursor, Offset, Position, Shard, StreamId};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::application::ApplicationClient;
+use crate::cursor_request::{self, Reply};
+use crate::negotiation::{
+    HaltReason, RefusalAction, StreamView, classify_refused_read, first_position,
+};
+use crate::resolver::{Resolver, Seals, ShardFault, Step, split_positions};
+use crate::settings::StreamSettings;
+use crate::status::SubscribedStream;
+use crate::stream_worker::WorkerContext;
+
+/// The number of requests after which a search backs off. One without a race needs at most 20.
+const SEARCH_REQUESTS_MAX: usize = 64;
+
+/// The shard in the name of a cursor that no push stores.
+const IMPOSSIBLE_SHARD: pb::Shard = pb::Shard { index: 0, count: 0 };
+
+/// The positions of all shards, in the order of their indexes.
+pub(crate) type Survey = Result<Vec<Position>, ShardFault>;
+
+/// The state that the workers of a stream share while it has one number of shards.
+#[derive(Debug, Default)]
+pub(crate) struct ShardGroup {
+    /// Held by the one worker that is sending requests, so that the others use its results.
+    turn: tokio::sync::Mutex<()>,
+    cache: Mutex<Cache>,
+    /// Announces that a reason for which shards halt together may have ended.
+    progress: watch::Sender<()>,
+}
+
+/// What is known about the application's positions.
+#[derive(Debug, Default)]
+struct Cache {
+    /// Increases when the rest is discarded, so that requests in flight cannot bring it back.
+    generation: u64,
+    seals: Seals,
+    /// The stream id and epoch for which the gate is open.
+    open: Option<(StreamId, u32)>,
+    /// The last survey and its time. Halted shards would otherwise each query all others.
+    survey: Option<(Instant, Survey)>,
+}
+
+impl ShardGroup {
+    /// Returns whether records may be pushed in the epoch of `position`.
+    pub(crate) fn is_open(&self, position: Position) -> bool {
+        position.epoch == 0 || self.cache.lock().open == Some((position.stream_id, position.epoch))
+    }
+
+    /// Discards what is known, because a position has changed in an unexpected way.
+    pub(crate) fn forget(&self) {
+        let mut cache = self.cache.lock();
+        *cache = Cache { generation: cache.generation + 1, ..Cache::default() };
+    }
+
+    /// Subscribes to the events after which a halt must be reviewed.
+    pub(crate) fn progress(&self) -> watch::Receiver<()> {
+        self.progress.subscribe()
+    }
+
+    fn generation(&self) -> u64 {
+        self.cache.lock().generation
+    }
+
+    /// Applies `change`, unless the cache was discarded after `generation`.
+    fn update(&self, generation: u64, change: impl FnOnce(&mut Cache)) {
+        let mut cache = self.cache.lock();
+        if cache.generation == generation {
+            change(&mut cache);
+        }
+    }
+}
+
+/// The result of an attempt to pass the epoch gate.
+#[derive(Debug)]
+pub(crate) enum Gate {
+    /// All positions are in the current epoch.
+    Open,
+    /// A position has changed during the attempt.
+    Changed,
+    /// The shard at `past` has applied records from offset `safe` on, which are lost.
+    Closed { past: Position, safe: Offset },
+    /// The position of a shard is unknown.
+    Fault(ShardFault),
+}
+
+/// Sends the requests of a [`ShardGroup`] for one worker. Its methods may be cancelled, and fail
+/// with a message for the status if they can be retried.
+pub(crate) struct GroupClient {
+    pub(crate) shared: WorkerContext,
+    pub(crate) group: Arc<ShardGroup>,
+    pub(crate) application: ApplicationClient,
+    pub(crate) key: SubscribedStream,
+    pub(crate) settings: Arc<StreamSettings>,
+}
+
+impl GroupClient {
+    /// Finds the position of the worker's own shard.
+    pub(crate) async fn resolve(self) -> Result<Result<Position, ShardFault>, String> {
+        let _turn = self.group.turn.lock().await;
+        let found = self.search(self.key.cursor.shard).await?;
+        let open = self.group.cache.lock().open;
+        if let (Ok(found), Some((stream_id, epoch))) = (found, open)
+            && found.stream_id == stream_id
+            && found.epoch < epoch
+        {
+            // The database was restored while this worker did not look at it.
+            self.group.forget();
+        }
+        Ok(found)
+    }
+
+    /// Returns the positions of all shards, which may be a few seconds old.
+    pub(crate) async fn survey(self) -> Result<Survey, String> {
+        let _turn = self.group.turn.lock().await;
+        self.search_all().await
+    }
+
+    /// Takes all positions into the stream's current epoch, unless one is past its safe offset.
+    pub(crate) async fn pass_gate(self, stream: StreamView) -> Result<Gate, String> {
+        let _turn = self.group.turn.lock().await;
+        let (generation, current) = (self.group.generation(), (stream.stream_id, stream.epoch));
+        if self.group.cache.lock().open == Some(current) {
+            return Ok(Gate::Open);
+        }
+        let outdated = match self.search_all().await? {
+            Ok(positions) => outdated(self.key.cursor.shard, &positions, stream),
+            Err(fault) => return Ok(Gate::Fault(fault)),
+        };
+        for past in furthest_per_epoch(&outdated) {
+            if let Some(safe) = self.safe_offset_before(past, stream).await? {
+                return Ok(Gate::Closed { past, safe });
+            }
+        }
+        // A late push of the old epoch fails from now on, because its base has changed.
+        let mut fences = Vec::new();
+        for (shard, stored) in outdated {
+            fences.push(self.change_epoch(shard, stored, stream.epoch));
+        }
+        self.group.cache.lock().survey = None;
+        if try_join_all(fences).await?.contains(&false) {
+            return Ok(Gate::Changed);
+        }
+        self.group.update(generation, |cache| cache.open = Some(current));
+        self.group.progress.send_replace(());
+        Ok(Gate::Open)
+    }
+
+    async fn search_all(&self) -> Result<Survey, String> {
+        let (generation, last) = (self.group.generation(), self.group.cache.lock().survey.clone());
+        if let Some((_, survey)) = last.filter(|it| it.0.elapsed() < self.shared.timing.halt_check)
+        {
+            return Ok(survey);
+        }
+        // A query may have to wait for its shard's push, so they are sent at the same time.
+        let mut searches = Vec::new();
+        for shard in self.key.cursor.shard.count().shards() {
+            searches.push(self.search(shard));
+        }
+        let survey: Survey = try_join_all(searches).await?.into_iter().collect();
+        self.group
+            .update(generation, |cache| cache.survey = Some((Instant::now(), survey.clone())));
+        Ok(survey)
+    }
+
+    async fn search(&self, leaf: Shard) -> Result<Result<Position, ShardFault>, String> {
+        let stream_id = StreamId::new(self.settings.stream_id)
+            .ok_or("the Writer assigned a stream with an invalid id")?;
+        let generation = self.group.generation();
+        let mut resolver = Resolver::new(leaf, self.group.cache.lock().seals.clone());
+        let mut has_split = false;
+        for _ in 0..SEARCH_REQUESTS_MAX {
+            let reply = match resolver.step() {
+                Step::Query(shard) => self.query(shard, stream_id).await?,
+                Step::TestHandler { .. } => self.send(self.impossible_probe(stream_id)).await?,
+                Step::Start => self.start().await?,
+                Step::Split { parent, at } => {
+                    has_split = true;
+                    self.split(parent, at).await?
+                }
+                // The seals are not kept, because a faulty handler may return one for any cursor.
+                Step::Done(Err(fault)) => return Ok(Err(fault)),
+                Step::Done(Ok(position)) => {
+                    self.group
+                        .update(generation, |cache| cache.seals.extend(resolver.into_seals()));
+                    if has_split {
+                        self.group.progress.send_replace(());
+                    }
+                    return Ok(Ok(position));
+                }
+            };
+            resolver.observe(reply);
+        }
+        Err("the application's position keeps changing, so it cannot be split yet".to_owned())
+    }
+
+    fn key_of(&self, shard: Shard) -> SubscribedStream {
+        let cursor = Cursor { stream: self.key.cursor.stream.clone(), shard };
+        SubscribedStream { subscription: Arc::clone(&self.key.subscription), cursor }
+    }
+
+    fn impossible_probe(&self, stream_id: StreamId) -> pb::PushRequest {
+        let probe = cursor_request::probe(&self.key, stream_id);
+        let cursor = cursor_name(&probe.stream, Some(IMPOSSIBLE_SHARD));
+        let positions = probe.next.map(|next| (cursor.clone(), next)).into_iter().collect();
+        pb::PushRequest { cursor, positions, ..probe }
+    }
+
+    async fn start(&self) -> Result<Reply, String> {
+        let stream = self.shared.stream_view(&self.key.cursor.stream).await?;
+        let next = first_position(self.settings.start_from, stream);
+        let request = cursor_request::empty(&self.key_of(Shard::WHOLE), None, next);
+        self.send(pb::PushRequest { stream_next_offset: stream.next_offset.get(), ..request }).await
+    }
+
+    async fn split(&self, parent: Shard, at: Position) -> Result<Reply, String> {
+        let (key, count) = (self.key_of(parent), self.key.cursor.shard.count());
+        let mut request = cursor_request::empty(&key, Some(at), at);
+        for (shard, position) in split_positions(parent, at, count) {
+            request.positions.insert(self.key_of(shard).cursor.to_string(), position.into());
+        }
+        let reply = self.send(request).await?;
+        let event = format!("{} is split at {at}", key.cursor);
+        if reply == Reply::Accepted && self.shared.faults.admit(&event, Instant::now()) {
+            tracing::info!(
+                stream = %key.cursor, subscription = &*key.subscription,
+                "the application accepted the split for {count} shards at {at}"
+            );
+        }
+        Ok(reply)
+    }
+
+    /// Replaces the epoch of a shard's position. Returns whether it is now in `epoch`.
+    async fn change_epoch(
+        &self,
+        shard: Shard,
+        stored: Position,
+        epoch: u32,
+    ) -> Result<bool, String> {
+        let next = Position { epoch, ..stored };
+        let request = cursor_request::empty(&self.key_of(shard), Some(stored), next);
+        let reply = self.send(request).await?;
+        Ok(reply == Reply::Accepted || reply == Reply::Stored(Some(next)))
+    }
+
+    /// Returns the safe offset of the epoch of `position`, if the position is past it.
+    async fn safe_offset_before(
+        &self,
+        position: Position,
+        stream: StreamView,
+    ) -> Result<Option<Offset>, String> {
+        let context = &self.shared.read_context;
+        let options = read::Options {
+            max_records: 1,
+            budget: context.budget.clone(),
+            ..read::Options::from_position(self.key.cursor.stream.clone(), position)
+        };
+        let mut reader = Reader::new(context.client.clone(), options);
+        let refusal = match timeout(self.shared.timing.call_timeout, reader.next()).await {
+            Ok(Some(Ok(ReadEvent::Started { position, .. }))) if position.epoch == stream.epoch => {
+                return Ok(None);
+            }
+            Ok(Some(Err(read::Error::Refused(refusal)))) => refusal,
+            _ => return Err(format!("the Writer has not confirmed the position {position}")),
+        };
+        match classify_refused_read(position, &refusal) {
+            RefusalAction::Halt(HaltReason::EpochChanged { safe: Some(safe), .. }) => {
+                Ok(Some(safe))
+            }
+            // The Writer checks the epoch first. These halts concern only their own shard.
+            RefusalAction::Halt(HaltReason::Trimmed { .. } | HaltReason::RecordsLost { .. }) => {
+                Ok(None)
+            }
+            RefusalAction::Halt(_) | RefusalAction::QueryLeader | RefusalAction::Retry => {
+                Err(format!("the Writer refused: {}", refusal.message))
+            }
+        }
+    }
+
+    async fn query(&self, shard: Shard, stream_id: StreamId) -> Result<Reply, String> {
+        let _slot = self.shared.push_slots.acquire().await;
+        let (key, push_timeout) = (self.key_of(shard), self.settings.push_timeout);
+        let stored = cursor_request::query(&self.application, &key, stream_id, push_timeout).await;
+        self.record(stored.map(Reply::Stored))
+    }
+
+    async fn send(&self, request: pb::PushRequest) -> Result<Reply, String> {
+        let _slot = self.shared.push_slots.acquire().await;
+        let push_timeout = self.settings.push_timeout;
+        self.record(cursor_request::send(&self.application, request, push_timeout).await)
+    }
+
+    fn record(&self, result: Result<Reply, cursor_request::Error>) -> Result<Reply, String> {
+        self.shared.read_context.metrics.record_reply(&result);
+        result.map_err(|error| error.to_string())
+    }
+}
+
+/// Returns the siblings of `own`, including itself, whose position is in an earlier epoch. One in
+/// another stream is halted by itself, and has applied nothing of this one.
+fn outdated(own: Shard, positions: &[Position], stream: StreamView) -> Vec<(Shard, Position)> {
+    let all = own.count().shards().zip(positions.iter().copied());
+    all.filter(|(_, at)| at.stream_id == stream.stream_id && at.epoch < stream.epoch).collect()
+}
+
+/// Returns the highest position of each epoch. If that one is valid, so are the others.
+fn furthest_per_epoch(outdated: &[(Shard, Position)]) -> Vec<Position> {
+    let mut positions: Vec<Position> = outdated.iter().map(|(_, at)| *at).collect();
+    positions.sort_by_key(|at| at.offset);
+    let by_epoch: BTreeMap<u32, Position> = positions.iter().map(|at| (at.epoch, *at)).collect();
+    by_epoch.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(stream_id: u64, epoch: u32, offset: u64) -> Position {
+        pb::Position { stream_id, epoch, offset }.try_into().unwrap()
+    }
+
+    #[test]
+    fn gate_checks_the_furthest_position_of_each_earlier_epoch() {
+        let (first_offset, next_offset) = (Offset::START, Offset::new(20));
+        let stream_id = StreamId::new(7).unwrap();
+        let stream = StreamView { stream_id, epoch: 3, first_offset, next_offset };
+        let positions = [at(7, 1, 9), at(7, 3, 15), at(7, 1, 4), at(6, 1, 50), at(7, 2, 6)];
+        let outdated = outdated(Shard::new(0, 8).unwrap(), &positions, stream);
+        assert_eq!(outdated.iter().map(|(shard, _)| shard.index()).collect::<Vec<_>>(), [0, 2, 4]);
+        assert_eq!(furthest_per_epoch(&outdated), [at(7, 1, 9), at(7, 2, 6)]);
+    }
+
+    #[test]
+    fn result_from_before_a_restore_does_not_open_the_gate() {
+        let (group, position) = (ShardGroup::default(), at(7, 2, 0));
+        let open = |cache: &mut Cache| cache.open = Some((position.stream_id, 2));
+        let before = group.generation();
+        group.forget();
+        group.update(before, open);
+        assert!(!group.is_open(position) && group.is_open(at(7, 0, 0)));
+        group.update(group.generation(), open);
+        assert!(group.is_open(position) && !group.is_open(at(7, 3, 0)));
+    }
+}
