@@ -18,6 +18,7 @@ mod ops;
 mod parking;
 mod pod;
 mod request_limit;
+mod shards;
 mod shared_reads;
 mod skips;
 mod stalls;
