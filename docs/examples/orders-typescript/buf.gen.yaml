@@ -6,4 +6,5 @@ inputs:
 plugins:
   - local: protoc-gen-ts_proto
     out: .
-    opt: [env=node, importSuffix=.ts, outputServices=grpc-js]
+    # Node.js runs no `enum`.
+    opt: [enumsAsLiterals=true, env=node, importSuffix=.ts, outputServices=grpc-js]
