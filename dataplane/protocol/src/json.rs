@@ -7,6 +7,7 @@
 //! Text is written as `value`, and anything else as `value_base64`. The same holds for the key,
 //! which is left out if it is empty. `docs/http.md` describes the form for users.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use base64::Engine as _;
@@ -63,8 +64,10 @@ struct JsonHeader {
 pub struct JsonPush {
     subscription: String,
     stream: String,
+    cursor: String,
     base: Option<PositionToken>,
     next: PositionToken,
+    positions: BTreeMap<String, PositionToken>,
     stream_next_offset: u64,
     records: Vec<JsonRecord>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -196,6 +199,10 @@ impl TryFrom<&pb::PushRequest> for JsonPush {
     fn try_from(push: &pb::PushRequest) -> Result<Self, Error> {
         let token = |at| Position::try_from(at).map(PositionToken).map_err(|_| Error::Push);
         let next = token(push.next.ok_or(Error::Push)?)?;
+        let mut positions = BTreeMap::new();
+        for (cursor, at) in &push.positions {
+            positions.insert(cursor.clone(), token(*at)?);
+        }
         let mut records = Vec::new();
         for batch in &push.batches {
             let batch = Batch::decode(batch.clone())?;
@@ -209,8 +216,10 @@ impl TryFrom<&pb::PushRequest> for JsonPush {
         Ok(Self {
             subscription: push.subscription.clone(),
             stream: push.stream.clone(),
+            cursor: push.cursor.clone(),
             base: push.base.map(token).transpose()?,
             next,
+            positions,
             stream_next_offset: push.stream_next_offset,
             records,
             omitted: push.omitted.map(JsonOmitted::try_from).transpose()?,
@@ -223,8 +232,17 @@ impl TryFrom<JsonPush> for pb::PushRequest {
     type Error = Error;
 
     fn try_from(push: JsonPush) -> Result<Self, Error> {
-        let JsonPush { subscription, stream, base, next, stream_next_offset, records, omitted } =
-            push;
+        let JsonPush {
+            subscription,
+            stream,
+            cursor,
+            base,
+            next,
+            positions,
+            stream_next_offset,
+            records,
+            omitted,
+        } = push;
         let batch = |record: JsonRecord| {
             let (offset, time_ms) = record.offset.zip(record.time_ms).ok_or(Error::Push)?;
             let records = Records::encode(&[record.into_record()?])?;
@@ -238,6 +256,8 @@ impl TryFrom<JsonPush> for pb::PushRequest {
             next: Some(next.0.into()),
             stream_next_offset,
             omitted: omitted.map(pb::Omitted::from),
+            cursor,
+            positions: positions.into_iter().map(|(cursor, at)| (cursor, at.0.into())).collect(),
         })
     }
 }
@@ -328,10 +348,12 @@ mod tests {
             next: at(2),
             stream_next_offset: 5,
             omitted: None,
+            cursor: "a#1/2".to_owned(),
+            positions: [("a#1/2".to_owned(), at(2).unwrap())].into(),
         };
         let expected = json!({
             "subscription": "s", "stream": "a", "base": "7:1:0", "next": "7:1:2",
-            "stream_next_offset": 5,
+            "cursor": "a#1/2", "positions": {"a#1/2": "7:1:2"}, "stream_next_offset": 5,
             "records": [
                 {"offset": 0, "time_ms": 99, "next": "7:1:1", "value": "tea ☕\r\n",
                  "headers": [{"name": "h", "value_base64": "/w=="}]},
@@ -353,7 +375,7 @@ mod tests {
         ] {
             let push = json!({
                 "subscription": "s", "stream": "a", "base": "7:1:3", "next": "7:2:4",
-                "stream_next_offset": 5, "records": [],
+                "cursor": "a", "positions": {"a": "7:2:4"}, "stream_next_offset": 5, "records": [],
                 "omitted": {"cause": name, "position": "7:2:3"},
             });
             let parsed: JsonPush = serde_json::from_value(push.clone()).unwrap();
