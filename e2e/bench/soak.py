@@ -52,16 +52,17 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self):
         push, state = json.loads(self.rfile.read(int(self.headers["Content-Length"]))), self.server
-        stream, records = push["stream"], push["records"]
-        is_next = state.positions.get(stream) == push["base"]
+        stream, cursor, records = push["stream"], push["cursor"], push["records"]
+        is_next = state.positions.get(cursor) == push["base"]
         if is_next:
             start = state.received[stream]
             if [record["offset"] for record in records] != list(range(start, start + len(records))):
                 state.errors.append(f"a push of {stream} does not continue at offset {start}")
             if records:
                 state.delays_ms.append(time.time() * 1e3 - records[0]["time_ms"])
-            state.positions[stream], state.received[stream] = push["next"], start + len(records)
-        body = json.dumps({"position": state.positions.get(stream)}).encode()
+            state.positions.update(push["positions"])
+            state.received[stream] = start + len(records)
+        body = json.dumps({"position": push["next"] if is_next else state.positions.get(cursor)}).encode()
         self.send_response(200 if is_next else 409)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", len(body))

@@ -355,7 +355,7 @@ pub(crate) struct AuditConsumer {
 
 #[derive(Debug)]
 struct AuditState {
-    /// The stored position of each stream.
+    /// The stored position of each cursor.
     positions: HashMap<String, Position>,
     rng: StdRng,
     /// The error from an invalid push, which fails the run.
@@ -396,13 +396,13 @@ impl AuditConsumer {
         }
         let call = Invocation::Push {
             subscription: push.subscription,
-            stream: push.stream.clone(),
+            stream: push.stream,
             base: push.base.map(|base| base.offset),
             next: next.offset,
             records: records.clone(),
         };
         let op = self.recorder.invoke("audit", call);
-        let stored = inner.positions.get(&push.stream).copied();
+        let stored = inner.positions.get(&push.cursor).copied();
         // A push without a base matches only while no position is stored.
         if stored != push.base {
             self.recorder.fail("audit", op, format!("stored {stored:?}"));
@@ -419,7 +419,11 @@ impl AuditConsumer {
             0
         };
         let accepted = Position { offset: next.offset.saturating_sub(left), ..next };
-        inner.positions.insert(push.stream, accepted);
+        if left == 0 {
+            inner.positions.extend(push.positions);
+        } else {
+            inner.positions.insert(push.cursor, accepted);
+        }
         self.recorder.ok("audit", op, OperationResult::Accepted { next: accepted.offset });
         Ok(PushResult::Accepted(Accepted { next: Some(accepted) }))
     }

@@ -1,5 +1,6 @@
 //! The life cycle of a stream with the real programs: append, ship, replay, and recovery.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -160,25 +161,29 @@ pub(crate) async fn check_life_cycle(store: StoreConfig) {
     installation.check_replay().await;
 }
 
+/// The stored positions, by cursor.
+type Positions = BTreeMap<String, Position>;
+
 #[derive(Default)]
 struct CollectingConsumer {
-    stored: Mutex<(Option<Position>, Vec<Vec<u8>>)>,
+    stored: Mutex<(Positions, Vec<Vec<u8>>)>,
 }
 
 #[tonic::async_trait]
 impl Consumer for CollectingConsumer {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let (push, mut stored) = (request.into_inner(), self.stored.lock());
-        let (position, values) = &mut *stored;
-        let result = if *position == push.base {
+        let (positions, values) = &mut *stored;
+        let position = positions.get(&push.cursor).copied();
+        let result = if position == push.base {
             for batch in push.batches {
                 let batch = Batch::decode(batch).unwrap();
                 values.extend(batch.iter().map(|record| record.unwrap().1.value.to_vec()));
             }
-            *position = push.next;
+            positions.extend(push.positions);
             PushResult::Accepted(Accepted { next: push.next })
         } else {
-            PushResult::WrongOffset(WrongOffset { stored: *position })
+            PushResult::WrongOffset(WrongOffset { stored: position })
         };
         Ok(Response::new(PushResponse { result: Some(result) }))
     }

@@ -3,6 +3,7 @@
 //! The setup matches a cluster: mutual TLS on all connections, permissions, and a store whose
 //! certificate comes from a private CA.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
@@ -64,7 +65,7 @@ fn value(noise: &[u8], number: usize) -> Vec<u8> {
 #[derive(Default)]
 struct VerifyingConsumer {
     noise: Vec<u8>,
-    stored: Mutex<(Option<Position>, usize)>,
+    stored: Mutex<(BTreeMap<String, Position>, usize)>,
 }
 
 impl VerifyingConsumer {
@@ -74,9 +75,10 @@ impl VerifyingConsumer {
 
     fn handle_push(&self, push: PushRequest) -> anyhow::Result<PushResult> {
         let mut stored = self.stored.lock();
-        let (position, next) = &mut *stored;
-        if *position != push.base {
-            return Ok(PushResult::WrongOffset(WrongOffset { stored: *position }));
+        let (positions, next) = &mut *stored;
+        let position = positions.get(&push.cursor).copied();
+        if position != push.base {
+            return Ok(PushResult::WrongOffset(WrongOffset { stored: position }));
         }
         for batch in push.batches {
             let batch = Batch::decode(batch)?;
@@ -91,7 +93,7 @@ impl VerifyingConsumer {
                 *next += 1;
             }
         }
-        *position = push.next;
+        positions.extend(push.positions);
         Ok(PushResult::Accepted(Accepted { next: push.next }))
     }
 }

@@ -4,6 +4,7 @@
 //! ones are acknowledged, and latency is measured from that time. A stalled Writer therefore delays
 //! every record that was due.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::thread::park_timeout;
 use std::time::Duration;
@@ -219,7 +220,7 @@ struct BenchApplication {
 
 #[derive(Default)]
 struct ApplicationState {
-    position: Option<pb::Position>,
+    positions: BTreeMap<String, pb::Position>,
     /// The arrival times, indexed by offset.
     times: Vec<Instant>,
 }
@@ -241,14 +242,15 @@ impl BenchApplication {
 
 impl ApplicationState {
     fn push(&mut self, push: PushRequest, now: Instant) -> anyhow::Result<PushResult> {
-        if self.position != push.base {
-            return Ok(PushResult::WrongOffset(pb::WrongOffset { stored: self.position }));
+        let stored = self.positions.get(&push.cursor).copied();
+        if stored != push.base {
+            return Ok(PushResult::WrongOffset(pb::WrongOffset { stored }));
         }
         for batch in push.batches {
             let records = usize::try_from(Batch::decode(batch)?.record_count)?;
             self.times.resize(self.times.len() + records, now);
         }
-        self.position = push.next;
+        self.positions.extend(push.positions);
         Ok(PushResult::Accepted(pb::Accepted { next: push.next }))
     }
 }
@@ -260,7 +262,7 @@ impl Consumer for BenchApplication {
         let mut state = self.state.lock();
         let result = state.push(request.into_inner(), now);
         let result = result.map_err(|error| Status::internal(format!("{error:#}")))?;
-        self.reached.send_replace(state.position.map(|position| position.offset));
+        self.reached.send_replace(state.positions.values().map(|position| position.offset).min());
         Ok(Response::new(PushResponse { result: Some(result) }))
     }
 }

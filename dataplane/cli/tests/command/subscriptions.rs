@@ -1,5 +1,6 @@
 //! Tests of `pyramid sub` against `pyramid dev`, its pusher and an application that rejects records.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -20,7 +21,7 @@ use crate::harness::{CommandOutput, DevProcess, command, run, wait_until};
 
 /// The contents of an application's database, and the prefix of the values that it rejects.
 struct Database {
-    position: Option<pb::Position>,
+    positions: BTreeMap<String, pb::Position>,
     values: Vec<String>,
     rejected_prefix: &'static str,
 }
@@ -33,8 +34,9 @@ impl Consumer for RejectingConsumer {
         let respond = |result| Ok(Response::new(PushResponse { result: Some(result) }));
         let push = request.into_inner();
         let mut database = self.0.lock().unwrap();
-        if push.base != database.position {
-            return respond(PushResult::WrongOffset(pb::WrongOffset { stored: database.position }));
+        let stored = database.positions.get(&push.cursor).copied();
+        if push.base != stored {
+            return respond(PushResult::WrongOffset(pb::WrongOffset { stored }));
         }
         let mut values = Vec::new();
         for batch in push.batches {
@@ -49,7 +51,7 @@ impl Consumer for RejectingConsumer {
             }
         }
         database.values.extend(values);
-        database.position = push.next;
+        database.positions.extend(push.positions);
         respond(PushResult::Accepted(pb::Accepted { next: push.next }))
     }
 }
@@ -67,7 +69,8 @@ impl Application {
         let runtime = Runtime::new().unwrap();
         let accept = runtime.block_on(TcpAccept::bind("127.0.0.1:0".parse().unwrap())).unwrap();
         let flag = format!("--subscribe=orders={}", accept.local_address().unwrap().port());
-        let database = Database { position: None, values: Vec::new(), rejected_prefix: "bad" };
+        let database =
+            Database { positions: BTreeMap::new(), values: Vec::new(), rejected_prefix: "bad" };
         let database = Arc::new(Mutex::new(database));
         let service = ConsumerServer::new(RejectingConsumer(Arc::clone(&database)));
         runtime.spawn(async {
@@ -80,7 +83,7 @@ impl Application {
     fn values_at(&self, offset: u64) -> Vec<String> {
         wait_until("the application reaches the offset", || {
             let database = self.database.lock().unwrap();
-            (database.position?.offset == offset).then(|| database.values.clone())
+            (database.positions.get("orders")?.offset == offset).then(|| database.values.clone())
         })
     }
 }
@@ -178,7 +181,7 @@ fn skip_is_confirmed_and_survives_restarts() {
     assert_eq!(application.values_at(3), ["tea", "milk"]);
     let again: Value =
         serde_json::from_str(&sub(&dev, &format!("{skip} --output json")).stdout).unwrap();
-    let position = application.database.lock().unwrap().position.unwrap();
+    let position = application.database.lock().unwrap().positions["orders"];
     let entry = json!({
         "stream": "orders", "stream_id": position.stream_id, "epoch": position.epoch, "offset": 1,
         "to_offset": null, "key": null, "resume_at": null, "reason": "test",
