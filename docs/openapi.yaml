@@ -106,17 +106,17 @@ webhooks:
   push:
     post:
       operationId: push
-      summary: The pusher delivers the next records of one stream to the application.
+      summary: The pusher delivers the next records of one stream or shard to the application.
       parameters: [{$ref: "#/components/parameters/Version"}]
       requestBody:
         required: true
         content: {application/json: {schema: {$ref: "#/components/schemas/Push"}}}
       responses:
         "200":
-          description: The application has stored this position together with the effects of the records.
+          description: The application has stored `positions` together with the effects of the records, and returns `next`.
           content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}
         "409":
-          description: The stored position is not `base`. Nothing has changed.
+          description: The position under `cursor` is not `base`. Nothing has changed.
           content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}
         "422":
           description: This record can never be processed. Nothing has changed.
@@ -203,12 +203,17 @@ components:
         known: {type: boolean}
     Push:
       type: object
-      required: [subscription, stream, base, next, stream_next_offset, records]
+      required: [subscription, stream, cursor, base, next, positions, stream_next_offset, records]
       properties:
         subscription: {type: string}
         stream: {type: string}
+        cursor: {type: string, description: "The name of the stored position to compare with `base`: the stream, or a shard such as `orders#5/32`."}
         base: {$ref: "#/components/schemas/OptionalPosition"}
         next: {$ref: "#/components/schemas/Position"}
+        positions:
+          type: object
+          description: The positions to insert or replace, by cursor. This is only `next` under `cursor`, unless the push is a split.
+          additionalProperties: {$ref: "#/components/schemas/Position"}
         stream_next_offset: {type: integer}
         records: {type: array, maxItems: 4096, items: {$ref: "#/components/schemas/Record"}}
         omitted:

@@ -223,7 +223,8 @@ print(db.execute("SELECT FROM invoices").rowcount)'"""
         with mock.patch("uvicorn.run"):
             recipe = runpy.run_path(RECIPES / "parallel.py")
         self.addCleanup(recipe["pool"].close)
-        push = {"stream": "orders", "base": None, "next": "end", "records": [{"value": it} for it in ORDERS[:21]]}
+        push = {"cursor": "orders", "base": None, "next": "end", "positions": {"orders": "end"},
+                "records": [{"value": it} for it in ORDERS[:21]]}
         all_customers = threading.Barrier(7, timeout=DEADLINE_SECONDS)
 
         def handle(failing):

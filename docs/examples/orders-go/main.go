@@ -14,6 +14,7 @@ import (
 	"syscall"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 	_ "modernc.org/sqlite"
 
 	pb "example.com/orders/pyramid/v1"
@@ -29,7 +30,7 @@ const tables = `
 		PRIMARY KEY (stream, offset)
 	) STRICT;
 	CREATE TABLE IF NOT EXISTS positions (
-		stream TEXT PRIMARY KEY,
+		cursor TEXT PRIMARY KEY,
 		stream_id INTEGER NOT NULL,
 		epoch INTEGER NOT NULL,
 		offset INTEGER NOT NULL
@@ -40,7 +41,7 @@ type consumer struct {
 	database *sql.DB
 }
 
-// Push stores the records and the new position in one transaction. The pusher retries after an
+// Push stores the records and the new positions in one transaction. The pusher retries after an
 // error. If it times out, ctx is canceled, the transaction is rolled back, and the next push has
 // fewer records.
 func (c *consumer) Push(ctx context.Context, push *pb.PushRequest) (*pb.PushResponse, error) {
@@ -50,31 +51,11 @@ func (c *consumer) Push(ctx context.Context, push *pb.PushRequest) (*pb.PushResp
 	}
 	defer transaction.Rollback() // This is a no-op after the commit.
 
-	base, next := push.Base, push.Next
-	var moved sql.Result
-	if base == nil {
-		// This is the first push. Start at next unless a position is already stored.
-		moved, err = transaction.ExecContext(ctx,
-			"INSERT INTO positions VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING",
-			push.Stream, next.StreamId, next.Epoch, next.Offset)
-	} else {
-		// Advance to next only if the stored position equals base.
-		moved, err = transaction.ExecContext(ctx,
-			`UPDATE positions SET stream_id = ?, epoch = ?, offset = ?
-			 WHERE stream = ? AND (stream_id, epoch, offset) = (?, ?, ?)`,
-			next.StreamId, next.Epoch, next.Offset,
-			push.Stream, base.StreamId, base.Epoch, base.Offset)
-	}
+	stored, err := position(ctx, transaction, push.Cursor)
 	if err != nil {
 		return nil, err
 	}
-	if rows, err := moved.RowsAffected(); err != nil {
-		return nil, err
-	} else if rows == 0 {
-		stored, err := position(ctx, transaction, push.Stream)
-		if err != nil {
-			return nil, err
-		}
+	if !proto.Equal(stored, push.Base) {
 		response := &pb.PushResponse_WrongOffset{WrongOffset: &pb.WrongOffset{Stored: stored}}
 		return &pb.PushResponse{Result: response}, nil
 	}
@@ -92,18 +73,24 @@ func (c *consumer) Push(ctx context.Context, push *pb.PushRequest) (*pb.PushResp
 			}
 		}
 	}
+	for cursor, at := range push.Positions {
+		const store = "REPLACE INTO positions VALUES (?, ?, ?, ?)"
+		if _, err := transaction.ExecContext(ctx, store, cursor, at.StreamId, at.Epoch, at.Offset); err != nil {
+			return nil, err
+		}
+	}
 	if err := transaction.Commit(); err != nil {
 		return nil, err
 	}
-	response := &pb.PushResponse_Accepted{Accepted: &pb.Accepted{Next: next}}
+	response := &pb.PushResponse_Accepted{Accepted: &pb.Accepted{Next: push.Next}}
 	return &pb.PushResponse{Result: response}, nil
 }
 
-// position returns the stored position in the stream, or nil if there is none.
-func position(ctx context.Context, transaction *sql.Tx, stream string) (*pb.Position, error) {
+// position returns the stored position of the cursor, or nil if there is none.
+func position(ctx context.Context, transaction *sql.Tx, cursor string) (*pb.Position, error) {
 	var stored pb.Position
 	err := transaction.QueryRowContext(ctx,
-		"SELECT stream_id, epoch, offset FROM positions WHERE stream = ?", stream,
+		"SELECT stream_id, epoch, offset FROM positions WHERE cursor = ?", cursor,
 	).Scan(&stored.StreamId, &stored.Epoch, &stored.Offset)
 	if errors.Is(err, sql.ErrNoRows) {
 		return nil, nil
@@ -118,6 +105,8 @@ func open(path string) (*sql.DB, error) {
 	if err != nil {
 		return nil, err
 	}
+	// SQLite has one writer. Parallel pushes wait here, where they do not time out as busy.
+	database.SetMaxOpenConns(1)
 	_, err = database.Exec(tables)
 	return database, err
 }

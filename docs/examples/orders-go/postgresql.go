@@ -18,7 +18,7 @@ const postgresqlTables = `
 		PRIMARY KEY (stream, "offset")
 	);
 	CREATE TABLE IF NOT EXISTS positions (
-		stream text PRIMARY KEY,
+		cursor text PRIMARY KEY,
 		stream_id bigint NOT NULL,
 		epoch bigint NOT NULL,
 		"offset" bigint NOT NULL
@@ -31,7 +31,12 @@ type postgresqlConsumer struct {
 }
 
 func openPostgresql(url string) (*pgxpool.Pool, error) {
-	database, err := pgxpool.New(context.Background(), url)
+	config, err := pgxpool.ParseConfig(url)
+	if err != nil {
+		return nil, err
+	}
+	config.MaxConns = 32 // Each shard needs one while it is pushed.
+	database, err := pgxpool.NewWithConfig(context.Background(), config)
 	if err != nil {
 		return nil, err
 	}
@@ -39,7 +44,7 @@ func openPostgresql(url string) (*pgxpool.Pool, error) {
 	return database, err
 }
 
-// Push stores the records and the new position in one transaction.
+// Push stores the records and the new positions in one transaction.
 func (c *postgresqlConsumer) Push(ctx context.Context, push *pb.PushRequest) (*pb.PushResponse, error) {
 	transaction, err := c.database.Begin(ctx)
 	if err != nil {
@@ -49,11 +54,11 @@ func (c *postgresqlConsumer) Push(ctx context.Context, push *pb.PushRequest) (*p
 
 	base, next := push.Base, push.Next
 	query := `INSERT INTO positions VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING`
-	values := []any{push.Stream, next.StreamId, next.Epoch, next.Offset}
+	values := []any{push.Cursor, next.StreamId, next.Epoch, next.Offset}
 	if base != nil {
 		// Compare the stored position with base, and lock its row until the commit.
 		query = `UPDATE positions SET stream_id = $2, epoch = $3, "offset" = $4
-			WHERE stream = $1 AND stream_id = $5 AND epoch = $6 AND "offset" = $7`
+			WHERE cursor = $1 AND stream_id = $5 AND epoch = $6 AND "offset" = $7`
 		values = append(values, base.StreamId, base.Epoch, base.Offset)
 	}
 	moved, err := transaction.Exec(ctx, query, values...)
@@ -62,8 +67,8 @@ func (c *postgresqlConsumer) Push(ctx context.Context, push *pb.PushRequest) (*p
 	}
 	if moved.RowsAffected() == 0 {
 		stored := &pb.Position{}
-		query := `SELECT stream_id, epoch, "offset" FROM positions WHERE stream = $1`
-		err := transaction.QueryRow(ctx, query, push.Stream).Scan(&stored.StreamId, &stored.Epoch, &stored.Offset)
+		query := `SELECT stream_id, epoch, "offset" FROM positions WHERE cursor = $1`
+		err := transaction.QueryRow(ctx, query, push.Cursor).Scan(&stored.StreamId, &stored.Epoch, &stored.Offset)
 		if errors.Is(err, pgx.ErrNoRows) {
 			stored = nil
 		} else if err != nil {
@@ -80,6 +85,11 @@ func (c *postgresqlConsumer) Push(ctx context.Context, push *pb.PushRequest) (*p
 			rows.Queue(`INSERT INTO orders VALUES ($1, $2, coalesce($3, ''::bytea))`,
 				push.Stream, batch.BaseOffset+uint64(i), record.Value)
 		}
+	}
+	for cursor, at := range push.Positions {
+		rows.Queue(`INSERT INTO positions VALUES ($1, $2, $3, $4)
+			ON CONFLICT (cursor) DO UPDATE SET stream_id = $2, epoch = $3, "offset" = $4`,
+			cursor, at.StreamId, at.Epoch, at.Offset)
 	}
 	if err := transaction.SendBatch(ctx, rows).Close(); err != nil {
 		return nil, err

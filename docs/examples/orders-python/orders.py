@@ -18,7 +18,7 @@ TABLES = """
         PRIMARY KEY (stream, offset)
     ) STRICT;
     CREATE TABLE IF NOT EXISTS positions (
-        stream TEXT PRIMARY KEY,
+        cursor TEXT PRIMARY KEY,
         stream_id INTEGER NOT NULL,
         epoch INTEGER NOT NULL,
         offset INTEGER NOT NULL
@@ -27,7 +27,7 @@ TABLES = """
 
 
 class Consumer(push_pb2_grpc.ConsumerServicer):
-    """Handles pushes by storing the records and the new position in one transaction."""
+    """Handles pushes by storing the records and the new positions in one transaction."""
 
     def __init__(self, database):
         self.database = database
@@ -36,41 +36,21 @@ class Consumer(push_pb2_grpc.ConsumerServicer):
         # The block commits even if the pusher has timed out, and the next push detects that. After
         # an exception it rolls back, and the pusher retries with fewer records.
         with self.database as database:
-            database.execute("BEGIN IMMEDIATE")
-            if push.HasField("base"):
-                # Advance to `next` only if the stored position equals `base`.
-                moved = database.execute(
-                    "UPDATE positions SET stream_id = ?, epoch = ?, offset = ?"
-                    " WHERE stream = ? AND (stream_id, epoch, offset) = (?, ?, ?)",
-                    (*numbers(push.next), push.stream, *numbers(push.base)),
-                )
-            else:
-                # This is the first push. Start at `next` unless a position is already stored.
-                moved = database.execute(
-                    "INSERT INTO positions VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING",
-                    (push.stream, *numbers(push.next)),
-                )
-            if moved.rowcount == 0:
-                wrong_offset = push_pb2.WrongOffset(stored=stored(database, push.stream))
-                return push_pb2.PushResponse(wrong_offset=wrong_offset)
+            database.execute("BEGIN IMMEDIATE")  # This takes the write lock before the comparison.
+            query = "SELECT stream_id, epoch, offset FROM positions WHERE cursor = ?"
+            row = database.execute(query, [push.cursor]).fetchone()
+            stored = row and types_pb2.Position(stream_id=row[0], epoch=row[1], offset=row[2])
+            if stored != (push.base if push.HasField("base") else None):
+                return push_pb2.PushResponse(wrong_offset=push_pb2.WrongOffset(stored=stored))
             rows = (
                 (push.stream, offset, record.value)
                 for batch in push.batches
                 for offset, record in enumerate(batch.records, batch.base_offset)
             )
             database.executemany("INSERT INTO orders VALUES (?, ?, ?)", rows)
+            rows = ((name, at.stream_id, at.epoch, at.offset) for name, at in push.positions.items())
+            database.executemany("REPLACE INTO positions VALUES (?, ?, ?, ?)", rows)
         return push_pb2.PushResponse(accepted=push_pb2.Accepted(next=push.next))
-
-
-def numbers(position):
-    return position.stream_id, position.epoch, position.offset
-
-
-def stored(database, stream):
-    """Returns the stored position in the stream, or `None` if there is none."""
-    query = "SELECT stream_id, epoch, offset FROM positions WHERE stream = ?"
-    row = database.execute(query, (stream,)).fetchone()
-    return row and types_pb2.Position(stream_id=row[0], epoch=row[1], offset=row[2])
 
 
 def main():
@@ -82,7 +62,7 @@ def main():
     if args.database.startswith("postgresql://"):
         import postgresql
 
-        consumer, threads = postgresql.Consumer(args.database), 8
+        consumer, threads = postgresql.Consumer(args.database), postgresql.CONNECTIONS
     else:
         # Disable implicit transactions, so that `Push` controls them.
         database = sqlite3.connect(args.database, isolation_level=None, check_same_thread=False)

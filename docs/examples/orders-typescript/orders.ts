@@ -17,7 +17,7 @@ const TABLES = `
     PRIMARY KEY (stream, offset)
   ) STRICT;
   CREATE TABLE IF NOT EXISTS positions (
-    stream TEXT PRIMARY KEY,
+    cursor TEXT PRIMARY KEY,
     stream_id INTEGER NOT NULL,
     epoch INTEGER NOT NULL,
     offset INTEGER NOT NULL
@@ -33,34 +33,29 @@ const { values: args } = parseArgs({
 const database = new DatabaseSync(args.database, { timeout: 5_000 });
 database.exec("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL");
 database.exec(TABLES);
-const begin = database.prepare("INSERT INTO positions VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING");
-const move = database.prepare(
-  `UPDATE positions SET stream_id = ?, epoch = ?, offset = ?
-   WHERE stream = ? AND (stream_id, epoch, offset) = (?, ?, ?)`,
-);
 const position = database.prepare(
-  "SELECT stream_id AS streamId, epoch, offset FROM positions WHERE stream = ?",
+  "SELECT stream_id AS streamId, epoch, offset FROM positions WHERE cursor = ?",
 );
+const store = database.prepare("REPLACE INTO positions VALUES (?, ?, ?, ?)");
 const insert = database.prepare("INSERT INTO orders VALUES (?, ?, ?)");
 
 /** Handles a push. The caller wraps it in a transaction. */
-function push({ stream, base, batches, next }: PushRequest): PushResponse {
-  const { changes } = base
-    ? // Advance to `next` only if the stored position equals `base`.
-      move.run(...numbers(next!), stream, ...numbers(base))
-    : // This is the first push. Start at `next` unless a position is already stored.
-      begin.run(stream, ...numbers(next!));
-  if (changes === 0) {
-    return { wrongOffset: { stored: position.get(stream) as Position | undefined } };
+function push({ stream, cursor, base, batches, next, positions }: PushRequest): PushResponse {
+  const stored = position.get(cursor) as Position | undefined;
+  if (
+    stored?.streamId !== base?.streamId ||
+    stored?.epoch !== base?.epoch ||
+    stored?.offset !== base?.offset
+  ) {
+    return { wrongOffset: { stored } };
   }
   for (const { baseOffset, records } of batches) {
     records.forEach(({ value }, i) => insert.run(stream, baseOffset + i, value));
   }
+  for (const [name, { streamId, epoch, offset }] of Object.entries(positions)) {
+    store.run(name, streamId, epoch, offset);
+  }
   return { accepted: { next } };
-}
-
-function numbers({ streamId, epoch, offset }: Position): [number, number, number] {
-  return [streamId, epoch, offset];
 }
 
 /** Runs `work` in a transaction, which is rolled back if it throws. */

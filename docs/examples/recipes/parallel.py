@@ -12,13 +12,14 @@ from fastapi.responses import JSONResponse
 from psycopg_pool import ConnectionPool
 
 pushes = FastAPI()
-pool = ConnectionPool(os.environ["DATABASE_URL"], open=True)
+pool = ConnectionPool(os.environ["DATABASE_URL"], max_size=32, open=True)  # One connection per shard.
 with pool.connection() as db:
-    db.execute("""CREATE TABLE IF NOT EXISTS positions (stream text PRIMARY KEY, position text NOT NULL);
+    db.execute("""CREATE TABLE IF NOT EXISTS positions (cursor text PRIMARY KEY, position text NOT NULL);
                   CREATE TABLE IF NOT EXISTS invoices (id bigserial PRIMARY KEY, invoice json NOT NULL)""")
 
-START = "INSERT INTO positions VALUES (%(stream)s, %(next)s) ON CONFLICT DO NOTHING"
-ADVANCE = "UPDATE positions SET position = %(next)s WHERE stream = %(stream)s AND position = %(base)s"
+START = "INSERT INTO positions VALUES (%(cursor)s, %(next)s) ON CONFLICT DO NOTHING"
+ADVANCE = "UPDATE positions SET position = %(next)s WHERE cursor = %(cursor)s AND position = %(base)s"
+STORE = "INSERT INTO positions VALUES (%s, %s) ON CONFLICT (cursor) DO UPDATE SET position = excluded.position"
 
 
 def price(customer, cents):
@@ -32,7 +33,7 @@ def handle(push: dict, request: Request):
         return JSONResponse({}, 403)  # Only a web page sends this header.
     with pool.connection() as db:
         if db.execute(ADVANCE if push["base"] else START, push).rowcount == 0:
-            row = db.execute("SELECT position FROM positions WHERE stream = %(stream)s", push).fetchone()
+            row = db.execute("SELECT position FROM positions WHERE cursor = %(cursor)s", push).fetchone()
             return JSONResponse({"position": row and row[0]}, 409)
         orders = defaultdict(list)
         for record in push["records"]:
@@ -46,6 +47,7 @@ def handle(push: dict, request: Request):
         with ThreadPoolExecutor(64) as threads:
             groups = threads.map(lambda key: [price(key, cents) for cents in orders[key]], orders)
         db.cursor().executemany("INSERT INTO invoices (invoice) VALUES (%s)", [[it] for group in groups for it in group])
+        db.cursor().executemany(STORE, push["positions"].items())
     return {"position": push["next"]}
 
 

@@ -253,7 +253,7 @@ impl TestEnv {
     pub(crate) fn position(&self, stream: &str) -> anyhow::Result<Option<u64>> {
         let database =
             Connection::open_with_flags(self.database(), OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-        let query = "SELECT offset FROM positions WHERE stream = ?1";
+        let query = "SELECT offset FROM positions WHERE cursor = ?1";
         Ok(database.query_row(query, [stream], |row| row.get(0)).optional()?)
     }
 
@@ -268,7 +268,7 @@ impl TestEnv {
             let rows = query.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
             rows.collect::<Result<_, _>>()?
         };
-        let query = "SELECT offset FROM positions WHERE stream = ?1";
+        let query = "SELECT offset FROM positions WHERE cursor = ?1";
         let position = transaction.query_row(query, [stream], |row| row.get(0)).optional()?;
         Ok((rows, position))
     }

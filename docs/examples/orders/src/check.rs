@@ -3,11 +3,16 @@
 use rusqlite::{Connection, Row};
 use serde_json::{Value, json};
 
-/// Selects the position and the row statistics of each known stream.
+/// Selects the position and the row statistics of each known stream. With shards, the position is
+/// that of the slowest one; a seal has a higher offset than any of them.
 const STREAMS_QUERY: &str = "
     SELECT stream, stream_id, epoch, positions.offset, COUNT(orders.offset), MIN(orders.offset),
         MAX(orders.offset), COUNT(DISTINCT body)
-    FROM positions LEFT JOIN orders USING (stream)
+    FROM (
+        SELECT substr(cursor, 1, instr(cursor || '#', '#') - 1) AS stream, stream_id, epoch,
+            MIN(offset) AS offset
+        FROM positions GROUP BY 1
+    ) AS positions LEFT JOIN orders USING (stream)
     GROUP BY stream ORDER BY stream";
 
 /// Counts the numbered orders, and those whose number differs from their index among the orders of
@@ -98,6 +103,15 @@ mod tests {
             "streams": [],
         });
         assert_eq!(check(&mut database_with_orders(&[])), Ok(expected));
+    }
+
+    #[test]
+    fn split_stream_shows_its_slowest_shard() {
+        let mut database = database_with_orders(&[("a", 0, "x"), ("a", 1, "y")]);
+        let split = "REPLACE INTO positions
+            VALUES ('a', 1, 1, 9007199254740002), ('a#0/2', 1, 2, 12), ('a#1/2', 1, 2, 9)";
+        database.execute(split, []).unwrap();
+        assert_eq!(check(&mut database).unwrap()["streams"], json!([summary("a", 2, 0, 1)]));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The database, with one table for the orders and one for the position in each stream.
+//! The database, with one table for the orders and one for the position of each cursor.
 
 use std::io::Write;
 use std::path::Path;
@@ -15,7 +15,7 @@ const SCHEMA: &str = "
         PRIMARY KEY (stream, offset)
     ) STRICT;
     CREATE TABLE IF NOT EXISTS positions (
-        stream TEXT PRIMARY KEY,
+        cursor TEXT PRIMARY KEY,
         stream_id INTEGER NOT NULL,
         epoch INTEGER NOT NULL,
         offset INTEGER NOT NULL
@@ -46,13 +46,13 @@ pub(crate) fn open_existing(path: &Path) -> anyhow::Result<Connection> {
     Ok(database)
 }
 
-/// Returns the stored position in the stream, if there is one.
-pub(crate) fn position(database: &Connection, stream: &str) -> rusqlite::Result<Option<Position>> {
-    let query = "SELECT stream_id, epoch, offset FROM positions WHERE stream = ?1";
+/// Returns the stored position of the cursor, if there is one.
+pub(crate) fn position(database: &Connection, cursor: &str) -> rusqlite::Result<Option<Position>> {
+    let query = "SELECT stream_id, epoch, offset FROM positions WHERE cursor = ?1";
     let position = |row: &rusqlite::Row<'_>| {
         Ok(Position { stream_id: row.get(0)?, epoch: row.get(1)?, offset: row.get(2)? })
     };
-    database.query_row(query, [stream], position).optional()
+    database.query_row(query, [cursor], position).optional()
 }
 
 /// Writes the body of each order on its own line, sorted by stream and offset.

@@ -28,7 +28,7 @@ impl Rejector {
         database: &Connection,
         push: &PushRequest,
     ) -> anyhow::Result<Option<PushResult>> {
-        if database::position(database, &push.stream)? != push.base {
+        if database::position(database, &push.cursor)? != push.base {
             return Ok(None);
         }
         for batch in &push.batches {

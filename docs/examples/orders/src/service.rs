@@ -17,7 +17,7 @@ use crate::reject::Rejector;
 
 #[derive(Clone)]
 pub(crate) struct ConsumerService {
-    /// Serializes pushes from different streams. Each stream has at most one push in flight.
+    /// Serializes the pushes of different streams and shards, because SQLite has one writer.
     database: Arc<Mutex<Connection>>,
     rejector: Option<Arc<Rejector>>,
 }
@@ -141,6 +141,8 @@ mod tests {
                 next: Some(next),
                 stream_next_offset: next.offset,
                 omitted: None,
+                cursor: STREAM.into(),
+                positions: [(STREAM.into(), next)].into(),
             };
             Ok(self.client.push(push).await?.into_inner().result.unwrap())
         }

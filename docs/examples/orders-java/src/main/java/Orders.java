@@ -10,7 +10,6 @@ import io.grpc.stub.StreamObserver;
 import java.net.InetSocketAddress;
 import java.sql.Connection;
 import java.sql.DriverManager;
-import java.sql.PreparedStatement;
 import java.sql.SQLException;
 import java.util.concurrent.TimeUnit;
 import org.sqlite.SQLiteConfig;
@@ -28,7 +27,7 @@ public final class Orders extends ConsumerGrpc.ConsumerImplBase {
   private static final String POSITIONS =
       """
       CREATE TABLE IF NOT EXISTS positions (
-        stream TEXT PRIMARY KEY,
+        cursor TEXT PRIMARY KEY,
         stream_id INTEGER NOT NULL,
         epoch INTEGER NOT NULL,
         offset INTEGER NOT NULL
@@ -54,7 +53,7 @@ public final class Orders extends ConsumerGrpc.ConsumerImplBase {
     responses.onCompleted();
   }
 
-  /** Stores the records and the new position in one transaction, one push at a time. */
+  /** Stores the records and the new positions in one transaction, one push at a time. */
   private synchronized PushResponse store(PushRequest push) throws SQLException {
     run("BEGIN IMMEDIATE");
     try {
@@ -79,8 +78,9 @@ public final class Orders extends ConsumerGrpc.ConsumerImplBase {
   }
 
   private PushResponse apply(PushRequest push) throws SQLException {
-    if (!move(push)) {
-      return PushResponse.newBuilder().setWrongOffset(stored(push.getStream())).build();
+    var stored = stored(push.getCursor());
+    if (stored.hasStored() != push.hasBase() || !stored.getStored().equals(push.getBase())) {
+      return PushResponse.newBuilder().setWrongOffset(stored).build();
     }
     try (var insert = database.prepareStatement("INSERT INTO orders VALUES (?, ?, ?)")) {
       for (var batch : push.getBatchesList()) {
@@ -93,46 +93,25 @@ public final class Orders extends ConsumerGrpc.ConsumerImplBase {
         }
       }
     }
+    try (var store = database.prepareStatement("REPLACE INTO positions VALUES (?, ?, ?, ?)")) {
+      for (var position : push.getPositionsMap().entrySet()) {
+        store.setString(1, position.getKey());
+        store.setLong(2, position.getValue().getStreamId());
+        store.setInt(3, position.getValue().getEpoch());
+        store.setLong(4, position.getValue().getOffset());
+        store.executeUpdate();
+      }
+    }
     return PushResponse.newBuilder()
         .setAccepted(Accepted.newBuilder().setNext(push.getNext()))
         .build();
   }
 
-  /** Advances the stored position to the end of the push, if it matches the push's base. */
-  private boolean move(PushRequest push) throws SQLException {
-    if (!push.hasBase()) {
-      // This is the first push. Start at `next` unless a position is already stored.
-      var begin = "INSERT INTO positions VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING";
-      try (var insert = database.prepareStatement(begin)) {
-        insert.setString(1, push.getStream());
-        set(insert, 2, push.getNext());
-        return insert.executeUpdate() > 0;
-      }
-    }
-    var move =
-        """
-        UPDATE positions SET stream_id = ?, epoch = ?, offset = ?
-        WHERE stream = ? AND (stream_id, epoch, offset) = (?, ?, ?)""";
-    try (var update = database.prepareStatement(move)) {
-      set(update, 1, push.getNext());
-      update.setString(4, push.getStream());
-      set(update, 5, push.getBase());
-      return update.executeUpdate() > 0;
-    }
-  }
-
-  private static void set(PreparedStatement statement, int first, Position position)
-      throws SQLException {
-    statement.setLong(first, position.getStreamId());
-    statement.setInt(first + 1, position.getEpoch());
-    statement.setLong(first + 2, position.getOffset());
-  }
-
   /** Returns a WrongOffset with the stored position, or an empty one if there is none. */
-  private WrongOffset stored(String stream) throws SQLException {
-    var query = "SELECT stream_id, epoch, offset FROM positions WHERE stream = ?";
+  private WrongOffset stored(String cursor) throws SQLException {
+    var query = "SELECT stream_id, epoch, offset FROM positions WHERE cursor = ?";
     try (var select = database.prepareStatement(query)) {
-      select.setString(1, stream);
+      select.setString(1, cursor);
       var row = select.executeQuery();
       if (!row.next()) {
         return WrongOffset.getDefaultInstance();
