@@ -16,6 +16,10 @@ from harness import RECIPES, TestCase
 TEST_APP = ["pyramid", "test-app", "http://127.0.0.1:8081/", "--record", '{"order":{i}}', "--output=json"]
 
 
+def with_next(push, position):
+    return push | {"next": position, "positions": {push["cursor"]: position}}
+
+
 class Application:
     """A correct handler with a database in memory. Each subclass has one fault."""
 
@@ -32,18 +36,18 @@ class Application:
         if any(record["value"] == "bad" for record in push["records"]):
             return 500, None
         self.applied += len(push["records"])
-        self.positions[push["stream"]] = push["next"]
+        self.positions.update(push["positions"])
         return 200, push["next"]
 
     def handle(self, push):
         with self.lock:
-            stored = self.positions.get(push["stream"])
+            stored = self.positions.get(push["cursor"])
             return self.apply(push) if self.matches(stored, push["base"]) else (409, stored)
 
 
 class ChecksOutsideTheTransaction(Application):
     def handle(self, push):
-        stored = self.positions.get(push["stream"])
+        stored = self.positions.get(push["cursor"])
         if stored != push["base"]:
             return 409, stored
         time.sleep(0.02)
@@ -68,7 +72,7 @@ class IgnoresEmptyPushes(Application):
 
 class HasOnePosition(Application):
     def handle(self, push):
-        return super().handle(push | {"stream": "all"})
+        return super().handle(with_next(push | {"cursor": "all"}, push["next"]))
 
 
 class RestartsWithEachPusher(Application):
@@ -79,7 +83,7 @@ class RestartsWithEachPusher(Application):
 class Has32BitOffsets(Application):
     def apply(self, push):
         history, offset = push["next"].rsplit(":", 1)
-        return super().apply(push | {"next": f"{history}:{int(offset) % 2**32}"})
+        return super().apply(with_next(push, f"{history}:{int(offset) % 2**32}"))
 
 
 class DoesNotRollBack(Application):
@@ -101,6 +105,60 @@ class AppliesBeforeTheCheck(Application):
         return status, position
 
 
+class IgnoresTheCursor(Application):
+    def handle(self, push):
+        return super().handle(with_next(push | {"cursor": push["stream"]}, push["next"]))
+
+
+class StoresOnlyNext(Application):
+    def apply(self, push):
+        return super().apply(with_next(push, push["next"]))
+
+
+class KeepsOldShards(Application):
+    def apply(self, push):
+        positions = {name: it for name, it in push["positions"].items() if name == push["cursor"] or name not in self.positions}
+        return super().apply(push | {"positions": positions})
+
+
+class OverwritesTheSeal(Application):
+    def apply(self, push):
+        return super().apply(push | {"positions": push["positions"] | {push["cursor"]: push["next"]}})
+
+
+class CountsRecords(Application):
+    def apply(self, push):
+        if push["records"]:
+            history, offset = push["base"].rsplit(":", 1)
+            push = with_next(push, f"{history}:{int(offset) + len(push['records'])}")
+        return super().apply(push)
+
+
+class RefusesKeys(Application):
+    def apply(self, push):
+        return (400, None) if any("key" in record for record in push["records"]) else super().apply(push)
+
+
+class SavesAllPositionsAtOnce(Application):
+    def handle(self, push):
+        if "#" not in push["cursor"] or not push["records"]:
+            return super().handle(push)
+        read = dict(self.positions)
+        time.sleep(0.02)
+        response = super().handle(push)
+        if response[0] == 200:
+            self.positions = read | push["positions"]
+        return response
+
+
+class AcceptsOneRecord(Application):
+    """This one is correct too."""
+
+    def apply(self, push):
+        records = push["records"][:1]
+        return super().apply(with_next(push | {"records": records}, records[0]["next"]) if records else push)
+
+
 class ChecksOnlyTheHost(Application):
     def allows(self, headers):
         return headers["Host"] == "127.0.0.1:8081"
@@ -120,7 +178,7 @@ class Handlers(TestCase):
     def results(self, *flags):
         result = self.run_command(*TEST_APP, *flags)
         rules = [json.loads(line) for line in result.stdout.splitlines()]
-        self.assertEqual((len(rules), result.returncode), (14, int(any(rule["fix"] for rule in rules))), result)
+        self.assertEqual((len(rules), result.returncode), (19, int(any(rule["fix"] for rule in rules))), result)
         self.assertIn("warning: this writes", result.stderr)
         return {rule["rule"]: rule["result"] for rule in rules}
 
@@ -150,6 +208,7 @@ class Handlers(TestCase):
 
     def test_each_wrong_handler_fails_its_rule(self):
         self.assertEqual(self.failed_rules(Application()), [])
+        self.assertEqual(self.failed_rules(AcceptsOneRecord()), [])
         for application, rule in [
             (ChecksOutsideTheTransaction, "Of concurrent pushes, only one takes effect"),
             (AcceptsEverything, "A repeated push has no effect"),
@@ -162,6 +221,13 @@ class Handlers(TestCase):
             (DoesNotRollBack, "A push that fails has no effect"),
             (AppliesTenRecords, "Records are accepted"),
             (AppliesBeforeTheCheck, "An overlapping push has no effect"),
+            (IgnoresTheCursor, "Each shard has its own position"),
+            (StoresOnlyNext, "A split stores a position for each shard"),
+            (KeepsOldShards, "A split stores a position for each shard"),
+            (OverwritesTheSeal, "A sealed position accepts nothing"),
+            (CountsRecords, "A shard's records can have keys and gaps"),
+            (RefusesKeys, "A shard's records can have keys and gaps"),
+            (SavesAllPositionsAtOnce, "Parallel shards keep their positions"),
             (ChecksOnlyTheHost, "A request from a web page has no effect"),
             (ChecksOnlyTheContentType, "A request from a web page has no effect"),
             (AssumesJsonWithoutAType, "A request from a web page has no effect"),
@@ -175,7 +241,7 @@ class Handlers(TestCase):
         self.run_command("sh", "-c", start)
         self.addCleanup(lambda: os.kill(int(pid_file.read_text()), signal.SIGKILL))
         results = self.results("--restart", f"{stop}; {start}")
-        self.assertEqual(list(results.values()), ["PASS"] * 10 + ["NOT SEEN"] * 3 + ["PASS"])
+        self.assertEqual(list(results.values()), ["PASS"] * 14 + ["NOT SEEN"] * 4 + ["PASS"])
         self.assertEqual(self.results("--restart", "true")["The position survives a restart"], "NOT SEEN")
         results = self.results("--restart", f"{stop}; rm consumer.db*; {start}")
         self.assertEqual(results["The position survives a restart"], "FAIL")
@@ -184,7 +250,8 @@ class Handlers(TestCase):
         flags = ["--no-sandbox", "--host-resolver-rules=MAP attacker.test 127.0.0.1"]
         chromium = self.enterContext(sync_playwright()).chromium
         page = self.enterContext(chromium.launch(executable_path=shutil.which("chromium"), args=flags)).new_page()
-        push = {"subscription": "s", "stream": "forged", "base": None, "next": "1:0:0", "stream_next_offset": 0, "records": []}
+        push = {"subscription": "s", "stream": "forged", "cursor": "forged", "base": None, "next": "1:0:0",
+                "positions": {"forged": "1:0:0"}, "stream_next_offset": 0, "records": []}
         request = {"method": "POST", "headers": {"Content-Type": "application/json"}, "body": json.dumps(push)}
         for command in [[sys.executable, RECIPES / "consumer.py"], ["orders", "--http", "--listen=127.0.0.1:8081", "--database=db"]]:
             sample = self.start(*command)

@@ -29,11 +29,11 @@ Examples:
   pyramid test-app 50051 --record '{\"order\":{i}}'
   pyramid test-app http://127.0.0.1:8081/ --file orders.jsonl --restart './restart.sh'
 
-THIS WRITES TO THE APPLICATION'S DATABASE: about 350 of your sample records, and positions in about
-30 new streams. Use a test database. No Writer or pusher is needed.
+THIS WRITES TO THE APPLICATION'S DATABASE: about 400 of your sample records, and positions in about
+50 new streams and their shards. Use a test database. No Writer or pusher is needed.
 
 The samples are used in turn, and {i} in a value becomes a number that is never repeated. Use it for
-keys that must be unique.
+ids that must be unique.
 
 Each rule is reported as PASS, FAIL or NOT SEEN. A race cannot be ruled out from outside, so one
 that was not triggered is NOT SEEN, even for a correct handler. The exit code is 1 if a rule

@@ -119,7 +119,7 @@ async fn run_test_app(
     test.args(["test-app", &format!("{scheme}127.0.0.1:{port}"), "--count-command", count]);
     let report = capture_output(test.args(["--record", "tea", "--record", ""]), None).await?;
     ensure!(
-        report.success && report.stdout.matches("PASS").count() == 10,
+        report.success && report.stdout.matches("PASS").count() == 14,
         "{command:?}: {report:?}"
     );
     Ok(())

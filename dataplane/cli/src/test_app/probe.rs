@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use pyramid_protocol::limits::PROBE_OFFSET;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
-use pyramid_protocol::{Batch, Offset, Records};
+use pyramid_protocol::shard::cursor_name;
+use pyramid_protocol::{Batch, KeyHash, Offset, Records, Shard};
 use pyramid_pusher::application::{ApplicationClient, Error, Target};
 use pyramid_runtime::net::TcpConnect;
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy};
@@ -36,6 +38,16 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
+impl Failure {
+    /// Marks a failure as one of a rule's preparation, which an earlier rule has checked.
+    pub(super) fn unprepared(self) -> Self {
+        match self {
+            Self::Broken(detail) => Self::Unprepared(detail),
+            Self::Unprepared(_) | Self::Fatal(_) => self,
+        }
+    }
+}
+
 /// A response that names a position.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Reply {
@@ -43,10 +55,23 @@ pub(super) enum Reply {
     WrongOffset(Option<pb::Position>),
 }
 
-/// A stream that only this run uses, and the position that the application should have in it.
+/// A stream that only this run uses, or one of its shards, and the position that the application
+/// should have in it.
 pub(super) struct TestStream {
-    pub(super) name: String,
+    name: String,
+    pub(super) shard: Shard,
     pub(super) at: pb::Position,
+}
+
+impl TestStream {
+    pub(super) fn cursor(&self) -> String {
+        cursor_name(&self.name, self.shard.to_field())
+    }
+
+    /// Returns a shard of the same stream, at the same position.
+    pub(super) fn with_shard(&self, shard: Shard) -> Self {
+        Self { name: self.name.clone(), shard, at: self.at }
+    }
 }
 
 pub(super) struct Probe {
@@ -98,6 +123,7 @@ impl Probe {
         self.stream_count += 1;
         TestStream {
             name: format!("{}-{}", self.stream_prefix, self.stream_count),
+            shard: Shard::WHOLE,
             at: position(0),
         }
     }
@@ -110,10 +136,8 @@ impl Probe {
             self.expect("the first push", &first, Reply::Accepted(first.next)).await?;
             self.advance(&mut stream, records).await
         };
-        match prepared.await {
-            Err(Failure::Broken(detail)) => Err(Failure::Unprepared(detail)),
-            other => other.map(|()| stream),
-        }
+        prepared.await.map_err(Failure::unprepared)?;
+        Ok(stream)
     }
 
     /// Returns a push without records.
@@ -129,22 +153,38 @@ impl Probe {
             base,
             batches: Vec::new(),
             next: Some(next),
-            stream_next_offset: next.offset + 1_000,
+            // JavaScript cannot decode a higher number.
+            stream_next_offset: (next.offset + 1_000).min(PROBE_OFFSET),
             omitted: None,
+            cursor: stream.cursor(),
+            positions: [(stream.cursor(), next)].into(),
         }
     }
 
-    /// Returns a push of the next samples, two to a batch.
+    /// Returns a push of the next samples.
     pub(super) fn records(
         &mut self,
         stream: &TestStream,
         base: pb::Position,
         count: u64,
     ) -> anyhow::Result<pb::PushRequest> {
-        let next = pb::Position { offset: base.offset + count, ..base };
-        let mut push = self.empty(stream, Some(base), next);
-        for first in (base.offset..next.offset).step_by(2) {
-            let records: Vec<_> = (first..next.offset).take(2).map(|_| self.sample()).collect();
+        let end = base.offset + count;
+        let offsets: Vec<u64> = (base.offset..end).collect();
+        self.records_at(stream, base, &offsets, end)
+    }
+
+    /// Returns a push up to `end` that has the next samples at `offsets`, at most two to a batch.
+    fn records_at(
+        &mut self,
+        stream: &TestStream,
+        base: pb::Position,
+        offsets: &[u64],
+        end: u64,
+    ) -> anyhow::Result<pb::PushRequest> {
+        let mut push = self.empty(stream, Some(base), pb::Position { offset: end, ..base });
+        for batch in offsets.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(2)) {
+            let Some(&first) = batch.first() else { continue };
+            let records: Vec<_> = batch.iter().map(|_| self.sample(stream.shard)).collect();
             let records = Records::encode(&records)?;
             push.batches
                 .push(Batch::new(Offset::new(first), SystemClock.wall_ms(), &records).encode());
@@ -159,11 +199,10 @@ impl Probe {
         bad: &str,
     ) -> Result<bool, Failure> {
         let bad_offset = stream.at.offset + 1;
-        let mut push = self.records(stream, stream.at, 1)?;
+        let mut push = self.records_at(stream, stream.at, &[stream.at.offset], bad_offset + 1)?;
         let bad = Records::from_values([bad]).map_err(anyhow::Error::from)?;
         push.batches
             .push(Batch::new(Offset::new(bad_offset), SystemClock.wall_ms(), &bad).encode());
-        push.next = Some(pb::Position { offset: bad_offset + 1, ..stream.at });
         match self.client.push(push, self.timeout).await.map(|it| it.result) {
             Ok(Some(PushResult::Rejected(it))) if it.offset == bad_offset => Ok(true),
             Ok(Some(PushResult::Rejected(pb::Rejected { offset, .. }))) => Err(Failure::Broken(
@@ -179,12 +218,18 @@ impl Probe {
         }
     }
 
-    fn sample(&mut self) -> pb::Record {
-        let sample = self.samples.iter().cycle().nth(self.record_count);
+    /// Returns the next sample. In a shard, one without a key gets a key of that shard.
+    fn sample(&mut self, shard: Shard) -> pb::Record {
+        let sample = self.samples.get(self.record_count % self.samples.len());
         let mut record = sample.cloned().unwrap_or_default();
         let number = (self.first_number + self.record_count).to_string();
         if let Ok(text) = str::from_utf8(&record.value) {
             record.value = text.replace("{i}", &number).into();
+        }
+        if record.key.is_empty() && shard != Shard::WHOLE {
+            let mut keys = (0..u32::MAX).map(|number| format!("key-{number}"));
+            let key = keys.find(|key| shard.contains(KeyHash::of(key.as_bytes())));
+            record.key = key.unwrap_or_default().into();
         }
         self.record_count += 1;
         record
@@ -197,23 +242,51 @@ impl Probe {
         count: u64,
     ) -> Result<(), Failure> {
         let end = stream.at.offset + count;
+        let offsets: Vec<u64> = (stream.at.offset..end).collect();
+        self.deliver("new records", stream, &offsets, end).await
+    }
+
+    /// Pushes records at `offsets` until the application is at `end`.
+    pub(super) async fn deliver(
+        &mut self,
+        what: &str,
+        stream: &mut TestStream,
+        offsets: &[u64],
+        end: u64,
+    ) -> Result<(), Failure> {
+        let mut left = offsets.to_vec();
         while stream.at.offset < end {
-            let push = self.records(stream, stream.at, end - stream.at.offset)?;
-            match self.send("new records", &push).await? {
-                // An application may accept only the first records of a push.
+            let push = self.records_at(stream, stream.at, &left, end)?;
+            // An application may accept only the first records of a push.
+            let is_boundary =
+                |at: u64| at == end || left.iter().any(|it| [*it, it + 1].contains(&at));
+            match self.send(what, &push).await? {
                 Reply::Accepted(Some(at))
-                    if (stream.at.offset + 1..=end).contains(&at.offset)
+                    if at.offset > stream.at.offset
+                        && is_boundary(at.offset)
                         && at == (pb::Position { offset: at.offset, ..stream.at }) =>
                 {
-                    self.accepted_records += at.offset - stream.at.offset;
                     stream.at = at;
                 }
                 reply @ (Reply::Accepted(_) | Reply::WrongOffset(_)) => {
-                    return Err(self.mismatch("new records", Reply::Accepted(push.next), reply));
+                    return Err(self.mismatch(what, Reply::Accepted(push.next), reply));
                 }
             }
+            left.retain(|offset| *offset >= stream.at.offset);
         }
+        self.accepted_records += offsets.len() as u64;
         Ok(())
+    }
+
+    /// Queries the position of a cursor, with a push that can never be accepted.
+    pub(super) async fn expect_stored(
+        &self,
+        stream: &TestStream,
+        stored: Option<pb::Position>,
+    ) -> Result<(), Failure> {
+        let query = self.empty(stream, Some(position(PROBE_OFFSET)), position(PROBE_OFFSET));
+        let what = format!("a query of the cursor {}", query.cursor);
+        self.expect(&what, &query, Reply::WrongOffset(stored)).await
     }
 
     /// Sends a push that must change nothing, and checks the stored position afterwards.
@@ -277,7 +350,7 @@ impl Probe {
                     return Err(anyhow!("the application is not ready").into());
                 }
                 Ok(Some(PushResult::Rejected(pb::Rejected { reason, .. }))) => {
-                    let advice = "pass samples that it accepts, with {i} in unique keys";
+                    let advice = "pass samples that it accepts, with {i} in unique ids";
                     return Err(
                         anyhow!("the application rejected a sample: {reason}; {advice}").into()
                     );

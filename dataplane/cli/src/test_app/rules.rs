@@ -7,8 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use futures::future::{LocalBoxFuture, join_all};
 use pyramid_protocol::json::{JsonPush, VERSION, VERSION_HEADER};
+use pyramid_protocol::limits::SHARDS_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
+use pyramid_protocol::{Position, Shard, ShardCount};
 use pyramid_pusher::application::{Error, Target};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -19,6 +21,9 @@ use super::{Args, shell};
 
 /// The number of times that pushes of records race each other. First pushes race half as often.
 const RACES: usize = 40;
+
+/// The number of times that four shards are pushed at the same time.
+const PARALLEL_ROUNDS: usize = 10;
 
 /// The size of a pusher's first push of records. Later ones are larger.
 const LARGE_PUSH_RECORDS: u64 = 256;
@@ -50,22 +55,22 @@ const LOCK: &str = "Compare the position inside the transaction that applies the
                     it: UPDATE … WHERE position = base, and INSERT … ON CONFLICT DO NOTHING for the \
                     first push.";
 
-pub(super) const RULES: [Rule; 14] = [
+pub(super) const RULES: [Rule; 19] = [
     Rule {
         name: "The first push stores a position, once",
-        fix: "Without `base`, store `next` only if the stream has no position yet. With `base` and \
+        fix: "Without `base`, store `next` only if the cursor has no position yet. With `base` and \
               no stored position, return that there is none.",
         check: |probe, _| Box::pin(first_push(probe)),
     },
     Rule {
         name: "Each stream has its own position",
-        fix: "Use the stream's name as the key of the position.",
+        fix: "Use the push's `cursor` as the key of the position.",
         check: |probe, _| Box::pin(two_streams(probe)),
     },
     Rule {
         name: "Records are accepted",
-        fix: "Apply the records, store `next` in the same transaction, and return it. If a key must \
-              be unique, put {i} into the samples.",
+        fix: "Apply the records, store `positions` in the same transaction, and return `next`. If \
+              an id must be unique, put {i} into the samples.",
         check: |probe, _| Box::pin(records(probe)),
     },
     Rule {
@@ -90,13 +95,35 @@ pub(super) const RULES: [Rule; 14] = [
     },
     Rule {
         name: "A skip moves the position without records",
-        fix: "Store `next` even if the push has no records. Do not compute it from the records.",
+        fix: "Store `positions` even if the push has no records.",
         check: |probe, _| Box::pin(skip(probe)),
     },
     Rule {
         name: "Large offsets are exact",
         fix: "Use 64-bit integers for offsets, or text for the position.",
         check: |probe, _| Box::pin(large_offsets(probe)),
+    },
+    Rule {
+        name: "Each shard has its own position",
+        fix: "Use the push's `cursor` as the key of the position, and not its `stream`.",
+        check: |probe, _| Box::pin(unknown_shard(probe)),
+    },
+    Rule {
+        name: "A split stores a position for each shard",
+        fix: "Store every entry of `positions`, replacing any stored one, and return `next`.",
+        check: |probe, _| Box::pin(splits(probe)),
+    },
+    Rule {
+        name: "A sealed position accepts nothing",
+        fix: "Store the entry of `positions` for the push's own cursor like any other, and do not \
+              store `next` after it.",
+        check: |probe, _| Box::pin(seal(probe)),
+    },
+    Rule {
+        name: "A shard's records can have keys and gaps",
+        fix: "Allow the field `key`, and gaps between offsets. Do not compute the position from \
+              the number of records.",
+        check: |probe, _| Box::pin(gaps(probe)),
     },
     Rule {
         name: "A request from a web page has no effect",
@@ -113,6 +140,11 @@ pub(super) const RULES: [Rule; 14] = [
         name: "Of concurrent pushes, only one takes effect",
         fix: LOCK,
         check: |probe, _| Box::pin(races(probe)),
+    },
+    Rule {
+        name: "Parallel shards keep their positions",
+        fix: "Give each push its own transaction, and each cursor its own row.",
+        check: |probe, _| Box::pin(parallel_shards(probe)),
     },
     Rule {
         name: "A cancelled push takes effect once or not at all",
@@ -203,6 +235,83 @@ async fn two_streams(probe: &mut Probe) -> Checked {
 async fn large_offsets(probe: &mut Probe) -> Checked {
     let mut stream = probe.started_stream(0).await?;
     move_to(probe, "a move to offset 2^40", &mut stream, position(1 << 40)).await
+}
+
+async fn unknown_shard(probe: &mut Probe) -> Checked {
+    let stream = probe.started_stream(1).await?;
+    let shard = stream.with_shard(Shard::new(0, 2).context("name a shard")?);
+    probe.expect_stored(&shard, None).await?;
+    Ok(Verdict::Pass)
+}
+
+/// A split that the application has accepted.
+struct Split {
+    push: pb::PushRequest,
+    seal: pb::Position,
+    shards: Vec<TestStream>,
+}
+
+/// Splits `parent` for a stream of `count` shards, and checks the positions of the new shards.
+async fn split(probe: &Probe, parent: &TestStream, count: u32) -> Result<Split, Failure> {
+    let count = ShardCount::new(count).context("count the shards")?;
+    let at = Position::try_from(parent.at).context("seal a position")?;
+    let seal = pb::Position::from(count.seal(at));
+    let shards: Vec<_> = parent.shard.split(count).map(|it| parent.with_shard(it)).collect();
+    let mut push = probe.empty(parent, Some(parent.at), parent.at);
+    push.positions.insert(parent.cursor(), seal);
+    push.positions.extend(shards.iter().map(|shard| (shard.cursor(), shard.at)));
+    probe.expect("a split", &push, Reply::Accepted(push.next)).await?;
+    for shard in &shards {
+        probe.expect_stored(shard, Some(shard.at)).await?;
+    }
+    Ok(Split { push, seal, shards })
+}
+
+async fn splits(probe: &mut Probe) -> Checked {
+    let stream = probe.started_stream(1).await?;
+    // Such a position remains if a replay has deleted only that of the whole stream.
+    let shard = stream.with_shard(Shard::new(0, 2).context("name a shard")?);
+    let old = probe.empty(&shard, None, position(9));
+    let stored = probe.expect("a shard's first position", &old, Reply::Accepted(old.next)).await;
+    stored.map_err(Failure::unprepared)?;
+    for half in split(probe, &stream, 2).await?.shards {
+        split(probe, &half, SHARDS_MAX).await?;
+    }
+    Ok(Verdict::Pass)
+}
+
+async fn seal(probe: &mut Probe) -> Checked {
+    let stream = probe.started_stream(1).await?;
+    let Split { push: repeated, seal, mut shards } =
+        split(probe, &stream, 2).await.map_err(Failure::unprepared)?;
+    probe.expect_stored(&stream, Some(seal)).await?;
+    for shard in &mut shards {
+        probe.advance(shard, 1).await?;
+    }
+    for (what, push) in [
+        ("records after a split", probe.records(&stream, stream.at, 1)?),
+        ("a first push after a split", probe.empty(&stream, None, position(0))),
+        ("the same split again", repeated),
+    ] {
+        probe.expect(what, &push, Reply::WrongOffset(Some(seal))).await?;
+    }
+    for shard in &shards {
+        probe.expect_position(shard).await?;
+    }
+    Ok(Verdict::Pass)
+}
+
+async fn gaps(probe: &mut Probe) -> Checked {
+    let stream = probe.started_stream(1).await?;
+    for mut shard in split(probe, &stream, 2).await.map_err(Failure::unprepared)?.shards {
+        // Each record belongs to one shard.
+        let offsets = [10, 11, 15].map(|offset| offset + 2 * u64::from(shard.shard.index()));
+        probe.deliver("records with keys and gaps", &mut shard, &offsets, 20).await?;
+        probe.expect_position(&shard).await?;
+        probe.deliver("a push past the records of other shards", &mut shard, &[], 30).await?;
+        probe.expect_position(&shard).await?;
+    }
+    Ok(Verdict::Pass)
 }
 
 /// Posts pushes in the ways that a page can without the handler's consent: to its own name, which
@@ -304,6 +413,26 @@ async fn races(probe: &mut Probe) -> Checked {
         race(probe, "a first push", &probe.empty(&stream, None, stream.at)).await?;
     }
     Ok(Verdict::NotSeen(format!("no push was accepted twice in {} races", RACES + RACES / 2)))
+}
+
+async fn parallel_shards(probe: &mut Probe) -> Checked {
+    let stream = probe.started_stream(0).await?;
+    let mut shards = split(probe, &stream, 4).await.map_err(Failure::unprepared)?.shards;
+    for _ in 0..PARALLEL_ROUNDS {
+        let mut pushes = Vec::new();
+        for shard in &shards {
+            pushes.push(probe.records(shard, shard.at, 1)?);
+        }
+        let calls = probe.rivals.iter().zip(&pushes);
+        let results = join_all(calls.map(|(it, push)| it.push(push.clone(), probe.timeout))).await;
+        for ((shard, push), result) in shards.iter_mut().zip(&pushes).zip(results) {
+            if matches!(result.map(|it| it.result), Ok(Some(PushResult::Accepted(_)))) {
+                probe.expect_stored(shard, push.next).await?;
+            }
+            settle(probe, shard, push).await?;
+        }
+    }
+    Ok(Verdict::NotSeen(format!("no position was lost in {PARALLEL_ROUNDS} rounds")))
 }
 
 async fn cancellations(probe: &mut Probe) -> Checked {
