@@ -77,3 +77,12 @@ async fn recipes_are_exact_across_kills() {
         run_python("test_recipes", &server.url).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recipes_are_exact_across_splits() {
+    if network::isolate().await.unwrap() {
+        let dir = TestDir::new().unwrap();
+        let server = Postgresql::start(&dir).await.unwrap();
+        run_python("test_shards", &server.url).await;
+    }
+}
