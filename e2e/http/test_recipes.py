@@ -136,7 +136,7 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         self.pyramid("stream", "create", "orders")
         # This row has the lowest id, and is committed last.
         slow = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"]))
-        slow.execute("INSERT INTO outbox (value) VALUES ('slow')")
+        slow.execute("INSERT INTO outbox (key, value) VALUES ('ann', 'slow')")
 
         def insert(orders):
             db.execute("INSERT INTO outbox (value) SELECT unnest(%s::text[])", [orders])
@@ -149,6 +149,7 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         slow.commit()
         self.until("the outbox is empty", lambda: not db.execute("SELECT FROM outbox").rowcount)
         self.assertEqual(self.values("orders"), [*ORDERS, "slow"])
+        self.assertEqual([it.get("key") for it in self.records("orders")[-2:]], [None, "ann"])
 
     def test_relay(self):
         self.start_dev()

@@ -7,7 +7,7 @@ import time
 import httpx
 import psycopg
 
-TABLE = "CREATE TABLE IF NOT EXISTS outbox (id bigserial PRIMARY KEY, value text NOT NULL, sequence bigint, producer text)"
+TABLE = "CREATE TABLE IF NOT EXISTS outbox (id bigserial PRIMARY KEY, key text, value text NOT NULL, sequence bigint, producer text)"
 NUMBER = """UPDATE outbox SET sequence = %s + batch.n - 1, producer = %s
             FROM (SELECT id, row_number() OVER (ORDER BY id) n FROM outbox ORDER BY id LIMIT 100) batch
             WHERE outbox.id = batch.id AND NOT EXISTS (SELECT FROM outbox WHERE sequence IS NOT NULL)"""
@@ -25,12 +25,12 @@ db.execute("UPDATE outbox SET sequence = NULL WHERE sequence >= %s", [written]) 
 while True:
     db.execute("DELETE FROM outbox WHERE sequence < %s", [written])
     db.execute(NUMBER, [written, producer["producer"]])  # The numbers are committed before the rows are sent.
-    rows = db.execute("SELECT sequence, value FROM outbox WHERE sequence IS NOT NULL ORDER BY 1").fetchall()
+    rows = db.execute("SELECT sequence, key, value FROM outbox WHERE sequence IS NOT NULL ORDER BY 1").fetchall()
     if not rows:
         time.sleep(0.1)
         continue
     headers = {"Content-Type": "application/vnd.pyramid.records+jsonl",
                "Pyramid-Producer": producer["producer"], "Pyramid-Sequence": str(rows[0][0])}
-    lines = "\n".join(json.dumps({"value": value}) for _, value in rows)
+    lines = "\n".join(json.dumps({"key": key, "value": value}) for _, key, value in rows)
     pyramid.post("/streams/orders/records", content=lines, headers=headers).raise_for_status()
     written = rows[-1][0] + 1
