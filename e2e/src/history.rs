@@ -10,7 +10,7 @@
 //! Appends and tail queries are recorded before they are sent and after their response arrives. If
 //! one operation completed before another was invoked, it therefore also took effect first.
 //!
-//! Each record carries a unique number (see [`record_body`]), so its content identifies the append.
+//! Each record carries a unique number (see [`numbered_record`]), so its content identifies the append.
 //! A retried append consists of several operations with the same records.
 
 use std::fs::File;
@@ -19,7 +19,9 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use anyhow::Context;
+use bytes::Bytes;
 use parking_lot::Mutex;
+use pyramid_protocol::pb::v1::Record;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -253,6 +255,24 @@ static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 fn filler(number: u64, filler_bytes: usize) -> Option<&'static [u8]> {
     let index = number.wrapping_mul(GOLDEN_RATIO_64) >> (u64::BITS - NOISE_OFFSET_BITS);
     NOISE.get(usize::try_from(index).ok()?..)?.get(..filler_bytes)
+}
+
+/// The keys of numbered records. The empty one is the same as none.
+pub const RECORD_KEYS: [&str; 17] =
+    ["", "a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p"];
+
+/// Returns the key of the record with this number.
+#[must_use]
+pub fn record_key(number: u64) -> &'static str {
+    let index = usize::try_from(number % RECORD_KEYS.len() as u64).unwrap_or_default();
+    RECORD_KEYS.get(index).copied().unwrap_or_default()
+}
+
+/// Builds the record with this number, from [`record_key`] and [`record_body`].
+#[must_use]
+pub fn numbered_record(number: u64, value_bytes: usize) -> Record {
+    let key = Bytes::from_static(record_key(number).as_bytes());
+    Record { key, value: record_body(number, value_bytes).into(), headers: Vec::new() }
 }
 
 /// Builds the value of a record: its number in little-endian order, followed by filler.

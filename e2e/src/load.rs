@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::history::{HistoryRecorder, Invocation, OperationResult, Producer, record_body};
+use crate::history::{HistoryRecorder, Invocation, OperationResult, Producer, numbered_record};
 
 /// The time after which an appender abandons a connection that does not respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -632,8 +632,8 @@ impl LoadGenerator {
         let first = self.next_number.fetch_add(count, Ordering::Relaxed);
         let numbers: Vec<u64> = (first..first + count).collect();
         let mut length = || rng.random_range(self.sizes.value_bytes.clone());
-        let records = Records::from_values(numbers.iter().map(|it| record_body(*it, length())));
-        (numbers, records.expect("the append is within all limits"))
+        let records: Vec<_> = numbers.iter().map(|it| numbered_record(*it, length())).collect();
+        (numbers, Records::encode(&records).expect("the append is within all limits"))
     }
 
     /// Waits until this many more records are acknowledged. Records of broken sessions never are,

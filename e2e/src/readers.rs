@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 use crate::history::{
-    HistoryRecorder, Invocation, OperationResult, ReadPath, RecordRun, record_number,
+    HistoryRecorder, Invocation, OperationResult, ReadPath, RecordRun, record_key, record_number,
 };
 use crate::load::{Endpoint, PROGRESS_TIMEOUT};
 
@@ -328,7 +328,9 @@ pub fn decode_run(batch: &Batch) -> anyhow::Result<RecordRun> {
         .iter()
         .map(|record| {
             let (offset, record) = record?;
-            record_number(&record.value).with_context(|| format!("record {offset} is corrupt"))
+            record_number(&record.value)
+                .filter(|number| record.key == record_key(*number).as_bytes())
+                .with_context(|| format!("record {offset} is corrupt"))
         })
         .collect::<anyhow::Result<_>>()?;
     Ok(RecordRun { first, records })

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use pyramid_e2e::history::{HistoryRecorder, Invocation, OperationResult, record_body};
+use pyramid_e2e::history::{HistoryRecorder, Invocation, OperationResult, numbered_record};
 use pyramid_membership::plan;
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
@@ -14,8 +14,8 @@ use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{
     AppendRequest, BootstrapRequest, DeliveryMode, GetInfoRequest, GetInfoResponse,
     GetStreamRequest, ObjectRef, PutStream, PutStreamResult, PutStreamsRequest, PutSubscription,
-    PutSubscriptionsRequest, Record, SealRequest, StartFrom, StreamInfo, StreamPermissions,
-    StreamSettings, TransferLeadershipRequest,
+    PutSubscriptionsRequest, SealRequest, StartFrom, StreamInfo, StreamPermissions, StreamSettings,
+    TransferLeadershipRequest,
 };
 use tokio::time::sleep;
 use tonic::transport::Channel;
@@ -172,8 +172,7 @@ pub(super) async fn append_through(
     numbers: Range<u64>,
     value_bytes: usize,
 ) -> anyhow::Result<u64> {
-    let record =
-        |number| Record { value: record_body(number, value_bytes).into(), ..Record::default() };
+    let record = |number| numbered_record(number, value_bytes);
     let records = Records::encode(&numbers.map(record).collect::<Vec<_>>())?.bytes().clone();
     let request = AppendRequest { stream: stream.to_owned(), records, ..AppendRequest::default() };
     let responses = client.append(tokio_stream::iter([request])).await?;
