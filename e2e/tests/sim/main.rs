@@ -21,8 +21,8 @@ use pyramid_e2e::process::log_line;
 use pyramid_telemetry::logs::{self, LogFormat};
 
 use self::simulation::{
-    Fault, IncidentCounts, RunReport, Scenario, churn, cold_stream, failover, handovers, idle_hour,
-    simulate, simulate_with, stalls,
+    Fault, IncidentCounts, RunReport, Scenario, ShardEvent, churn, cold_stream, failover,
+    handovers, idle_hour, shards, simulate, simulate_with, stalls,
 };
 
 /// The default number of seeds with a single replica.
@@ -39,6 +39,9 @@ const VOLUME_LOSS_SEEDS: u64 = 6;
 
 /// The default number of seeds with a replicated bucket.
 const FAILOVER_SEEDS: u64 = 2;
+
+/// The default number of seeds with shards. Any four in a row have every variant of the run.
+const SHARD_SEEDS: u64 = 4;
 
 fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var_os(name)?.into_string().unwrap();
@@ -306,6 +309,23 @@ fn leases_follow_health_and_load() {
     }
 }
 
+/// `SPLITS` sets the number of seeds. Odd ones are Broadcast, and even ones Exclusive.
+#[test]
+fn shards_apply_each_key_once_and_in_order() {
+    let from = env_number("FROM").unwrap_or(1);
+    let seeds = env_number("SPLITS").unwrap_or(SHARD_SEEDS);
+    if seeds == 1 {
+        print_logs();
+    }
+    let mut missing = ShardEvent::ALL.to_vec();
+    for seed in from..from + seeds {
+        let events = shards(seed).unwrap().events;
+        log_line(&format!("shards, seed {seed}: {events:?}"));
+        missing.retain(|event| events.get(event).is_none_or(|count| *count == 0));
+    }
+    assert!(missing.is_empty() || seeds < SHARD_SEEDS, "too quiet: no {missing:?}");
+}
+
 /// Returns the seeds of the tests that simulate hours. `HOURS` sets their number, 1 by default.
 fn long_run_seeds() -> Range<u64> {
     let from = env_number("FROM").unwrap_or(1);
@@ -372,4 +392,5 @@ fn same_seed_gives_the_same_trace() {
     assert!(one != other, "different seeds give the same trace");
     assert!(stalls(2).unwrap() == stalls(2).unwrap(), "the runs with stalls differ");
     assert!(handovers(3).unwrap() == handovers(3).unwrap(), "the runs with handovers differ");
+    assert!(shards(4).unwrap() == shards(4).unwrap(), "the runs with shards differ");
 }

@@ -17,12 +17,14 @@
 //!
 //! Two smaller simulations check the time limits of a healthy system: `stalls` has consumers and
 //! readers that stop with much unread data, and `handovers` has pods that come, go and fail. A third,
-//! `failover`, recovers from copies of the bucket that lag.
+//! `failover`, recovers from copies of the bucket that lag, and a fourth splits a stream into
+//! `shards` while everything around them fails.
 
 mod admin;
 mod application;
 mod churn;
 mod contents;
+mod database;
 mod failover;
 mod handovers;
 mod idle;
@@ -38,8 +40,10 @@ mod pusher;
 mod reconciler;
 mod recovery_point;
 mod replicas;
+mod requests;
 mod retention;
 mod scripted;
+mod shards;
 mod sim_env;
 mod stalls;
 
@@ -63,6 +67,8 @@ pub(crate) use self::churn::ChurnStats;
 use self::failover::FailoverStats;
 use self::handovers::HandoverReport;
 pub(crate) use self::plan::{Fault, Scenario};
+pub(crate) use self::shards::ShardEvent;
+use self::shards::ShardReport;
 pub(crate) use self::sim_env::IncidentCounts;
 use self::sim_env::SimEnv;
 use self::stalls::StallReport;
@@ -216,6 +222,11 @@ pub(crate) fn stalls(seed: u64) -> anyhow::Result<StallReport> {
 /// Runs the [`mod@handovers`] simulation for this seed.
 pub(crate) fn handovers(seed: u64) -> anyhow::Result<HandoverReport> {
     run_simulated(seed, Box::pin(handovers::handovers(seed)))
+}
+
+/// Runs the [`mod@shards`] simulation for this seed.
+pub(crate) fn shards(seed: u64) -> anyhow::Result<ShardReport> {
+    run_simulated(seed, Box::pin(shards::shards(seed)))
 }
 
 /// Returns how often an idle Writer calls the object store in 72 minutes.

@@ -66,16 +66,13 @@ async fn try_bootstrap(
     others: &[&str],
 ) -> anyhow::Result<bool> {
     let cluster_id = CLUSTER_ID.to_vec();
-    let object = |name: &str| {
-        Some(ObjectRef { uid: format!("uid-{name}"), generation: 1, ..Default::default() })
-    };
     let bootstrap =
         BootstrapRequest { cluster_id: cluster_id.clone().into(), ..Default::default() };
     if admin.bootstrap(bootstrap).await.is_err() {
         return Ok(false);
     }
     let put = |name: &str, settings: Option<StreamSettings>| PutStream {
-        object: object(name),
+        object: Some(object(name, 1)),
         name: name.to_owned(),
         settings,
         permissions: Some(StreamPermissions::default()),
@@ -86,22 +83,54 @@ async fn try_bootstrap(
     let mut streams: Vec<_> =
         subscribed.iter().chain(others).map(|&name| put(name, None)).collect();
     streams.push(put(RETENTION_STREAM, Some(visits)));
-    let streams = PutStreamsRequest { cluster_id: cluster_id.clone().into(), streams };
+    let streams = PutStreamsRequest { cluster_id: cluster_id.into(), streams };
     let Ok(response) = admin.put_streams(streams).await else { return Ok(false) };
     let is_put = |put: &PutStreamResult| matches!(put.result, Some(PutOutcome::Stream(_)));
     if !response.into_inner().results.iter().all(is_put) {
         return Ok(false);
     }
-    let subscription = PutSubscription {
-        object: object(SUBSCRIPTION),
+    try_declare(admin, subscription(mode, subscribed, 1)).await
+}
+
+/// Returns this generation of the subscription, without shards and skips.
+pub(super) fn subscription(
+    mode: DeliveryMode,
+    streams: &[&str],
+    generation: u64,
+) -> PutSubscription {
+    PutSubscription {
+        object: Some(object(SUBSCRIPTION, generation)),
         name: SUBSCRIPTION.to_owned(),
-        streams: subscribed.iter().map(|&name| name.to_owned()).collect(),
+        streams: streams.iter().map(|&name| name.to_owned()).collect(),
         start_from: StartFrom::Earliest.into(),
         mode: mode.into(),
         ..Default::default()
-    };
-    let subscriptions = vec![subscription];
-    let request = PutSubscriptionsRequest { cluster_id: cluster_id.into(), subscriptions };
+    }
+}
+
+fn object(name: &str, generation: u64) -> ObjectRef {
+    ObjectRef { uid: format!("uid-{name}"), generation, ..Default::default() }
+}
+
+/// Declares a subscription as soon as the Writer is available.
+pub(super) async fn declare(
+    network: &SimNetwork,
+    subscription: PutSubscription,
+) -> anyhow::Result<()> {
+    let mut admin = admin(network)?;
+    while !try_declare(&mut admin, subscription.clone()).await? {
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Returns `false` if the Writer is unavailable or not yet elected.
+async fn try_declare(
+    admin: &mut AdminClient<Channel>,
+    subscription: PutSubscription,
+) -> anyhow::Result<bool> {
+    let (cluster_id, subscriptions) = (CLUSTER_ID.to_vec().into(), vec![subscription]);
+    let request = PutSubscriptionsRequest { cluster_id, subscriptions };
     let Ok(response) = admin.put_subscriptions(request).await else { return Ok(false) };
     let response = response.into_inner();
     let refused: Vec<_> =

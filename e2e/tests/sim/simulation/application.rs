@@ -1,4 +1,4 @@
-//! The simulated application: tables and positions in a transactional in-memory database.
+//! The simulated application, which applies pushes to its [`SimDatabase`].
 //!
 //! A push is one transaction. Time passes before the commit and between the commit and the
 //! response, so the application can die at either point.
@@ -9,18 +9,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use pyramid_e2e::history::{HistoryRecorder, Invocation, OperationResult};
-use pyramid_e2e::readers::decode_run;
-use pyramid_protocol::Batch;
 use pyramid_protocol::limits::PROBE_OFFSET;
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
-use pyramid_protocol::pb::v1::{
-    Accepted, NotReady, Position, PushRequest, PushResponse, WrongOffset,
-};
+use pyramid_protocol::pb::v1::{Accepted, NotReady, PushRequest, PushResponse, WrongOffset};
 use pyramid_runtime::net::{incoming, server};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -30,8 +25,10 @@ use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Response, Status};
 
+use super::database::{SimDatabase, Transaction};
 use super::network::{Host, SimNetwork};
 use super::pusher::PODS_MAX;
+use super::requests::{RequestFault, RequestFaults};
 
 /// Returns the application's address in a pod.
 pub(super) fn address(pod: usize) -> String {
@@ -49,6 +46,9 @@ const RETRY_AFTER_MS: u32 = 5;
 
 /// The maximum duration of one step of a transaction.
 const STEP_MS_MAX: u64 = 3;
+
+/// The delay of a [`RequestFault::SlowResponse`].
+const SLOW_RESPONSE_TIME: Duration = Duration::from_millis(600);
 
 /// A defect of the application, which persists across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,19 +83,12 @@ impl ApplicationDefect {
 pub(super) type Handler =
     Arc<dyn Fn(usize, &str) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>;
 
-/// The stored state of one stream.
-#[derive(Clone, Debug, Default)]
-struct StreamTable {
-    /// The record numbers by offset.
-    rows: BTreeMap<u64, u64>,
-    position: Option<Position>,
-}
-
 /// The application and its database. The database outlives the process.
 pub(super) struct SimApplication {
     defect: watch::Sender<ApplicationDefect>,
     database: SimDatabase,
     pushes: PushTracker,
+    requests: RequestFaults,
     recorder: Arc<HistoryRecorder>,
     network: SimNetwork,
     rng: StdRng,
@@ -104,52 +97,13 @@ pub(super) struct SimApplication {
     running: BTreeMap<usize, (DropGuard, JoinSet<()>)>,
 }
 
-/// A shared handle to the database.
-#[derive(Clone, Default)]
-pub(super) struct SimDatabase(Arc<Mutex<DatabaseState>>);
-
-#[derive(Default)]
-struct DatabaseState {
-    tables: BTreeMap<String, StreamTable>,
-    /// The error from an invalid push or from the [`Handler`], which fails the run.
-    error: Option<String>,
-}
-
-impl SimDatabase {
-    fn table(&self, stream: &str) -> anyhow::Result<StreamTable> {
-        let inner = self.0.lock();
-        ensure!(inner.error.is_none(), "the application failed at a push: {:?}", inner.error);
-        Ok(inner.tables.get(stream).cloned().unwrap_or_default())
-    }
-
-    /// Rolls the table back to this offset, as an administrator would after applied records are
-    /// lost.
-    pub(super) fn roll_back(&self, stream: &str, offset: u64) {
-        if let Some(StreamTable { rows, position: Some(position) }) =
-            self.0.lock().tables.get_mut(stream)
-        {
-            rows.retain(|row, _| *row < offset);
-            position.offset = position.offset.min(offset);
-        }
-    }
-
-    /// Returns the stored record numbers of a stream, in the order of their offsets.
-    pub(super) fn records(&self, stream: &str) -> anyhow::Result<Vec<u64>> {
-        Ok(self.table(stream)?.rows.into_values().collect())
-    }
-
-    /// Returns the stored offset of a stream.
-    pub(super) fn position(&self, stream: &str) -> anyhow::Result<Option<u64>> {
-        Ok(self.table(stream)?.position.map(|position| position.offset))
-    }
-}
-
 impl SimApplication {
     pub(super) fn new(recorder: &Arc<HistoryRecorder>, network: &SimNetwork, seed: u64) -> Self {
         Self {
             defect: watch::Sender::default(),
             database: SimDatabase::default(),
             pushes: PushTracker::default(),
+            requests: RequestFaults::default(),
             recorder: Arc::clone(recorder),
             network: network.clone(),
             rng: StdRng::seed_from_u64(seed),
@@ -176,6 +130,7 @@ impl SimApplication {
             handler: self.handler.clone(),
             database: self.database.clone(),
             pushes: self.pushes.clone(),
+            requests: self.requests.clone(),
             recorder: Arc::clone(&self.recorder),
             rng: Mutex::new(StdRng::seed_from_u64(self.rng.random())),
         };
@@ -225,13 +180,16 @@ impl SimApplication {
         &self.pushes
     }
 
+    pub(super) fn requests(&self) -> &RequestFaults {
+        &self.requests
+    }
+
     pub(super) fn record_effects(&self, stream: &str, complete: bool) -> anyhow::Result<()> {
         let application = APPLICATION_NAME.to_owned();
         let call = Invocation::Effects { application, stream: stream.to_owned(), complete };
         let op = self.recorder.invoke("checker", call);
-        let StreamTable { rows, position } = self.database.table(stream)?;
-        let position = position.map(|position| position.offset);
-        let rows = rows.into_iter().collect();
+        let rows = self.database.read(|tables| tables.sorted_rows(stream))?;
+        let position = self.database.position(stream)?;
         self.recorder.ok("checker", op, OperationResult::Effects { rows, position });
         Ok(())
     }
@@ -246,6 +204,7 @@ struct SimConsumerService {
     handler: Option<Handler>,
     database: SimDatabase,
     pushes: PushTracker,
+    requests: RequestFaults,
     recorder: Arc<HistoryRecorder>,
     rng: Mutex<StdRng>,
 }
@@ -263,47 +222,41 @@ impl SimConsumerService {
         push: PushRequest,
         in_flight: InFlightPush,
     ) -> anyhow::Result<PushResult> {
-        let next = push.next.context("push has no next position")?;
-        let base = push.base.map(|base| base.offset);
-        let mut records = Vec::new();
-        for batch in push.batches {
-            records.extend(decode_run(&Batch::decode(batch)?)?.records);
-        }
-        let stream = push.stream;
+        let subscription = push.subscription.clone();
+        let mut push = Transaction::parse(push)?;
         let op = self.recorder.invoke(
             APPLICATION_NAME,
             Invocation::Push {
-                subscription: push.subscription,
-                stream: stream.clone(),
-                base,
-                next: next.offset,
-                records: records.clone(),
+                subscription,
+                stream: push.stream.clone(),
+                base: push.base.map(|base| base.offset),
+                next: push.next.offset,
+                records: push.records.iter().map(|(_, number)| *number).collect(),
             },
         );
-        let (handling, left, before, after) = self.random_handling(records.len());
+        let (handling, left, before, after) = self.random_handling(push.records.len());
         if let PushHandling::Defer = handling {
             self.recorder.fail(APPLICATION_NAME, op, "not ready");
             return Ok(PushResult::NotReady(NotReady { retry_after_ms: RETRY_AFTER_MS }));
         }
         if let Some(handler) = &self.handler
-            && !records.is_empty()
+            && !push.records.is_empty()
         {
-            handler(self.pod, &stream).await?;
+            handler(self.pod, &push.stream).await?;
         }
-        let work = self.defect.borrow().processing_time(records.len());
+        let work = self.defect.borrow().processing_time(push.records.len());
         sleep(before + work).await;
-        let accepted = Position { offset: next.offset.saturating_sub(left), ..next };
-        let stored = self.commit(&stream, push.base, accepted, &records);
-        match stored {
+        push.leave_out(usize::try_from(left)?);
+        match self.database.commit(&push) {
             Ok(()) => {
                 in_flight.record_accepted();
                 self.recorder.ok(
                     APPLICATION_NAME,
                     op,
-                    OperationResult::Accepted { next: accepted.offset },
+                    OperationResult::Accepted { next: push.next.offset },
                 );
                 sleep(after).await;
-                Ok(PushResult::Accepted(Accepted { next: Some(accepted) }))
+                Ok(PushResult::Accepted(Accepted { next: Some(push.next) }))
             }
             Err(stored) => {
                 self.recorder.fail(APPLICATION_NAME, op, format!("stored {stored:?}"));
@@ -312,25 +265,23 @@ impl SimConsumerService {
         }
     }
 
-    /// Stores the records and the position if the stored position equals `base`. Otherwise returns
-    /// the stored position as the error.
-    fn commit(
-        &self,
-        stream: &str,
-        base: Option<Position>,
-        accepted: Position,
-        records: &[u64],
-    ) -> Result<(), Option<Position>> {
-        let mut inner = self.database.0.lock();
-        let table = inner.tables.entry(stream.to_owned()).or_default();
-        if table.position != base {
-            return Err(table.position);
+    async fn respond(&self, push: PushRequest) -> Result<PushResult, Status> {
+        // A query cannot change anything, so it may overlap with the pushes of any pod.
+        if is_query(&push) {
+            let stored = self.database.stored(&push.cursor);
+            return Ok(PushResult::WrongOffset(WrongOffset { stored }));
         }
-        let start = base.map_or(accepted.offset, |base| base.offset);
-        let rows = (start..accepted.offset).zip(records.iter().copied());
-        table.rows.extend(rows);
-        table.position = Some(accepted);
-        Ok(())
+        let in_flight = self.pushes.start(&push.cursor, self.pod);
+        let result = tokio::select! {
+            biased;
+            () = self.cancellation.cancelled() => return Err(Status::unavailable("the process is dead")),
+            result = self.handle_push(push, in_flight) => result,
+        };
+        result.map_err(|error| {
+            let text = format!("{error:#}");
+            self.database.fail(text.clone());
+            Status::internal(text)
+        })
     }
 
     /// Randomly selects how a push is handled, how many records are left out, and the duration of
@@ -359,29 +310,29 @@ impl Consumer for SimConsumerService {
         if self.defect.borrow().fails_at(&push) {
             return Err(Status::unknown("a record cannot be processed"));
         }
-        // A probe cannot change anything, so it may overlap with the pushes of any pod.
-        if push.base.is_some_and(|base| base.offset == PROBE_OFFSET) {
-            let result = Some(PushResult::WrongOffset(WrongOffset::default()));
-            return Ok(Response::new(PushResponse { result }));
+        let fault = self.requests.draw(&mut self.rng.lock());
+        if matches!(fault, Some(RequestFault::Late | RequestFault::Doubled)) && !is_query(&push) {
+            self.requests.hold(push.clone());
         }
-        let in_flight = self.pushes.start(&push.stream, self.pod);
-        let response = tokio::select! {
-            biased;
-            () = self.cancellation.cancelled() => return Err(Status::unavailable("the process is dead")),
-            response = self.handle_push(push, in_flight) => response,
-        };
-        match response {
-            Ok(response) => Ok(Response::new(PushResponse { result: Some(response) })),
-            Err(error) => {
-                let text = format!("{error:#}");
-                self.database.0.lock().error = Some(text.clone());
-                Err(Status::internal(text))
-            }
+        if matches!(fault, Some(RequestFault::Lost | RequestFault::Late)) {
+            return Err(Status::unavailable("the request was lost"));
         }
+        let result = self.respond(push).await?;
+        if fault == Some(RequestFault::LostResponse) {
+            return Err(Status::unavailable("the response was lost"));
+        }
+        if fault == Some(RequestFault::SlowResponse) {
+            sleep(SLOW_RESPONSE_TIME).await;
+        }
+        Ok(Response::new(PushResponse { result: Some(result) }))
     }
 }
 
-/// A shared record of which pod pushes which stream.
+fn is_query(push: &PushRequest) -> bool {
+    push.base.is_some_and(|base| base.offset == PROBE_OFFSET)
+}
+
+/// A shared record of which pod pushes which stream. A shard counts as a stream.
 #[derive(Clone, Default)]
 pub(super) struct PushTracker(Arc<Mutex<PushTrackerState>>);
 

@@ -24,7 +24,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
 use super::admin;
-use super::application::{Handler, SimApplication, SimDatabase};
+use super::application::{Handler, SimApplication};
+use super::database::SimDatabase;
 use super::local_reader::{FOREVER, LocalReader, Protocol, Stall};
 use super::machine::{SimMachine, WRITER_ADDRESS};
 use super::network::{Host, SimNetwork};

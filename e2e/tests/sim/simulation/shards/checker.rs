@@ -1,0 +1,186 @@
+//! The invariants of a database with shards, which hold after every commit.
+//!
+//! - Each key has exactly one position that is not sealed, and it is after the key's last record.
+//! - The records of each key are a prefix of its records in the log of some epoch.
+//! - No record is applied in a new epoch while a position is past the safe offset of an older one.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use anyhow::{bail, ensure};
+use pyramid_e2e::history::{RECORD_KEYS, record_key};
+use pyramid_protocol::limits::SHARDS_MAX;
+use pyramid_protocol::pb::v1::Position;
+use pyramid_protocol::shard::cursor_name;
+use pyramid_protocol::{KeyHash, ShardCount};
+
+use crate::simulation::admin::ORDERS;
+use crate::simulation::database::{Tables, is_seal};
+
+/// The record numbers of each key, in the order of the log.
+type LogByKey = BTreeMap<&'static str, Vec<u64>>;
+
+/// Knows what was appended to [`ORDERS`], and what each recovery has lost.
+pub(super) struct ShardChecker {
+    /// The cursors that may have each key, one for each number of shards.
+    cursors: BTreeMap<&'static str, Vec<String>>,
+    /// The record numbers of the current epoch, by offset.
+    log: Vec<u64>,
+    current: LogByKey,
+    /// The logs of earlier epochs, with their lost records.
+    earlier: Vec<LogByKey>,
+    /// The safe offset of each earlier epoch.
+    safe_offsets: BTreeMap<u32, u64>,
+}
+
+impl ShardChecker {
+    pub(super) fn new() -> Self {
+        let cursors_of = |key: &'static str| {
+            let hash = KeyHash::of(key.as_bytes());
+            let counts = (1..=SHARDS_MAX).filter_map(|count| ShardCount::new(count).ok());
+            let names = counts.map(|count| cursor_name(ORDERS, count.shard_of(hash).to_field()));
+            (key, names.collect::<Vec<_>>())
+        };
+        let (log, current, earlier, safe_offsets) = Default::default();
+        let cursors = RECORD_KEYS.into_iter().map(cursors_of).collect();
+        Self { cursors, log, current, earlier, safe_offsets }
+    }
+
+    /// Adds records to the log, and returns its next offset.
+    pub(super) fn append(&mut self, numbers: Range<u64>) -> u64 {
+        numbers.for_each(|number| self.push(number));
+        self.log.len() as u64
+    }
+
+    fn push(&mut self, number: u64) {
+        self.log.push(number);
+        self.current.entry(record_key(number)).or_default().push(number);
+    }
+
+    /// Ends an epoch, of which only the records before `safe_offset` have survived.
+    pub(super) fn end_epoch(&mut self, epoch: u32, safe_offset: u64) {
+        self.safe_offsets.values_mut().for_each(|safe| *safe = safe_offset.min(*safe));
+        self.safe_offsets.insert(epoch, safe_offset);
+        self.earlier.push(std::mem::take(&mut self.current));
+        let survivors = (0..safe_offset).zip(std::mem::take(&mut self.log));
+        survivors.for_each(|(_, number)| self.push(number));
+    }
+
+    /// Returns the positions that are past the safe offset of their epoch.
+    pub(super) fn unsafe_positions(&self, tables: &Tables) -> Vec<Position> {
+        let is_past = |position: &Position| {
+            self.safe_offsets.get(&position.epoch).is_some_and(|safe| position.offset > *safe)
+        };
+        tables.open_positions().filter(is_past).collect()
+    }
+
+    /// Returns whether the tables have exactly the current log.
+    pub(super) fn is_complete(&self, tables: &Tables) -> bool {
+        RECORD_KEYS.into_iter().all(|key| applied(tables, key) == logged(&self.current, key))
+    }
+
+    pub(super) fn check(&self, tables: &Tables) -> anyhow::Result<()> {
+        for (&key, cursors) in &self.cursors {
+            let stored = cursors.iter().filter_map(|cursor| tables.positions.get(cursor));
+            let open: Vec<_> = stored.filter(|position| !is_seal(**position)).collect();
+            let [position] = open[..] else { bail!("key {key:?} has the positions {open:?}") };
+            let last = tables.rows.get(ORDERS).and_then(|rows| rows.get(key)?.offsets.last());
+            ensure!(
+                last.is_none_or(|last| *last < position.offset),
+                "key {key:?} has a record at {last:?}, but the position {position:?}"
+            );
+            let numbers = applied(tables, key);
+            let mut logs = self.earlier.iter().chain([&self.current]);
+            ensure!(
+                logs.any(|log| logged(log, key).starts_with(numbers)),
+                "key {key:?} has the records {numbers:?} instead of {:?}",
+                logged(&self.current, key)
+            );
+        }
+        let mut past = self.unsafe_positions(tables);
+        past.retain(|position| position.epoch < tables.applied_epoch);
+        ensure!(past.is_empty(), "a record of a new epoch is applied beside {past:?}");
+        Ok(())
+    }
+}
+
+fn applied<'a>(tables: &'a Tables, key: &str) -> &'a [u64] {
+    let rows = tables.rows.get(ORDERS).and_then(|rows| rows.get(key));
+    rows.map(|rows| rows.numbers.as_slice()).unwrap_or_default()
+}
+
+fn logged<'a>(log: &'a LogByKey, key: &str) -> &'a [u64] {
+    log.get(key).map(Vec::as_slice).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::simulation::database::Transaction;
+
+    /// The cursors of two shards. Record 1 has the key `a`, like 18 and 35, and belongs to the first.
+    const FIRST: &str = "orders#0/2";
+    const SECOND: &str = "orders#1/2";
+
+    fn at(epoch: u32, offset: u64) -> Position {
+        Position { stream_id: 1, epoch, offset }
+    }
+
+    fn seal() -> Position {
+        ShardCount::new(2).unwrap().seal(at(0, 0).try_into().unwrap()).into()
+    }
+
+    /// Checks a database with these positions and record numbers. The log had the records 0 to 39,
+    /// and has lost those from 30 on. Epoch 1 continues with 52, which also has the key `a`.
+    fn check(positions: &[(&str, Position)], numbers: &[u64], epoch: u32) -> Result<(), String> {
+        let (mut checker, mut tables) = (ShardChecker::new(), Tables::default());
+        checker.append(0..40);
+        checker.end_epoch(0, 30);
+        checker.append(52..53);
+        let offset_of = |number: u64| if number == 52 { 30 } else { number };
+        let push = Transaction {
+            stream: ORDERS.to_owned(),
+            cursor: ORDERS.to_owned(),
+            base: None,
+            next: at(epoch, 0),
+            positions: positions.iter().map(|&(cursor, it)| (cursor.to_owned(), it)).collect(),
+            records: numbers.iter().map(|&number| (offset_of(number), number)).collect(),
+        };
+        tables.commit(&push).unwrap();
+        checker.check(&tables).map_err(|error| error.to_string())
+    }
+
+    fn split(first: Position, second: Position) -> [(&'static str, Position); 3] {
+        [(ORDERS, seal()), (FIRST, first), (SECOND, second)]
+    }
+
+    #[test]
+    fn each_key_has_one_position_after_its_records() {
+        assert_eq!(check(&split(at(0, 2), at(0, 0)), &[1], 0), Ok(()));
+        let behind = check(&split(at(0, 1), at(0, 2)), &[1], 0);
+        assert!(behind.unwrap_err().contains("but the position"));
+        let unsealed = [(ORDERS, at(0, 2)), (FIRST, at(0, 2)), (SECOND, at(0, 2))];
+        for positions in [&unsealed[..], &[(ORDERS, seal()), (FIRST, at(0, 2))]] {
+            assert!(check(positions, &[], 0).unwrap_err().contains("has the positions"));
+        }
+    }
+
+    #[test]
+    fn records_of_a_key_are_a_prefix_of_one_log() {
+        let positions = [(ORDERS, at(1, 40))];
+        for numbers in [[1, 18, 35], [1, 18, 52]] {
+            assert_eq!(check(&positions, &numbers, 1), Ok(()));
+        }
+        let wrong: [&[u64]; 4] = [&[18], &[1, 1], &[18, 1], &[1, 18, 35, 52]];
+        for numbers in wrong {
+            assert!(check(&positions, numbers, 1).unwrap_err().contains("instead of"));
+        }
+    }
+
+    #[test]
+    fn new_epoch_waits_for_shards_past_the_safe_offset() {
+        assert_eq!(check(&split(at(1, 2), at(0, 30)), &[1], 1), Ok(()));
+        assert_eq!(check(&split(at(0, 2), at(0, 31)), &[1], 0), Ok(()));
+        assert!(check(&split(at(1, 2), at(0, 31)), &[1], 1).unwrap_err().contains("new epoch"));
+    }
+}
