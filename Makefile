@@ -208,7 +208,8 @@ cluster-down: build ## stop the nodes and remove their data
 cluster-smoke: ## run the quickstart, a failover and ten more scenarios on one cluster
 	$(MAKE) cluster-test SCENARIOS=smoke
 
-cluster-test: cluster-tools test-images ## run all scenarios that need a cluster; SCENARIOS="mesh:: broadcast" selects some
+cluster-test: cluster-tools test-images $(PYTHON) ## run all scenarios that need a cluster; SCENARIOS="mesh:: broadcast" selects some
+	@ln -sfn $(PYTHON) .tools/python
 	PYRAMID_SCENARIOS="$(SCENARIOS)" $(CARGO) test --workspace --locked --test cluster \
 		$(if $(SCENARIOS),scenarios::) -- --test-threads=1
 

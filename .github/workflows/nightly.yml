@@ -72,7 +72,7 @@ jobs:
         if: matrix.id == 'sim'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends faketime
       - name: Install PostgreSQL
-        if: matrix.id == 'torture'
+        if: matrix.id == 'torture' || matrix.id == 'cluster'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends postgresql
       - name: Install the packages of the local cluster
         if: matrix.id == 'cluster'

@@ -25,6 +25,7 @@ mod rbac;
 mod recovery;
 mod remote;
 pub(crate) mod replicas;
+mod shards;
 pub(crate) mod shop;
 mod upgrade;
 mod validation;
@@ -208,6 +209,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         rbac::grants_match_the_audit_log,
     }
     Replicas {
+        shards::slow_consumer_scales_under_a_backlog,
         replicas::leader_is_deleted_killed_and_cut_off,
         replicas::second_drain_waits,
         replicas::deleted_claims_are_replaced,

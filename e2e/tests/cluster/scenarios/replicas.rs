@@ -111,6 +111,19 @@ impl<'a> ReplicatedWriter<'a> {
         Ok(leader)
     }
 
+    /// Kills the leader's Pod, and waits until the kubelet has restarted it.
+    pub(crate) async fn kill_leader(&self) -> anyhow::Result<()> {
+        let (leader, cluster) = (self.wait_leader().await?, self.home.cluster);
+        let restarts = async || {
+            self.home.get(&["pod", &leader], "{.status.containerStatuses[*].restartCount}").await
+        };
+        let before = restarts().await?;
+        cluster.kill_pod(self.home.namespace, &leader).await?;
+        // The Pod counts as ready until the kubelet notices the kill.
+        let has_restarted = async || Ok(restarts().await? != before);
+        cluster.wait_for("the killed replica restarts", DEADLINE, has_restarted).await
+    }
+
     async fn scale(&self, count: usize) -> anyhow::Result<()> {
         self.home.kubectl(&["scale", &self.object(), &format!("--replicas={count}")]).await?;
         self.wait_healthy(count).await.map(drop)
@@ -285,15 +298,7 @@ pub(crate) async fn killed_leader_loses_no_order(cluster: &Cluster) -> anyhow::R
     shop.wait_orders(RATE).await?;
     writer.wait_healthy(3).await?;
 
-    let leader = writer.wait_leader().await?;
-    let restarts = async || {
-        writer.home.get(&["pod", &leader], "{.status.containerStatuses[*].restartCount}").await
-    };
-    let before = restarts().await?;
-    cluster.kill_pod(writer.home.namespace, &leader).await?;
-    // The Pod counts as ready until the kubelet notices the kill.
-    let has_restarted = async || Ok(restarts().await? != before);
-    cluster.wait_for("the killed replica restarts", DEADLINE, has_restarted).await?;
+    writer.kill_leader().await?;
     shop.wait_more_orders(2 * RATE).await?;
     writer.finish(&shop, 0).await?;
 

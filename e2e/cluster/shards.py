@@ -1,0 +1,95 @@
+"""The application of the cluster scenario with shards, and its clients of the pusher.
+
+Usage: shards.py serve | append COUNT | applied [KEY] | kill-pusher
+"""
+
+import json
+import os
+import signal
+import sys
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import urlencode
+from urllib.request import Request, urlopen
+
+RECORD_SECONDS = 0.02
+KEYS = 4096
+APPEND_RECORDS = 2000
+
+START = "INSERT INTO positions VALUES (%(cursor)s, %(next)s) ON CONFLICT DO NOTHING"
+ADVANCE = "UPDATE positions SET position = %(next)s WHERE cursor = %(cursor)s AND position = %(base)s"
+STORE = "INSERT INTO positions VALUES (%s, %s) ON CONFLICT (cursor) DO UPDATE SET position = excluded.position"
+
+
+def apply(db, push):
+    """Follows the handler's rule, and returns the status and the position of the response."""
+    if db.execute(ADVANCE if push["base"] else START, push).rowcount == 0:
+        row = db.execute("SELECT position FROM positions WHERE cursor = %(cursor)s", push).fetchone()
+        return 409, row and row[0]
+    time.sleep(RECORD_SECONDS * len(push["records"]))
+    with db.cursor().copy("COPY orders (key, number) FROM STDIN") as copy:
+        for record in push["records"]:
+            copy.write_row([record["key"], record["value"]])
+    db.cursor().executemany(STORE, push["positions"].items())
+    return 200, push["next"]
+
+
+def serve():
+    from psycopg_pool import ConnectionPool
+
+    pool = ConnectionPool(os.environ["DATABASE_URL"], min_size=2, max_size=40, open=True)
+
+    class Handler(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+        disable_nagle_algorithm = True
+
+        def do_POST(self):
+            push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            with pool.connection() as db:
+                status, position = apply(db, push)
+            body = json.dumps({"position": position}).encode()
+            self.send_response_only(status)
+            self.send_header("Content-Length", len(body))
+            self.end_headers()
+            self.wfile.write(body)
+
+    class Server(ThreadingHTTPServer):
+        request_queue_size = 128  # All shards connect at once.
+
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+    Server(("127.0.0.1", 8081), Handler).serve_forever()
+
+
+def api(path, body=None, headers=None):
+    url = f"http://127.0.0.1:7410/v1/streams/orders{path}"
+    with urlopen(Request(url, body, {"Pyramid-Version": "1", **(headers or {})})) as response:
+        return json.load(response)
+
+
+def append(count):
+    """Appends until the stream has `count` records. After a failure, run it again."""
+    producer = api("/producers/shards", b"")
+    for first in range(producer["next_sequence"], int(count), APPEND_RECORDS):
+        numbers = range(first, min(first + APPEND_RECORDS, int(count)))
+        lines = (json.dumps({"key": f"customer-{it % KEYS}", "value": str(it)}) for it in numbers)
+        headers = {
+            "Content-Type": "application/vnd.pyramid.records+jsonl",
+            "Pyramid-Producer": producer["producer"],
+            "Pyramid-Sequence": str(first),
+        }
+        api("/records", "\n".join(lines).encode(), headers)
+
+
+def applied(key=None):
+    """Waits until the whole stream is applied, or its records with this key."""
+    api("/applied?" + urlencode({"position": api("")["next"], "timeout_ms": 60000} | ({"key": key} if key else {})))
+
+
+def kill_pusher():
+    """The containers of the Pod share their processes."""
+    [pusher] = [it for it in Path("/proc").glob("[0-9]*/comm") if it.read_text() == "pyramid-pusher\n"]
+    os.kill(int(pusher.parent.name), signal.SIGKILL)
+
+
+{"serve": serve, "append": append, "applied": applied, "kill-pusher": kill_pusher}[sys.argv[1]](*sys.argv[2:])

@@ -1,0 +1,273 @@
+//! Scales a slow consumer with PostgreSQL over shards and Pods.
+//!
+//! The cluster has no images of PostgreSQL or Python, so the Pods mount those of this machine.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use pyramid_e2e::cluster::Cluster;
+use pyramid_e2e::process::{DEADLINE, log_line};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::replicas::ReplicatedWriter;
+use super::shop::{Shop, TIMEOUT_FLAG, example};
+
+/// The handler, which takes 20 ms per record, and the clients of its pusher.
+const SCRIPT: &str = include_str!("../../../cluster/shards.py");
+/// The records per second of one shard, at most.
+const SHARD_RATE: u64 = 50;
+/// The number of keys in the script. Record `n` has the key `customer-{n % KEYS}`.
+const KEYS: u64 = 4096;
+
+/// The time over which a rate is measured, and the time that a new backlog lasts at least.
+const MEASURE_TIME: Duration = Duration::from_secs(15);
+const BACKLOG_SECONDS: u64 = 30;
+
+const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
+const CONSUMER: &str = "deployment/consumer";
+
+/// The table of orders has no unique key, so that a duplicate is stored and found.
+const POSTGRESQL_SCRIPT: &str = "set -e
+PATH=$(echo /usr/lib/postgresql/*/bin | tr ' ' :):$PATH
+initdb --auth=trust --username=orders --no-locale --encoding=UTF8 --no-sync --pgdata /data/db
+echo 'host all all all trust' >>/data/db/pg_hba.conf
+postgres --single -D /data/db postgres <<SQL
+CREATE TABLE positions (cursor text PRIMARY KEY, position text NOT NULL)
+CREATE TABLE orders (id bigserial, key text NOT NULL, number bigint NOT NULL)
+SQL
+exec postgres -D /data/db -F -h '*' -c max_connections=200 -c unix_socket_directories=";
+
+/// The consumer, its database and its stream.
+struct ShardedShop<'a> {
+    shop: Shop<'a>,
+    /// The path of Python with psycopg, both here and in the Pods.
+    python: String,
+    /// The number of records in the stream.
+    appended: u64,
+}
+
+/// An Exclusive Subscription goes from 1 to 4 to 32 shards and from 1 to 3 Pods under a backlog,
+/// while Pods, pushers and the leader are killed. The table has every record once, in order per key.
+pub(crate) async fn slow_consumer_scales_under_a_backlog(cluster: &Cluster) -> anyhow::Result<()> {
+    let (mut run, writer) =
+        (ShardedShop::open(cluster).await?, ReplicatedWriter::default_in(cluster));
+    let one = run.measure_rate(1).await?;
+    run.shop.wait(&["--for=condition=CaughtUp=False", SUBSCRIPTION]).await?;
+
+    run.raise(4).await?;
+    run.kill_pusher().await?;
+    let four = run.measure_rate(4).await?;
+    run.ensure_backlog(4).await?;
+    run.shop.kubectl(&["scale", CONSUMER, "--replicas=3"]).await?;
+    run.wait_for_pods().await?;
+    run.kill_pod().await?;
+
+    run.raise(32).await?;
+    tokio::try_join!(writer.kill_leader(), run.kill_pusher())?;
+    writer.wait_healthy(3).await?;
+    let many = run.measure_rate(32).await?;
+    log_line(&format!(
+        "records per second: {one:.0} with 1 shard, {four:.0} with 4, {many:.0} with 32, which is \
+         {:.1} times the first (goal: 25)",
+        many / one
+    ));
+    run.ensure_backlog(32).await?;
+    run.kill_pod().await?;
+
+    // No Pod holds all shards, and the first response must not come before the last record.
+    for pod in run.wait_for_pods().await? {
+        run.script_until_success(&pod, &["applied"]).await?;
+        run.check_table().await?;
+        run.script_until_success(&pod, &["applied", "customer-17"]).await?;
+    }
+    run.shop.wait(&["--for=condition=CaughtUp", SUBSCRIPTION]).await?;
+    let lowered = run.shop.patch_spec(SUBSCRIPTION, json!({"delivery": {"shards": 16}})).await;
+    let refusal = format!("{:#}", lowered.err().context("the number of shards was lowered")?);
+    ensure!(refusal.contains("cannot be lowered"), "{refusal}");
+    run.shop.delete().await
+}
+
+impl<'a> ShardedShop<'a> {
+    /// Starts the database and one Pod of the consumer, without shards.
+    async fn open(cluster: &'a Cluster) -> anyhow::Result<Self> {
+        let print = "import os, sys; print(os.path.realpath(sys.prefix), sys.base_prefix)";
+        let prefixes = cluster.shell(&format!(".tools/python/bin/python -c '{print}'")).await?;
+        let (venv, base) = prefixes.trim().split_once(' ').context("Python printed no prefixes")?;
+        ensure!(
+            Path::new("/usr/lib/postgresql").exists(),
+            "PostgreSQL is missing; on Debian: apt-get install postgresql"
+        );
+        let paths = BTreeSet::from(["/bin", "/etc/passwd", "/lib", "/lib64", "/usr", venv, base]);
+        let paths: Vec<_> = paths.into_iter().filter(|path| Path::new(path).exists()).collect();
+
+        let shop = Shop::new(cluster, "shards").await?;
+        shop.apply_examples(&["stream"]).await?;
+        let spec = "  target: {protocol: HTTP, port: 8081}\n  \
+                    delivery: {mode: Exclusive, maxPushRecords: 20}\n";
+        shop.apply(&(example("subscription")? + spec)).await?;
+        shop.wait_subscribed().await?;
+        let service = json!({
+            "apiVersion": "v1", "kind": "Service", "metadata": {"name": "postgresql"},
+            "spec": {"selector": {"app": "postgresql"}, "ports": [{"port": 5432}]},
+        });
+        shop.apply(&service.to_string()).await?;
+        let database = json!({
+            "command": ["/bin/sh", "-c", POSTGRESQL_SCRIPT],
+            "securityContext": {"runAsUser": 65534, "runAsGroup": 65534},
+            "readinessProbe": {"tcpSocket": {"port": 5432}, "periodSeconds": 1},
+        });
+        shop.apply(&deployment("postgresql", &json!({}), database, &paths)).await?;
+        shop.kubectl(&["rollout", "status", "deployment/postgresql", TIMEOUT_FLAG]).await?;
+
+        let python = format!("{venv}/bin/python");
+        let consumer = json!({
+            "command": [python, "-c", SCRIPT, "serve"],
+            "securityContext": {"runAsUser": 0},
+            "env": [{"name": "DATABASE_URL", "value": "postgresql://orders@postgresql/postgres"}],
+        });
+        let annotations = json!({"pyramid.dev/subscriptions": "orders-projector"});
+        shop.apply(&deployment("consumer", &annotations, consumer, &paths)).await?;
+        Ok(Self { shop, python, appended: 0 })
+    }
+
+    /// Waits until all Pods of the consumer are ready, and returns their names.
+    async fn wait_for_pods(&self) -> anyhow::Result<Vec<String>> {
+        self.shop.kubectl(&["rollout", "status", CONSUMER, TIMEOUT_FLAG]).await?;
+        let selector = ["pods", "--selector=app=consumer"];
+        self.shop.wait_ready(&selector).await?;
+        let names = self.shop.get(&selector, "{.items[*].metadata.name}").await?;
+        Ok(names.split_whitespace().map(str::to_owned).collect())
+    }
+
+    /// Runs the script in a Pod of the consumer, again and again if it fails.
+    async fn script_until_success(&self, pod: &str, arguments: &[&str]) -> anyhow::Result<()> {
+        let exec = ["exec", pod, "--container=consumer", "--", self.python.as_str(), "-c", SCRIPT];
+        let command = [&exec[..], arguments].concat();
+        let has_succeeded = async || self.shop.kubectl(&command).await.map(|_| true);
+        let what = format!("{arguments:?} succeeds in {pod}");
+        self.shop.cluster.wait_for(&what, DEADLINE, has_succeeded).await
+    }
+
+    /// Returns the only row of a query, with `|` between the columns.
+    async fn query(&self, sql: &str) -> anyhow::Result<String> {
+        let psql = "set -- \"$0\" /usr/lib/postgresql/*/bin/psql; \
+                    exec \"$2\" -XAt -h 127.0.0.1 -U orders -c \"$1\" postgres";
+        let exec = ["exec", "deployment/postgresql", "--", "/bin/sh", "-c", psql, sql];
+        Ok(self.shop.kubectl(&exec).await?.trim().to_owned())
+    }
+
+    /// Returns the number of applied records and the time in seconds.
+    async fn progress(&self) -> anyhow::Result<(u32, f64)> {
+        let row = self.query("SELECT count(*), extract(epoch FROM now()) FROM orders").await?;
+        let (count, time) = row.split_once('|').with_context(|| format!("psql printed {row:?}"))?;
+        Ok((count.parse()?, time.parse()?))
+    }
+
+    /// Appends until this many shards have work for [`BACKLOG_SECONDS`].
+    async fn ensure_backlog(&mut self, shards: u64) -> anyhow::Result<()> {
+        let (applied, _) = self.progress().await?;
+        let wanted = u64::from(applied) + shards * SHARD_RATE * BACKLOG_SECONDS;
+        self.appended = self.appended.max(wanted);
+        self.script_until_success(CONSUMER, &["append", &self.appended.to_string()]).await
+    }
+
+    /// Raises the number of shards under a backlog.
+    async fn raise(&mut self, shards: u64) -> anyhow::Result<()> {
+        self.ensure_backlog(shards).await?;
+        self.shop.patch_spec(SUBSCRIPTION, json!({"delivery": {"shards": shards}})).await
+    }
+
+    /// Waits until each of this many shards is applying records, and returns the records per second.
+    async fn measure_rate(&mut self, shards: u64) -> anyhow::Result<f64> {
+        self.wait_for_pods().await?;
+        let suffix = if shards == 1 { "/orders".to_owned() } else { format!("/{shards}") };
+        let sql = format!("SELECT cursor, position FROM positions WHERE cursor LIKE '%{suffix}'");
+        let before = self.query(&sql).await?;
+        // More records also move a shard that has caught up.
+        self.appended += shards * SHARD_RATE;
+        self.ensure_backlog(shards).await?;
+        let have_moved = async || {
+            let now = self.query(&sql).await?;
+            let moved = now.lines().filter(|row| before.lines().all(|old| old != *row));
+            Ok(moved.count() as u64 == shards)
+        };
+        self.shop.cluster.wait_for("every shard advances", DEADLINE, have_moved).await?;
+        self.ensure_backlog(shards).await?;
+        let (first, start) = self.progress().await?;
+        sleep(MEASURE_TIME).await;
+        let (last, end) = self.progress().await?;
+        Ok(f64::from(last - first) / (end - start))
+    }
+
+    /// Kills the pusher of one Pod, whose handler finishes its transactions, and waits for its restart.
+    async fn kill_pusher(&self) -> anyhow::Result<()> {
+        let pod = self.shop.pod_name("consumer").await?;
+        let kill = self.script_until_success(&pod, &["kill-pusher"]);
+        self.wait_for_restart(&pod, kill).await
+    }
+
+    /// Kills the pusher and the handler of one Pod, and waits for their restart.
+    async fn kill_pod(&self) -> anyhow::Result<()> {
+        let pod = self.wait_for_pods().await?.pop().context("the consumer has no Pod")?;
+        self.wait_for_restart(&pod, self.shop.cluster.kill_pod(self.shop.namespace, &pod)).await
+    }
+
+    async fn wait_for_restart(
+        &self,
+        pod: &str,
+        kill: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        let restarts = async || {
+            self.shop.get(&["pod", pod], "{.status.initContainerStatuses[0].restartCount}").await
+        };
+        let before = restarts().await?;
+        kill.await?;
+        let has_restarted = async || Ok(restarts().await? != before);
+        self.shop.cluster.wait_for("the killed pusher restarts", DEADLINE, has_restarted).await
+    }
+
+    /// Checks that each key has all of its records, once and in order.
+    async fn check_table(&self) -> anyhow::Result<()> {
+        let found = self
+            .query(&format!(
+                "SELECT count(*), max(number) + 1, count(*) FILTER (
+                     WHERE key <> 'customer-' || number % {KEYS}
+                         OR number <> number % {KEYS} + {KEYS} * earlier)
+                 FROM (SELECT key, number, row_number() OVER (PARTITION BY key ORDER BY id) - 1
+                     AS earlier FROM orders) AS numbered"
+            ))
+            .await?;
+        let expected = format!("{0}|{0}|0", self.appended);
+        ensure!(found == expected, "rows, end and wrong rows are {found} instead of {expected}");
+        Ok(())
+    }
+}
+
+/// Returns a Deployment with one container, which has these fields, these paths of this machine and
+/// an empty `/data`.
+fn deployment(name: &str, annotations: &Value, mut container: Value, paths: &[&str]) -> String {
+    let mut volumes = vec![json!({"name": "data", "emptyDir": {}})];
+    let mut mounts = vec![json!({"name": "data", "mountPath": "/data"})];
+    for (index, path) in paths.iter().enumerate() {
+        let volume = format!("host-{index}");
+        volumes.push(json!({"name": volume, "hostPath": {"path": path}}));
+        mounts.push(json!({"name": volume, "mountPath": path, "readOnly": true}));
+    }
+    container["name"] = json!(name);
+    container["image"] = json!("localhost/pause:1");
+    container["volumeMounts"] = json!(mounts);
+    let template = json!({
+        "metadata": {"labels": {"app": name}, "annotations": annotations},
+        "spec": {
+            "shareProcessNamespace": true,
+            "containers": [container],
+            "volumes": volumes,
+        },
+    });
+    let spec = json!({"selector": {"matchLabels": {"app": name}}, "template": template});
+    json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec})
+        .to_string()
+}
