@@ -97,6 +97,7 @@ paths:
       parameters:
         - {name: position, in: query, required: true, schema: {$ref: "#/components/schemas/Position"}}
         - {name: timeout_ms, in: query, schema: {type: integer, minimum: 0, maximum: 60000, default: 10000}}
+        - {name: key, in: query, schema: {type: string}, description: Wait only for the shard of this key. An empty one waits for all.}
       responses:
         "200":
           description: The position that has been applied.

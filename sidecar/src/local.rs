@@ -4,6 +4,7 @@
 //! same port serves gRPC and [`http`].
 
 mod append_call;
+pub(crate) mod applied;
 mod connection;
 mod grpc_read;
 pub(crate) mod http;
@@ -29,7 +30,6 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use pyramid_client::{AppendSession, append};
-use pyramid_protocol::Position;
 use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, STREAM_NAME_BYTES_MAX};
 use pyramid_protocol::pb::LOCAL_DESCRIPTORS;
 use pyramid_protocol::pb::v1::local_server::{Local, LocalServer};
@@ -37,13 +37,13 @@ use pyramid_protocol::pb::v1::writer_server::{Writer, WriterServer};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes as GrpcRoutes;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_health::server::health_reporter;
 use tower::ServiceExt as _;
 
+use self::applied::PositionQueries;
 use self::connection::{Activity, AppendBody, HeadTimeout};
 use self::limits::Limits;
 use self::pool::Share;
@@ -51,11 +51,9 @@ use self::read::ReadResources;
 use self::session_pool::SessionPool;
 use crate::graceful_stop::GracefulStop;
 use crate::routes::{Routes, Upstream};
-use crate::status::{PushStatus as StreamStatus, StatusBoard};
+use crate::status::StatusBoard;
 
-/// The maximum timeout for `WaitApplied`.
-const WAIT_APPLIED_TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// The maximum size of a gRPC request other than an append. Two names and a position fit.
+/// The maximum size of a gRPC request other than an append. Two names, a key and a position fit.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 /// The time that in-flight calls get to finish at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,6 +64,7 @@ pub(crate) struct LocalService {
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
     pub(crate) reads: ReadResources,
     pub(crate) board: StatusBoard,
+    pub(crate) queries: PositionQueries,
     pub(crate) graceful_stop: GracefulStop,
 }
 
@@ -255,16 +254,7 @@ impl Local for LocalService {
         &self,
         request: Request<pb::WaitAppliedRequest>,
     ) -> Result<Response<pb::WaitAppliedResponse>, Status> {
-        let pb::WaitAppliedRequest { stream, position, timeout_ms } = request.into_inner();
-        let position = position.ok_or_else(|| invalid_argument("position is required"))?;
-        let position =
-            Position::try_from(position).map_err(|error| invalid_argument(&error.to_string()))?;
-        let wait = Duration::from_millis(timeout_ms.into());
-        if wait > WAIT_APPLIED_TIMEOUT_MAX {
-            return Err(invalid_argument("timeout_ms must be at most 60000"));
-        }
-        let stream = self.routes.borrow().qualified_name(&stream);
-        let accepted = self.wait_until_applied(&stream, position, Instant::now() + wait).await?;
+        let accepted = Box::pin(applied::wait(self, request.into_inner())).await?;
         Ok(Response::new(pb::WaitAppliedResponse { accepted: Some(accepted.into()) }))
     }
 
@@ -290,56 +280,6 @@ impl Local for LocalService {
         self.graceful_stop.stop_pushes().await;
         Ok(Response::new(pb::StopPushesResponse {}))
     }
-}
-
-impl LocalService {
-    /// Waits until every subscription of this pusher that includes the stream has reached
-    /// `position`.
-    async fn wait_until_applied(
-        &self,
-        stream: &str,
-        position: Position,
-        deadline: Instant,
-    ) -> Result<Position, Status> {
-        let mut changes = self.board.changes();
-        loop {
-            changes.mark_unchanged();
-            let statuses = self.board.statuses_of(stream);
-            if statuses.is_empty() && self.board.is_complete() {
-                let message = format!("this pusher has no subscription to {stream}");
-                return Err(Refusal::new(Reason::NotFound, message).into());
-            }
-            let applied: Option<Vec<Position>> =
-                statuses.iter().map(|(_, status)| position_if_reached(status, position)).collect();
-            let least = applied.into_iter().flatten().min_by_key(|applied| applied.offset);
-            if let Some(least) = least {
-                return Ok(least);
-            }
-            if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
-                let what = statuses.iter().map(|(_, status)| describe_status(status));
-                let what = what.collect::<Vec<_>>().join("; ");
-                return Err(Status::deadline_exceeded(format!(
-                    "position {position} has not been reached yet: {what}"
-                )));
-            }
-        }
-    }
-}
-
-fn position_if_reached(status: &StreamStatus, position: Position) -> Option<Position> {
-    status.accepted.filter(|accepted| {
-        accepted.stream_id == position.stream_id
-            && accepted.epoch >= position.epoch
-            && accepted.offset >= position.offset
-    })
-}
-
-fn describe_status(status: &StreamStatus) -> String {
-    let at = match status.accepted {
-        Some(accepted) => accepted.to_string(),
-        None => "position unknown".to_owned(),
-    };
-    format!("{at}, {} {}", status.state.as_str_name(), status.message)
 }
 
 /// Hides a redirect from the application, which must retry at the pusher.

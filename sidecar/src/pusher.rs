@@ -26,6 +26,7 @@ use crate::graceful_stop::GracefulStop;
 use crate::health::{HealthSampler, Readiness};
 use crate::in_flight::{IN_FLIGHT_BYTES_MAX, InFlightMemory};
 use crate::local;
+use crate::local::applied::PositionQueries;
 use crate::local::read::{READS_BYTES_MAX, ReadResources};
 use crate::metrics::Metrics;
 use crate::routes::{DeliveryRoute, Routes, Upstream};
@@ -292,8 +293,9 @@ pub(crate) async fn serve(
         });
     }
     let local = local.map(|(address, accept)| {
-        let reads = ReadResources::default();
-        let service = local::LocalService { routes, reads, board, graceful_stop };
+        let (reads, queries) =
+            (ReadResources::default(), PositionQueries::new(parts.connect_application));
+        let service = local::LocalService { routes, reads, board, queries, graceful_stop };
         tasks.spawn(local::serve(service, accept, local_hosts, stop.clone()).map(Ok));
         address
     });

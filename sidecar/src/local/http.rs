@@ -30,7 +30,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{PositionToken, Records};
 use pyramid_runtime::net;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tonic::Code;
@@ -308,6 +308,8 @@ async fn init_producer(
 struct WaitQuery {
     position: PositionToken,
     timeout_ms: Option<u32>,
+    /// See [`key::from_query`].
+    key: Option<IgnoredAny>,
 }
 
 async fn wait_applied(
@@ -315,11 +317,13 @@ async fn wait_applied(
     stream: PathResult<String>,
     uri: Uri,
 ) -> Result<Json<Value>, Problem> {
-    let WaitQuery { position, timeout_ms } = parse_query(&uri)?;
+    let WaitQuery { position, timeout_ms, key } = parse_query(&uri)?;
+    let key = if key.is_some() { key::from_query(&uri)? } else { None };
     let request = pb::WaitAppliedRequest {
         stream: stream?.0,
         position: Some(position.0.into()),
         timeout_ms: timeout_ms.unwrap_or(DEFAULT_WAIT_MS),
+        key: key.unwrap_or_default(),
     };
     match api.service.wait_applied(tonic::Request::new(request)).await {
         Ok(response) => {

@@ -313,7 +313,7 @@ async fn local_read_validates_its_start() {
 
 fn wait(offset: u64, timeout_ms: u32) -> pb::WaitAppliedRequest {
     let position = Some(pb::Position { stream_id: 1, epoch: 1, offset });
-    pb::WaitAppliedRequest { stream: "a".to_owned(), position, timeout_ms }
+    pb::WaitAppliedRequest { stream: "a".to_owned(), position, timeout_ms, ..Default::default() }
 }
 
 #[tokio::test(start_paused = true)]

@@ -294,7 +294,12 @@ async fn waits_are_limited() {
     sleep(TICK).await;
     assert_retryable(&mut send(&pusher, &wait).await, 429).await;
     let position = Some(pb::Position { stream_id: 1, epoch: 1, offset: 99 });
-    let over_grpc = pb::WaitAppliedRequest { stream: "a".to_owned(), position, timeout_ms: 1 };
+    let over_grpc = pb::WaitAppliedRequest {
+        stream: "a".to_owned(),
+        position,
+        timeout_ms: 1,
+        ..Default::default()
+    };
     assert_exhausted(&local_client(&pusher).wait_applied(over_grpc).await.unwrap_err());
     for connection in &mut waiting {
         assert_retryable(connection, 504).await;

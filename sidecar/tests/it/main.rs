@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
 
 mod application;
+mod applied;
 mod assignment;
 mod delivery;
 mod fake_application;

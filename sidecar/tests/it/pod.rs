@@ -294,7 +294,12 @@ async fn appends_go_to_the_writer_of_their_stream() {
     let info = local.get_stream(get("orders")).await.unwrap().into_inner();
     assert_eq!((info.name.as_str(), info.next_offset), (ORDERS_STREAM, 5));
     let position = Some(pb::Position { stream_id: 1, epoch: 1, offset: 5 });
-    let wait = pb::WaitAppliedRequest { stream: "orders".to_owned(), position, timeout_ms: 60_000 };
+    let wait = pb::WaitAppliedRequest {
+        stream: "orders".to_owned(),
+        position,
+        timeout_ms: 60_000,
+        ..Default::default()
+    };
     assert_eq!(local.wait_applied(wait).await.unwrap().into_inner().accepted, position);
     drop(local);
     pusher.stop().await;

@@ -1,0 +1,194 @@
+//! Tests `WaitApplied` with shards, and for cursors that another pod pushes.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use pyramid_client::fake_writer::FakeWriter;
+use pyramid_protocol::ShardCount;
+use pyramid_protocol::limits::KEY_BYTES_MAX;
+use pyramid_protocol::pb::v1::{self as pb, PushState};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+use crate::fake_application::{ApplicationFault, FakeApplication};
+use crate::local::local_client;
+use crate::local_limits::{HEADERS, response, send};
+use crate::{TestPusher, wait_for_state, writer_with_stream};
+
+/// The end of the stream `a`. Its records have no key, and so belong to shard 3 of 4.
+const END: u64 = 40;
+/// A key of shard 2 of 4, and one of shard 3 of 4 and of 8.
+const EVEN_KEY: &str = "a";
+const ODD_KEY: &str = "customer-17";
+
+/// Starts a pusher of an Exclusive subscription that holds only these cursors.
+async fn start(shards: u32, leased: &[&str]) -> (FakeWriter, FakeApplication, TestPusher) {
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    writer.assign_shards("s", &["a"], shards);
+    writer.lease("s", leased, 3_600_000);
+    let pusher = TestPusher::start(&writer, &application).await;
+    let last = if shards == 1 { "a".to_owned() } else { format!("a#{}/{shards}", shards - 1) };
+    wait_for_state(&writer, &last, PushState::Standby).await;
+    (writer, application, pusher)
+}
+
+fn at(offset: u64) -> pb::Position {
+    pb::Position { stream_id: 1, epoch: 1, offset }
+}
+
+fn seal(shards: u32) -> pb::Position {
+    ShardCount::new(shards).unwrap().seal(at(0).try_into().unwrap()).into()
+}
+
+/// Stores positions, as another pod would.
+fn store(application: &FakeApplication, rows: &[(&str, pb::Position)]) {
+    let rows = rows.iter().map(|&(cursor, position)| (cursor.to_owned(), position));
+    application.change(|state| state.database.positions.extend(rows));
+}
+
+/// Waits for [`END`], and returns the applied offset.
+async fn wait(pusher: &TestPusher, key: &str, timeout_ms: u32) -> Result<u64, Status> {
+    let (stream, key) = ("a".to_owned(), key.to_owned().into());
+    let request = pb::WaitAppliedRequest { stream, position: Some(at(END)), timeout_ms, key };
+    let response = local_client(pusher).wait_applied(request).await?;
+    Ok(response.into_inner().accepted.unwrap().offset)
+}
+
+async fn assert_times_out(pusher: &TestPusher, key: &str, cause: &str) {
+    let status = wait(pusher, key, 1_000).await.unwrap_err();
+    assert_eq!(status.code(), Code::DeadlineExceeded);
+    assert!(status.message().contains(cause), "{}", status.message());
+}
+
+/// Returns the number of queries while these keys are waited for in vain, for two seconds.
+async fn count_queries(
+    pusher: &TestPusher,
+    application: &FakeApplication,
+    keys: &[String],
+) -> usize {
+    let before = application.inspect(|state| state.probes);
+    let results = join_all(keys.iter().map(|key| wait(pusher, key, 2_000))).await;
+    assert!(results.into_iter().all(|it| it.unwrap_err().code() == Code::DeadlineExceeded));
+    application.inspect(|state| state.probes) - before
+}
+
+#[tokio::test(start_paused = true)]
+async fn standby_pod_queries_the_application() {
+    let (_writer, application, pusher) = start(1, &[]).await;
+    assert_times_out(&pusher, "", "a has no position").await;
+    assert_eq!(application.inspect(|state| state.offset("a")), None);
+    for behind in [at(END - 1), pb::Position { stream_id: 2, ..at(END) }] {
+        store(&application, &[("a", behind)]);
+        assert_times_out(&pusher, "", "a is at ").await;
+    }
+    let (started, delay) = (Instant::now(), Duration::from_secs(3));
+    let (applied, ()) = tokio::join!(wait(&pusher, "", 60_000), async {
+        sleep(delay).await;
+        store(&application, &[("a", at(END + 1))]);
+    });
+    assert_eq!(applied.unwrap(), END + 1);
+    assert!(started.elapsed() < delay + Duration::from_millis(100));
+    sleep(delay).await;
+    assert_eq!(wait(&pusher, "", 0).await.unwrap(), END + 1);
+    application.check();
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_pod_without_a_position_queries_too() {
+    let (writer, application, pusher) = start(1, &[]).await;
+    writer.change_assignment("s", |assignment| assignment.paused = true);
+    wait_for_state(&writer, "a", PushState::Paused).await;
+    store(&application, &[("a", at(END))]);
+    assert_eq!(wait(&pusher, "", 1_000).await.unwrap(), END);
+}
+
+#[tokio::test(start_paused = true)]
+async fn seals_are_followed_to_fewer_and_to_more_shards() {
+    let (_writer, application, pusher) = start(4, &[]).await;
+    store(&application, &[("a", seal(2)), ("a#0/2", at(END + 2)), ("a#1/2", seal(8))]);
+    store(&application, &[("a#1/8", at(END + 3)), ("a#3/8", at(END + 1)), ("a#5/8", at(END + 3))]);
+    assert_times_out(&pusher, "", "a#7/8 has no position").await;
+    store(&application, &[("a#7/8", at(END - 1))]);
+    assert_times_out(&pusher, "", "a#7/8 is at ").await;
+    assert_eq!(wait(&pusher, EVEN_KEY, 1_000).await.unwrap(), END + 2);
+    assert_eq!(wait(&pusher, ODD_KEY, 1_000).await.unwrap(), END + 1);
+    store(&application, &[("a#7/8", at(END))]);
+    assert_eq!(wait(&pusher, "", 1_000).await.unwrap(), END);
+}
+
+#[tokio::test(start_paused = true)]
+async fn seal_of_a_shard_for_its_own_number_is_no_position() {
+    let (_writer, application, pusher) = start(2, &[]).await;
+    store(&application, &[("a", seal(2)), ("a#0/2", seal(2))]);
+    assert_times_out(&pusher, EVEN_KEY, "a#0/2 is at ").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_waits_for_own_shards_and_those_of_other_pods() {
+    let (_writer, application, pusher) = start(4, &["a#0/4", "a#1/4", "a#2/4"]).await;
+    assert_eq!(wait(&pusher, EVEN_KEY, 60_000).await.unwrap(), END);
+    assert_times_out(&pusher, ODD_KEY, "a#3/4 is at ").await;
+    assert_times_out(&pusher, "", "a#3/4 is at ").await;
+    store(&application, &[("a#3/4", at(END))]);
+    assert_eq!(wait(&pusher, "", 60_000).await.unwrap(), END);
+}
+
+#[tokio::test(start_paused = true)]
+async fn halted_shard_delays_only_its_own_keys() {
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    writer.assign_shards("s", &["a"], 4);
+    application.set_fault("a#3/4", Some(ApplicationFault::RejectAt(7)));
+    let pusher = TestPusher::start(&writer, &application).await;
+    wait_for_state(&writer, "a#3/4", PushState::HaltedRejected).await;
+    assert_eq!(wait(&pusher, EVEN_KEY, 60_000).await.unwrap(), END);
+    for key in ["", ODD_KEY] {
+        assert_times_out(&pusher, key, "HALTED_REJECTED").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_application_does_not_prolong_a_call() {
+    let (_writer, application, pusher) = start(1, &[]).await;
+    application.set_fault("a", Some(ApplicationFault::HangAlways));
+    let started = Instant::now();
+    assert_times_out(&pusher, "", "did not respond").await;
+    assert_eq!(started.elapsed().as_secs(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_share_20_queries_per_second_of_a_cursor() {
+    let (_writer, application, pusher) = start(1, &[]).await;
+    let queries = count_queries(&pusher, &application, &vec![String::new(); 30]).await;
+    // One of them may be the probe of the application's health.
+    assert!((20..=42).contains(&queries), "{queries}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_sends_at_most_200_queries_per_second() {
+    let (_writer, application, pusher) = start(64, &[]).await;
+    store(&application, &[("a", seal(64))]);
+    let keys: Vec<_> = (0..30).map(|number| format!("key-{number}")).collect();
+    let queries = count_queries(&pusher, &application, &keys).await;
+    assert!((200..=402).contains(&queries), "{queries}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_has_at_most_256_bytes() {
+    let (_writer, application, pusher) = start(1, &[]).await;
+    store(&application, &[("a", at(END))]);
+    assert_eq!(wait(&pusher, &"k".repeat(KEY_BYTES_MAX), 0).await.unwrap(), END);
+    let refused = wait(&pusher, &"k".repeat(KEY_BYTES_MAX + 1), 0).await.unwrap_err();
+    assert_eq!(refused.code(), Code::InvalidArgument);
+}
+
+#[tokio::test(start_paused = true)]
+async fn http_query_selects_the_shard_of_a_key() {
+    let (_writer, application, pusher) = start(2, &[]).await;
+    store(&application, &[("a", seal(2)), ("a#0/2", at(END)), ("a#1/2", at(END - 1))]);
+    for (key, expected) in [("&key=%61", 200), ("&key=customer-17", 504), ("", 504)] {
+        let request =
+            format!("GET /v1/streams/a/applied?position=1:1:{END}&timeout_ms=0{key} {HEADERS}\r\n");
+        let (status, body) = response(&mut send(&pusher, &request).await).await;
+        assert_eq!(status, expected, "{key}: {body}");
+    }
+}
