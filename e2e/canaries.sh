@@ -45,6 +45,7 @@ tests_for() {
         IgnoresUnreadablePage) echo object_store_has_exactly ;;
         DeletesSourcesEarly) echo history::merge_keeps_the_records ;;
         DeletesWithinWindow) echo lagging_copies_and_earlier_times ;;
+        SplitsWithoutSeal | ShardStartsAtZero) echo shards_apply_each_key_once ;;
         ServesBeforeComparing | RestartsChallengeTimer)
             echo every_seed_upholds_all_guarantees_with_replicas
             ;;
