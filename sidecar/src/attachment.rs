@@ -207,7 +207,11 @@ impl AttachmentTask {
         let assigned = self.assignment.borrow();
         let leased = assigned.iter().flat_map(|it| &it.assignment.streams).filter(|it| it.leased);
         leased
-            .map(|it| pb::LeaseClaim { stream: it.stream.clone(), failovers: it.failovers })
+            .map(|it| pb::LeaseClaim {
+                stream: it.stream.clone(),
+                failovers: it.failovers,
+                shard: it.shard,
+            })
             .collect()
     }
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use bytes::Buf;
 use sha2::{Digest, Sha256};
 
 use crate::limits::SHARDS_MAX;
@@ -20,9 +21,8 @@ impl KeyHash {
     /// Hashes `key`. A record without a key has the empty one.
     #[must_use]
     pub fn of(key: &[u8]) -> Self {
-        let mut first = [0; 8];
-        first.copy_from_slice(&Sha256::digest(key)[..8]);
-        Self(u64::from_le_bytes(first))
+        let digest: [u8; 32] = Sha256::digest(key).into();
+        Self(digest.as_slice().get_u64_le())
     }
 }
 

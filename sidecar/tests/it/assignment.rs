@@ -414,7 +414,7 @@ async fn leases_are_claimed_after_a_reconnect() {
     let pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::Waiting).await;
     writer.network.break_connections();
-    let claims = [pb::LeaseClaim { stream: "a".to_owned(), failovers }];
+    let claims = [pb::LeaseClaim { stream: "a".to_owned(), failovers, shard: None }];
     writer.wait_for("the claims", |state| state.hellos["s"].leases == claims).await;
     pusher.stop().await;
 }

@@ -284,7 +284,7 @@ impl Change {
             Self::SetPaused(paused) => new.paused = *paused,
             Self::Retry { token } => new.retry_token.clone_from(token),
             Self::RaiseShards(shards) if is_raise(name, old.shards, *shards)? => {
-                new.shards = *shards
+                new.shards = *shards;
             }
             Self::AddSkip(skip) if is_new_skip(name, &old.skips, skip)? => {
                 new.skips.retain(|existing| !skip.covers(existing));

@@ -17,7 +17,7 @@ use crate::reject::Rejector;
 
 #[derive(Clone)]
 pub(crate) struct ConsumerService {
-    /// Serializes the pushes of different streams and shards, because SQLite has one writer.
+    /// Serializes the pushes of different streams and shards, because the database has one writer.
     database: Arc<Mutex<Connection>>,
     rejector: Option<Arc<Rejector>>,
 }
