@@ -240,13 +240,14 @@ spec:
                 x-kubernetes-list-type: set
               skips:
                 description: >-
-                  Up to 100 records that are never delivered. The command pyramid sub skip adds
-                  an entry, and pyramid sub unskip removes one. An entry for a Stream that is not
-                  selected has no effect.
+                  Up to 100 records, or ranges of them, that are never delivered. The command
+                  pyramid sub skip adds an entry, and pyramid sub unskip removes one. An entry for a
+                  Stream that is not selected has no effect.
                 items:
                   description: >-
-                    A record that is never delivered. After a recovery, the same offset can hold
-                    another record, so the stream id and the epoch are required too.
+                    A record, or a range of records, that is never delivered. After a recovery, the
+                    same offset can hold another record, so the stream id and the epoch are required
+                    too.
                   properties:
                     epoch:
                       description: The epoch of the application's position, as in status.streams.
@@ -260,7 +261,7 @@ spec:
                       pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$
                       type: string
                     offset:
-                      description: The offset of the record.
+                      description: The offset of the first record.
                       format: int64
                       minimum: 0
                       type: integer
@@ -312,6 +313,13 @@ spec:
                       maximum: 9007199254740991
                       minimum: 1
                       type: integer
+                    toOffset:
+                      description: >-
+                        The offset after the last record. By default, only one record is skipped.
+                        Offsets beyond the end of the Stream skip records that are appended later.
+                      format: int64
+                      minimum: 1
+                      type: integer
                   required:
                   - epoch
                   - offset
@@ -319,6 +327,9 @@ spec:
                   - stream
                   - streamId
                   type: object
+                  x-kubernetes-validations:
+                  - message: toOffset must be greater than offset, and cannot be combined with resumeAt
+                    rule: "!has(self.toOffset) || (self.toOffset > self.offset && !has(self.resumeAt))"
                 maxItems: 101
                 type: array
                 x-kubernetes-list-map-keys:
@@ -521,8 +532,18 @@ spec:
                   if it is unknown.
                 format: int64
                 type: integer
+              lastParkedTime:
+                description: When the last of these records was parked.
+                format: date-time
+                type: string
               observedGeneration:
                 description: The generation of the spec that this status describes.
+                format: int64
+                type: integer
+              parkedRecords:
+                description: >-
+                  The number of rejected records that have been parked. A record that a replay
+                  parks again counts again. Absent if there is none, or if it is unknown.
                 format: int64
                 type: integer
               streamCount:
@@ -547,6 +568,10 @@ spec:
                       description: The epoch of the application's position.
                       format: int64
                       type: integer
+                    furthestOffset:
+                      description: The accepted offset of the Pod that has come furthest, if that is another one.
+                      format: int64
+                      type: integer
                     lagRecords:
                       description: The number of records that the application has not accepted yet.
                       format: int64
@@ -564,6 +589,11 @@ spec:
                     namespace:
                       description: The namespace of the Stream.
                       type: string
+                    recordFails:
+                      description: >-
+                        True if the application returns an error for the record at acceptedOffset, or
+                        times out on it.
+                      type: boolean
                     state:
                       description: >-
                         The state of that Pod's pusher for this Stream, such as PUSHING, WAITING,
