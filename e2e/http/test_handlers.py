@@ -116,6 +116,11 @@ class AssumesJsonWithoutAType(ChecksOnlyTheHost):
         return super().allows(headers) and headers["Content-Type"] in (None, "application/json")
 
 
+class ChecksAllButTheOrigin(ChecksOnlyTheHost):
+    def allows(self, headers):
+        return super().allows(headers) and headers["Content-Type"] == "application/json"
+
+
 class Handlers(TestCase):
     def results(self, *flags):
         result = self.run_command(*TEST_APP, *flags)
@@ -165,6 +170,7 @@ class Handlers(TestCase):
             (ChecksOnlyTheHost, "A request from a web page has no effect"),
             (ChecksOnlyTheContentType, "A request from a web page has no effect"),
             (AssumesJsonWithoutAType, "A request from a web page has no effect"),
+            (ChecksAllButTheOrigin, "A request from a web page has no effect"),
         ]:
             self.assertIn(rule, self.failed_rules(application()), application)
 

@@ -205,8 +205,8 @@ async fn large_offsets(probe: &mut Probe) -> Checked {
     move_to(probe, "a move to offset 2^40", &mut stream, position(1 << 40)).await
 }
 
-/// Posts pushes in the ways that a page can without the handler's consent: to its own name, which
-/// it has pointed at the handler, and to the handler's address, with a type that needs no preflight.
+/// Posts pushes in the ways that a page can: to its own name, which it has pointed at the handler,
+/// and to the handler's address, with a type that needs no preflight or as a lax CORS policy allows.
 async fn web_page(probe: &mut Probe, target: &Target) -> Checked {
     // Browsers cannot speak gRPC.
     let Some(path) = &target.http_path else { return Ok(Verdict::Pass) };
@@ -217,6 +217,7 @@ async fn web_page(probe: &mut Probe, target: &Target) -> Checked {
         ("to a foreign host name", own_host.as_str(), any_headers.as_str()),
         ("as text/plain", address, "Content-Type: text/plain;charset=UTF-8\r\n"),
         ("without a content type", address, ""),
+        ("as JSON", address, any_headers.as_str()),
     ] {
         let stream = probe.started_stream(0).await?;
         let push = probe.records(&stream, stream.at, 1)?;
