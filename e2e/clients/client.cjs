@@ -46,7 +46,7 @@ function follow(url) {
   });
   source.addEventListener("start", () => console.log("start"));
   source.onmessage = (event) => console.log(JSON.parse(event.data).value);
-  source.onerror = (event) => console.log(event.data ? JSON.parse(event.data).reason : "disconnected");
+  source.addEventListener("error", (event) => console.log(event.data ? JSON.parse(event.data).reason : "disconnected"));
 }
 
 async function main(command, ...args) {
