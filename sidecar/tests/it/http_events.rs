@@ -98,6 +98,15 @@ async fn break_before_the_first_record_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn empty_last_event_id_counts_as_absent() {
+    let (_writer, _application, pusher) = start_all().await;
+    let mut source = EventSource::new(&pusher, "last=0");
+    source.last_id = Some(String::new());
+    source.listen(10).await;
+    assert_eq!(source.received, ["start"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn response_stays_open_for_an_idle_hour() {
     let (writer, _application, pusher) = start_all().await;
     let mut source = EventSource::new(&pusher, "last=0");

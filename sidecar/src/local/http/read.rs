@@ -29,6 +29,7 @@ use super::{HttpApi, PathResult, parse_header, parse_query};
 use crate::local::read::{Format, LocalRead, Message, ReadLimit};
 
 const EVENT_STREAM: &str = "text/event-stream";
+const LAST_EVENT_ID: &str = "last-event-id";
 /// Without the charset, some clients assume Latin-1 or guess.
 const EVENTS_TYPE: &str = "text/event-stream; charset=utf-8";
 const LINES_TYPE: &str = "application/x-ndjson; charset=utf-8";
@@ -71,7 +72,10 @@ pub(super) async fn read(
     let query: ReadQuery = parse_query(&uri)?;
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     let is_events = accept.is_some_and(|accept| accept.contains(EVENT_STREAM));
-    let resume_at = parse_header(&headers, "last-event-id", "a position")?;
+    // An empty id means that the client has received no event yet.
+    let has_id = headers.get_all(LAST_EVENT_ID).iter().any(|id| !id.is_empty());
+    let resume_at =
+        if has_id { parse_header(&headers, LAST_EVENT_ID, "a position")? } else { None };
     let request = pb::ReadRequest {
         stream: stream?.0,
         follow: query.follow.unwrap_or(is_events),
