@@ -111,20 +111,23 @@ async fn declare_stream(
     }
 }
 
-/// Restores each limit of `old` that `new` lowers, and describes the records that this saves.
+/// Restores both limits of `old` if `new` lowers either, and describes the records that this saves.
+/// Applying only the other one could leave the stream without any limit.
 fn keep_longer_retention(new: &mut pb::StreamSettings, old: &pb::StreamSettings) -> Option<String> {
     // Zero means no limit.
     let is_lower = |new: u64, old: u64| new != 0 && (old == 0 || new < old);
     let mut saved = Vec::new();
     if is_lower(new.retention_ms, old.retention_ms) {
         saved.push(format!("older than {} s", new.retention_ms / 1_000));
-        new.retention_ms = old.retention_ms;
     }
     if is_lower(new.retention_bytes, old.retention_bytes) {
         saved.push(format!("beyond the newest {} bytes", new.retention_bytes));
-        new.retention_bytes = old.retention_bytes;
     }
-    (!saved.is_empty()).then(|| saved.join(" or "))
+    if saved.is_empty() {
+        return None;
+    }
+    (new.retention_ms, new.retention_bytes) = (old.retention_ms, old.retention_bytes);
+    Some(saved.join(" or "))
 }
 
 async fn remove_earlier(
@@ -161,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reload_only_lengthens_each_limit() {
+    fn reload_keeps_both_limits_if_either_is_lowered() {
         let settings = |(retention_ms, retention_bytes): (u64, u64)| pb::StreamSettings {
             retention_ms,
             retention_bytes,
@@ -169,8 +172,9 @@ mod tests {
         };
         for (old, wanted, kept, saved) in [
             ((0, 0), (6_000, 9), (0, 0), Some("older than 6 s or beyond the newest 9 bytes")),
-            ((6_001, 9), (6_000, 10), (6_001, 10), Some("older than 6 s")),
-            ((6_000, 9), (0, 8), (0, 9), Some("beyond the newest 8 bytes")),
+            ((6_001, 9), (6_000, 10), (6_001, 9), Some("older than 6 s")),
+            ((6_000, 9), (0, 8), (6_000, 9), Some("beyond the newest 8 bytes")),
+            ((6_000, 0), (0, 8), (6_000, 0), Some("beyond the newest 8 bytes")),
             ((6_000, 9), (6_000, 9), (6_000, 9), None),
             ((6_000, 9), (7_000, 0), (7_000, 0), None),
         ] {
