@@ -14,7 +14,7 @@ use http_body_util::BodyExt as _;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_runtime::net::LOCAL_SOCKET_BUFFER_BYTES;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use super::limits::{APPEND_COPIES, Limits};
@@ -132,14 +132,12 @@ impl Upload {
         self.ensure_reserved(bytes, share).await
     }
 
-    /// Discards the rest of the body while it keeps arriving, for at most [`UPLOAD_TIMEOUT`]. Many
-    /// clients read the response only after they have sent everything, and would see a broken
-    /// connection instead of the refusal.
+    /// Discards the rest of the body, for at most [`UPLOAD_TIMEOUT`]. Many clients read the response
+    /// only after they have sent everything, and would see a broken connection instead of the
+    /// refusal. This holds no memory of appends, and ends early if it stalls while other clients wait.
     pub(super) async fn discard(&mut self) {
         self.restart_timers();
-        while Instant::now() < self.deadline
-            && matches!(timeout(STALL_TIMEOUT, self.fill(None)).await, Ok(Ok(true)))
-        {
+        while Instant::now() < self.deadline && matches!(self.fill(None).await, Ok(true)) {
             self.data = Bytes::new();
         }
     }

@@ -110,7 +110,13 @@ async fn only_the_longest_idle_connection_makes_room() {
 
 #[tokio::test(start_paused = true)]
 async fn half_open_connections_lock_nobody_out() {
-    for start_of_request in ["", "PRI * HT", "POST /v1/str", partial_post(100, 50).as_str()] {
+    for start_of_request in [
+        "",
+        "PRI * HT",
+        "POST /v1/str",
+        partial_post(100, 50).as_str(),
+        partial_post(5 << 20, 0).as_str(),
+    ] {
         let (_writer, _application, pusher) = start().await;
         let (started_at, mut stalled) = (Instant::now(), Vec::new());
         for _ in 0..2 * CONNECTIONS_MAX {
@@ -175,6 +181,19 @@ async fn oversized_body_is_discarded_for_30_seconds() {
     let last_byte_at = Instant::now();
     assert_eq!(response(&mut dripping).await.0, 413);
     assert!(last_byte_at.elapsed() < STALL_TIMEOUT - TICK, "it must not wait for a stall");
+}
+
+#[tokio::test(start_paused = true)]
+async fn oversized_body_may_pause_and_holds_no_memory() {
+    let (_writer, _application, pusher) = start().await;
+    let chunks = format!("100000\r\n{}\r\n", "x".repeat(1 << 20)).repeat(7);
+    let head = format!("POST /v1/streams/b/records {HEADERS}Transfer-Encoding: chunked\r\n\r\n");
+    let mut paused = send(&pusher, &format!("{head}{chunks}")).await;
+    sleep(STALL_TIMEOUT * 29).await;
+    assert_eq!(exchange(&pusher, &post(500_000)).await, (200, 0));
+    assert!(paused.read_u8().now_or_never().is_none());
+    paused.write_all(format!("{chunks}0\r\n\r\n").as_bytes()).await.unwrap();
+    assert_eq!(response(&mut paused).await.0, 413);
 }
 
 #[tokio::test(start_paused = true)]
