@@ -12,7 +12,7 @@ use pyramid_protocol::{Records, records};
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::cloudevents::{self, media_type};
+use super::cloudevents::{self, EVENT_TYPE_PREFIX, media_type};
 use super::problem::Problem;
 
 /// The request headers of W3C Trace Context, which are kept with each record.
@@ -37,7 +37,15 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
     }
     let content_type = headers.get(CONTENT_TYPE).map(|it| it.as_bytes()).unwrap_or_default();
     let shared = shared_headers(headers);
-    let records = match media_type(content_type).as_str() {
+    let media_type = media_type(content_type);
+    if (media_type.starts_with(EVENT_TYPE_PREFIX) || cloudevents::is_binary(headers))
+        && let Some(header) = shared.iter().find(|it| cloudevents::is_attribute(&it.name))
+    {
+        let name = &header.name;
+        let text = format!("the header {HEADER_PREFIX}{name} cannot set an attribute of an event");
+        return Err(Problem::invalid(text));
+    }
+    let records = match media_type.as_str() {
         "application/cloudevents+json" => collect("event", [(1, structured_event(&body))], &shared),
         "application/cloudevents-batch+json" => {
             let events = event_batch(&body)?;
@@ -47,7 +55,7 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
             let events = events.into_iter().map(|event| structured_event(event.get().as_bytes()));
             collect("event", (1..).zip(events), &shared)
         }
-        other if other.starts_with("application/cloudevents") => {
+        other if other.starts_with(EVENT_TYPE_PREFIX) => {
             return unsupported("CloudEvents are supported only in binary mode and as JSON");
         }
         _ if cloudevents::is_binary(headers) => {
@@ -250,6 +258,27 @@ mod tests {
         ];
         assert_eq!(parsed(&binary, r#"{"n": 1.0}"#).unwrap(), [expected]);
         assert_eq!(parsed(&binary[..4], "{}"), Err(400));
+        assert_eq!(parsed(&binary, "{broken"), Err(400));
+    }
+
+    #[test]
+    fn shared_header_cannot_set_an_attribute() {
+        let binary =
+            [("ce-specversion", "1.0"), ("ce-id", "1"), ("ce-source", "/s"), ("ce-type", "t")];
+        let (event, batch) = (format!("{{{REQUIRED}}}"), format!("[{{{REQUIRED}}}]"));
+        for (mode, body) in
+            [(binary.to_vec(), &event), (vec![EVENT], &event), (vec![BATCH], &batch)]
+        {
+            for (name, expected) in [
+                ("pyramid-header-ce-time", Err(400)),
+                ("pyramid-header-content-type", Err(400)),
+                ("pyramid-header-source", Ok(1)),
+            ] {
+                let mut headers = mode.clone();
+                headers.push((name, "junk"));
+                assert_eq!(parsed(&headers, body).map(|it| it.len()), expected, "{headers:?}");
+            }
+        }
     }
 
     #[test]

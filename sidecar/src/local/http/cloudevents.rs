@@ -5,7 +5,7 @@
 //! binary message are stored unchanged, because several SDKs do not encode them, and decoding would
 //! then lose information.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
@@ -13,16 +13,20 @@ use bytes::Bytes;
 use iri_string::types::{UriReferenceStr, UriStr};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 use pyramid_protocol::json;
+use pyramid_protocol::limits::HEADER_BYTES_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::value::RawValue;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+/// The start of the media types of structured and batch mode.
+pub(super) const EVENT_TYPE_PREFIX: &str = "application/cloudevents";
+
 const ATTRIBUTE_PREFIX: &str = "ce-";
 const REQUIRED_ATTRIBUTES: [&str; 4] = ["specversion", "id", "source", "type"];
 const OPTIONAL_ATTRIBUTES: [&str; 3] = ["subject", "time", "dataschema"];
-/// The total size of the attribute values of a structured event, as JSON. Encoding can triple it.
-const ATTRIBUTES_BYTES_MAX: usize = 64 << 10;
+/// The names that SDKs take for the data, for its type, and for `dataschema` in version 0.3.
+const RESERVED_NAMES: [&str; 3] = ["data", "datacontenttype", "schemaurl"];
 /// The ASCII characters that section 3.1.3.2 of the HTTP binding encodes.
 const ENCODED_CHARACTERS: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
@@ -32,6 +36,11 @@ type Attributes = BTreeMap<String, String>;
 /// Returns whether a request has the attributes of an event as headers.
 pub(super) fn is_binary(headers: &HeaderMap) -> bool {
     headers.keys().any(|name| name.as_str().starts_with(ATTRIBUTE_PREFIX))
+}
+
+/// Returns whether a record header of this name is an attribute of an event.
+pub(super) fn is_attribute(name: &str) -> bool {
+    name.starts_with(ATTRIBUTE_PREFIX) || name == CONTENT_TYPE.as_str()
 }
 
 /// Returns the type without its parameters, in lower case.
@@ -61,10 +70,7 @@ pub(super) fn parse_structured(json: &[u8]) -> Result<pb::Record, String> {
     fields.retain(|_, value| value.get() != "null");
     let mut take = |name: &str| fields.remove(name).map(|it| string(name, it)).transpose();
     let (base64, content_type) = (take("data_base64")?, take("datacontenttype")?);
-    let is_json = content_type.as_ref().is_none_or(|it| {
-        let media_type = media_type(it.as_bytes());
-        media_type.ends_with("/json") || media_type.ends_with("+json")
-    });
+    let is_json = content_type.as_ref().is_none_or(|it| is_json_type(it.as_bytes()));
     // Only JSON has a null value. Otherwise null means that there is no data.
     let data = data.filter(|data| data.get() != "null" || (is_json && base64.is_none()));
     let value = match (data, base64) {
@@ -74,15 +80,21 @@ pub(super) fn parse_structured(json: &[u8]) -> Result<pb::Record, String> {
         (Some(data), None) => Bytes::from(string("data", data)?),
         (None, base64) => json::decode_value(None, base64).map_err(|error| error.to_string())?,
     };
-    if fields.values().map(|it| it.get().len()).sum::<usize>() > ATTRIBUTES_BYTES_MAX {
-        return Err(format!("its attributes exceed {ATTRIBUTES_BYTES_MAX} bytes"));
-    }
+    let content_type = content_type.as_deref().or(data.map(|_| "application/json"));
+    // The headers are measured before they are encoded, which can triple their size.
+    let mut header_bytes = content_type.map_or(0, |it| CONTENT_TYPE.as_str().len() + it.len());
     let mut attributes = Attributes::new();
     for (name, value) in fields {
         let text = attribute_text(&name, value)?;
-        attributes.insert(name, utf8_percent_encode(&text, ENCODED_CHARACTERS).to_string());
+        let encode = || utf8_percent_encode(&text, ENCODED_CHARACTERS);
+        header_bytes += ATTRIBUTE_PREFIX.len() + name.len() + encode().map(str::len).sum::<usize>();
+        if header_bytes > HEADER_BYTES_MAX {
+            return Err(format!(
+                "its attributes exceed {HEADER_BYTES_MAX} bytes as encoded headers"
+            ));
+        }
+        attributes.insert(name, encode().to_string());
     }
-    let content_type = content_type.as_deref().or(data.map(|_| "application/json"));
     into_record(attributes, content_type.map(str::as_bytes), value)
 }
 
@@ -119,9 +131,7 @@ fn into_record(
         headers.push(pb::Header { name, value: encoded.into() });
     }
     if let Some(content_type) = content_type {
-        if !is_content_type(content_type) {
-            return Err("`datacontenttype` must be a media type, such as text/plain".to_owned());
-        }
+        check_content_type(content_type, &value)?;
         let value = Bytes::copy_from_slice(content_type);
         headers.push(pb::Header { name: CONTENT_TYPE.as_str().to_owned(), value });
     }
@@ -131,6 +141,11 @@ fn into_record(
 fn check_attribute(name: &str, encoded: &str) -> Result<(), String> {
     if name.is_empty() || !name.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit()) {
         return Err(format!("the attribute name {name:?} must consist of a-z and 0-9"));
+    }
+    if RESERVED_NAMES.contains(&name) {
+        return Err(format!(
+            "`{name}` is a reserved name; it cannot be a ce- header or an extension"
+        ));
     }
     let starts_with_hex =
         |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
@@ -164,12 +179,63 @@ fn is_timestamp(text: &str) -> bool {
         && OffsetDateTime::parse(text, &Rfc3339).is_ok()
 }
 
-fn is_content_type(content_type: &[u8]) -> bool {
+fn is_json_type(content_type: &[u8]) -> bool {
+    let media_type = media_type(content_type);
+    media_type.ends_with("/json") || media_type.ends_with("+json")
+}
+
+fn check_content_type(content_type: &[u8], value: &[u8]) -> Result<(), String> {
+    let is_json = || serde_json::from_slice::<&RawValue>(value).is_ok();
+    let expected = if !str::from_utf8(content_type).is_ok_and(is_content_type) {
+        "a media type, such as text/plain; charset=utf-8"
+    } else if media_type(content_type).starts_with(EVENT_TYPE_PREFIX) {
+        "another type than that of an event, or SDKs would return only the inner event"
+    } else if is_json_type(content_type) && !value.is_empty() && !is_json() {
+        "another type than JSON, because the data is not valid JSON"
+    } else {
+        return Ok(());
+    };
+    Err(format!("`datacontenttype` must be {expected}"))
+}
+
+fn is_content_type(text: &str) -> bool {
     let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$&-^_.+".contains(&byte);
     let is_name = |name: &str| !name.is_empty() && name.bytes().all(is_of_name);
-    let media_type = media_type(content_type);
-    content_type.iter().all(|byte| (b' '..=b'~').contains(byte))
-        && media_type.split_once('/').is_some_and(|(main, sub)| is_name(main) && is_name(sub))
+    let (media_type, mut parameters) = text.split_once(';').unwrap_or((text, ""));
+    let mut names = BTreeSet::new();
+    while !parameters.trim().is_empty() {
+        match split_parameter(parameters) {
+            Some((name, rest)) if is_name(name) && names.insert(name.to_ascii_lowercase()) => {
+                parameters = rest;
+            }
+            _ => return false,
+        }
+    }
+    text.bytes().all(|byte| (b' '..=b'~').contains(&byte))
+        && media_type
+            .trim()
+            .split_once('/')
+            .is_some_and(|(main, sub)| is_name(main) && is_name(sub))
+}
+
+/// Returns the name of the first parameter and the text after its `;`, if its value is a token or a
+/// quoted string of RFC 9110.
+fn split_parameter(text: &str) -> Option<(&str, &str)> {
+    let is_of_token = |it: char| it.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(it);
+    let (name, value) = text.trim_start().split_once('=')?;
+    let rest = if let Some(quoted) = value.strip_prefix('"') {
+        let mut is_escaped = false;
+        let is_end = |it: char| {
+            let is_end = it == '"' && !is_escaped;
+            is_escaped = it == '\\' && !is_escaped;
+            is_end
+        };
+        quoted.split_once(is_end)?.1
+    } else {
+        value.strip_prefix(is_of_token)?.trim_start_matches(is_of_token)
+    };
+    let rest = rest.trim_start();
+    Some((name, if rest.is_empty() { rest } else { rest.strip_prefix(';')? }))
 }
 
 #[cfg(test)]
@@ -226,11 +292,33 @@ mod tests {
 
     #[test]
     fn attributes_are_limited_in_size() {
-        // The required values and the quotes take 17 bytes.
-        let event = |len: usize| structured(&format!("\"subject\":\"{}\"", " ".repeat(len - 17)));
-        assert!(event(ATTRIBUTES_BYTES_MAX).is_ok());
-        let error = event(ATTRIBUTES_BYTES_MAX + 1).unwrap_err();
-        assert_eq!(error, "its attributes exceed 65536 bytes");
+        // The other headers and the name take 67 bytes, and each space takes three.
+        let event = |len: usize| {
+            let subject = " ".repeat(10_000) + &"x".repeat(len - 30_067);
+            structured(&format!(r#""datacontenttype":"a/b","subject":"{subject}""#))
+        };
+        let headers = event(HEADER_BYTES_MAX).unwrap().headers;
+        let bytes: usize = headers.iter().map(|it| it.name.len() + it.value.len()).sum();
+        assert_eq!(bytes, HEADER_BYTES_MAX);
+        let error = event(HEADER_BYTES_MAX + 1).unwrap_err();
+        assert_eq!(error, "its attributes exceed 32768 bytes as encoded headers");
+    }
+
+    #[test]
+    fn parameters_of_a_content_type_are_checked() {
+        for parameters in ["", ";", " ; a=b ;c=*", r#";a="";b="\";=\\"; c=d"#] {
+            assert!(is_content_type(&format!("text/plain{parameters}")), "{parameters}");
+        }
+        for parameters in [";;x", ";x", ";x=", ";=x", ";a=b c", ";a=b/c", ";a=1;A=2", r#";a="\""#] {
+            assert!(!is_content_type(&format!("text/plain{parameters}")), "{parameters}");
+        }
+    }
+
+    #[test]
+    fn reserved_names_are_refused_as_headers() {
+        for name in ["ce-data", "ce-datacontenttype", "ce-schemaurl"] {
+            assert!(binary(name, b"a/b").unwrap_err().contains("is a reserved name"), "{name}");
+        }
     }
 
     #[test]
@@ -238,6 +326,9 @@ mod tests {
         for (name, value) in [
             ("ce-subject", "q1%2Fq2 é"),
             ("ce-time", "2030-01-31T12%3A00%3A00.123456789-23%3A59"),
+            ("ce-time", "2016-12-31t23:59:60z"),
+            ("ce-time", "0000-01-01T00:00:00Z"),
+            ("content-type", "application/json"),
             ("content-type", "application/x-www-form-urlencoded; charset=utf-8"),
         ] {
             let record = binary(name, value.as_bytes()).unwrap();
@@ -267,6 +358,10 @@ mod tests {
             ("time", r#""2030-01-31T12:00:00+24:00""#),
             ("datacontenttype", r#""text/""#),
             ("datacontenttype", r#""text/plain;\n""#),
+            ("datacontenttype", r#""text/plain;;x""#),
+            ("datacontenttype", r#""Application/CloudEvents+json","data":{}"#),
+            ("datacontenttype", r#""application/x+json","data_base64":"/w==""#),
+            ("schemaurl", r#""x""#),
             ("tenantId", r#""7""#),
             ("count", "2147483648"),
             ("count", "1.5"),
