@@ -1,6 +1,7 @@
 """Checks what `pyramid dev -f` reads, and that a reload deletes no records."""
 
 import json
+import os
 import subprocess
 
 from harness import TestCase
@@ -25,12 +26,14 @@ class Manifests(TestCase):
     def test_all_input_is_applied_or_named(self):
         (self.directory / "deploy/more").mkdir(parents=True)
         (self.directory / "deploy/.#list.yaml").symlink_to("editor@host.1")
+        (self.directory / "deploy/UPPER.YAML").write_text(json.dumps(stream("upper")))
+        os.mkfifo(self.directory / "deploy/pipe.yaml")
         items = [stream("listed"), {"apiVersion": "apps/v1", "kind": "Deployment"}]
-        (self.directory / "deploy/list.json").write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
+        (self.directory / "deploy/list.json").write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}), "utf-16")
         rendered = self.start("echo", json.dumps(stream("piped")), stdout=subprocess.PIPE)
         self.start_dev("-f", "deploy,-", stdin=rendered.stdout)
         self.assertIn('ignored in the manifests: Deployment of apiVersion "apps/v1", directory deploy/more, '
-                      "hidden file deploy/.#list.yaml\n", self.logged())
+                      "file deploy/UPPER.YAML, file deploy/pipe.yaml, hidden file deploy/.#list.yaml\n", self.logged())
         self.save("deploy/new.yml", stream("added"))
         self.assertIn("reloaded the manifests: 3 streams", self.logged())
         self.assertEqual(self.streams(), ["added", "listed", "piped"])

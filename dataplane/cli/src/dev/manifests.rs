@@ -4,6 +4,7 @@
 //! one Writer, and skips name the stream ids of another Writer.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -17,12 +18,14 @@ use pyramid_pusher::application::{PushLimits, Target};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use serde_saphyr::DuplicateKeyPolicy;
 
 use super::plan::{Delivery, Plan, PlanArgs};
 use crate::output::print_notice;
 
 /// The files that kubectl reads in a directory.
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+const TOP_LEVEL_FIELDS: [&str; 5] = ["apiVersion", "kind", "metadata", "spec", "status"];
 
 /// The manifest files, as they were last read.
 #[derive(Debug)]
@@ -40,7 +43,7 @@ pub(super) struct Manifests {
 #[derive(Debug, Default, PartialEq)]
 struct Files {
     texts: Vec<(PathBuf, String)>,
-    /// Descriptions of the directory entries that may have manifests, but were not read.
+    /// Descriptions of the directory entries that were not read.
     ignored: BTreeSet<String>,
 }
 
@@ -50,7 +53,7 @@ struct Objects {
     subscriptions: Vec<Subscription>,
     /// The namespaces of the objects. It is empty for an object that has none.
     namespaces: BTreeSet<String>,
-    /// Descriptions of the files and kinds that have no effect.
+    /// Descriptions of the files, kinds and objects that have no effect.
     ignored: BTreeSet<String>,
 }
 
@@ -87,7 +90,8 @@ impl Manifests {
 
     /// Returns what the manifests declare, and prints what is ignored.
     pub(super) fn plan(&self) -> anyhow::Result<Plan> {
-        let objects = self.objects()?;
+        let (mut objects, local) = (self.objects()?, self.namespace.as_deref().unwrap_or_default());
+        objects.remove_repeated(local);
         if !objects.ignored.is_empty() {
             let ignored: Vec<_> = objects.ignored.iter().map(String::as_str).collect();
             print_notice(&format!("ignored in the manifests: {}", ignored.join(", ")));
@@ -100,7 +104,7 @@ impl Manifests {
             self.paths.is_empty() || self.namespace.is_some(),
             "the manifests have several namespaces; pass that of your applications with -n"
         );
-        objects.plan(self.namespace.as_deref().unwrap_or_default())
+        objects.plan(local)
     }
 }
 
@@ -120,19 +124,33 @@ fn read_files(paths: &[PathBuf], piped: &mut BTreeMap<PathBuf, String>) -> anyho
     Ok(files)
 }
 
-fn read(path: &Path, piped: &mut BTreeMap<PathBuf, String>) -> io::Result<String> {
+fn read(path: &Path, piped: &mut BTreeMap<PathBuf, String>) -> anyhow::Result<String> {
     if let Some(text) = piped.get(path) {
         return Ok(text.clone());
     }
     let text = if path == Path::new("-") {
-        io::read_to_string(io::stdin())?
+        let mut bytes = Vec::new();
+        io::stdin().read_to_end(&mut bytes)?;
+        decode(bytes)?
     } else if fs::metadata(path)?.is_file() {
-        return fs::read_to_string(path);
+        return decode(fs::read(path)?);
     } else {
-        fs::read_to_string(path)?
+        decode(fs::read(path)?)?
     };
     piped.insert(path.to_owned(), text.clone());
     Ok(text)
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark, which `>` writes on Windows.
+fn decode(bytes: Vec<u8>) -> anyhow::Result<String> {
+    let to_unit: fn([u8; 2]) -> u16 = match bytes.first_chunk::<2>().copied() {
+        Some([0xff, 0xfe]) => u16::from_le_bytes,
+        Some([0xfe, 0xff]) => u16::from_be_bytes,
+        _ => return Ok(String::from_utf8(bytes)?),
+    };
+    let (pairs, rest) = bytes.as_chunks::<2>();
+    ensure!(rest.is_empty(), "the UTF-16 text is truncated");
+    Ok(char::decode_utf16(pairs.iter().copied().map(to_unit)).collect::<Result<String, _>>()?)
 }
 
 /// Returns the file itself, or the manifests directly in a directory.
@@ -146,13 +164,16 @@ fn list(path: &Path, ignored: &mut BTreeSet<String>) -> io::Result<Vec<PathBuf>>
         let file = entry.path();
         // Editors keep their locks and copies in hidden files.
         let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
-        let is_manifest =
-            file.extension().is_some_and(|own| EXTENSIONS.iter().any(|it| own == *it));
+        // Reading a named pipe could block forever.
+        let is_special = file.exists() && !file.is_file();
+        let is_manifest = !is_special
+            && file.extension().is_some_and(|own| EXTENSIONS.iter().any(|it| own == *it));
         match (file.is_dir(), is_manifest, is_hidden) {
             (false, true, false) => files.push(file),
             (false, true, true) => ignored.extend([format!("hidden file {}", file.display())]),
             (true, _, false) => ignored.extend([format!("directory {}", file.display())]),
-            (true, _, true) | (false, false, _) => {}
+            (false, false, false) => ignored.extend([format!("file {}", file.display())]),
+            (true, _, true) | (false, false, true) => {}
         }
     }
     files.sort();
@@ -164,23 +185,43 @@ fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
     let text = text.trim_start_matches('\u{feff}');
     let as_json: Result<Vec<Value>, _> =
         serde_json::Deserializer::from_str(text).into_iter::<Value>().collect();
-    as_json.or_else(|_| serde_saphyr::from_multiple::<Value>(text)).map_err(|error| {
-        // The rest of the message is a drawing of several lines.
-        anyhow!("{}", error.to_string().lines().next().unwrap_or_default())
-    })
+    // A rendered chart can have any size, and kubectl is as lenient. The nesting and the expansion
+    // of aliases stay limited.
+    let options = serde_saphyr::options! {
+        budget: serde_saphyr::budget! {
+            max_documents: usize::MAX,
+            max_events: usize::MAX,
+            max_nodes: usize::MAX,
+            max_aliases: usize::MAX,
+            max_anchors: usize::MAX,
+            max_merge_keys: usize::MAX,
+            enforce_alias_anchor_ratio: false,
+        },
+        duplicate_keys: DuplicateKeyPolicy::LastWins,
+        ignore_binary_tag_for_string: true,
+    };
+    as_json.or_else(|_| serde_saphyr::from_multiple_with_options::<Value>(text, options)).map_err(
+        |error| {
+            // The rest of the message is a drawing of several lines.
+            anyhow!("{}", error.to_string().lines().next().unwrap_or_default())
+        },
+    )
 }
 
-/// Parses an object. An unknown field of its spec is an error, as it is for kubectl.
+/// Parses an object. An unknown field is an error, as it is for kubectl. The status is ignored.
 fn parse_strictly<T: DeserializeOwned + Serialize>(mut document: Value) -> anyhow::Result<T> {
     ensure!(document.pointer("/metadata/name").is_some(), "metadata.name is missing");
     if let Some(fields) = document.as_object_mut() {
-        fields.retain(|_, value| !value.is_null());
+        if let Some(name) = fields.keys().find(|it| !TOP_LEVEL_FIELDS.contains(&it.as_str())) {
+            bail!("unknown field {name}");
+        }
+        fields.retain(|name, value| name != "status" && !value.is_null());
         fields.entry("spec").or_insert_with(|| Value::Object(serde_json::Map::new()));
     }
     let object = T::deserialize(&document)?;
     let known = serde_json::to_value(&object)?;
-    match unknown_field(document.get("spec"), known.get("spec")) {
-        Some(path) => bail!("unknown field spec{path}"),
+    match unknown_field(Some(&document), Some(&known)) {
+        Some(path) => bail!("unknown field {}", path.trim_start_matches('.')),
         None => Ok(object),
     }
 }
@@ -222,8 +263,17 @@ impl Objects {
     fn add(&mut self, document: &Value) -> anyhow::Result<()> {
         let text = |pointer| document.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
         let (kind, api_version) = (text("/kind"), text("/apiVersion"));
-        if let Some(items) = document.get("items").and_then(Value::as_array) {
-            return items.iter().try_for_each(|item| self.add(item));
+        if let Some(item_kind) = kind.strip_suffix("List")
+            && let Some(items) = document.get("items").and_then(Value::as_array)
+        {
+            return items.iter().cloned().try_for_each(|mut item| {
+                // The items of a StreamList need not repeat their type.
+                if let Some(fields) = item.as_object_mut().filter(|it| !it.contains_key("kind")) {
+                    fields.insert("kind".to_owned(), item_kind.into());
+                    fields.entry("apiVersion").or_insert_with(|| api_version.into());
+                }
+                self.add(&item)
+            });
         }
         let version = api_version.strip_prefix(GROUP).and_then(|it| it.strip_prefix('/'));
         let Some(version) = version.filter(|_| kind != "Writer") else {
@@ -247,13 +297,20 @@ impl Objects {
         Ok(())
     }
 
+    /// Keeps only the last object of each name, as `kubectl apply` does.
+    fn remove_repeated(&mut self, local: &str) {
+        let streams = keep_last(&mut self.streams, local);
+        self.ignored.extend(streams.iter().map(|it| format!("an earlier Stream {it}")));
+        let subscriptions = keep_last(&mut self.subscriptions, local);
+        self.ignored.extend(subscriptions.iter().map(|it| format!("an earlier Subscription {it}")));
+    }
+
     fn plan(&self, local: &str) -> anyhow::Result<Plan> {
         let mut plan = Plan::default();
         for stream in &self.streams {
             let name = local_name(local, &namespace_of(stream, local), &stream.name_any());
             let settings = settings(stream).with_context(|| format!("Stream {name}"))?;
-            let earlier = plan.streams.insert(name.parse()?, Some(settings));
-            ensure!(earlier.is_none(), "two Streams are named {name}");
+            plan.streams.insert(name.parse()?, Some(settings));
         }
         for subscription in &self.subscriptions {
             let delivery = self.delivery(subscription, local);
@@ -304,6 +361,20 @@ impl Objects {
         };
         Ok(Delivery { subscription, target: target(object)?, has_manifest: true })
     }
+}
+
+/// Removes each object whose name occurs again later, and returns these names.
+fn keep_last<T: ResourceExt>(objects: &mut Vec<T>, local: &str) -> Vec<String> {
+    let (mut names, mut repeated) = (BTreeSet::new(), Vec::new());
+    objects.reverse();
+    objects.retain(|it| {
+        let earlier = names.replace(local_name(local, &namespace_of(it, local), &it.name_any()));
+        let is_last = earlier.is_none();
+        repeated.extend(earlier);
+        is_last
+    });
+    objects.reverse();
+    repeated
 }
 
 fn namespace_of(object: &impl ResourceExt, local: &str) -> String {
@@ -401,6 +472,65 @@ mod tests {
             "a document without a kind".to_owned(),
         ];
         assert_eq!(objects.ignored, BTreeSet::from(expected));
+    }
+
+    fn stream(name: &str, rest: &str) -> String {
+        format!(
+            "---\napiVersion: {GROUP}/{VERSION}\nkind: Stream\nmetadata: {{name: {name}}}\n{rest}\n"
+        )
+    }
+
+    #[test]
+    fn yaml_that_kubectl_reads_is_read() {
+        let aliases = format!("a: &n c\nb: [{}c]", "*n, ".repeat(120));
+        let documents = "---\nkind: Secret\n".repeat(1_100);
+        let own = format!("---\napiVersion: {GROUP}/{VERSION}\nkind: StreamList");
+        let list = format!("{own}\nitems: [{{metadata: {{name: b}}}}]\n");
+        for other in [aliases.as_str(), documents.as_str(), "a: 1\na: 2", "a: !!binary /w=="] {
+            let mut objects = Objects::default();
+            let first = stream("a", "status: {unknown: 1}");
+            objects.parse(&format!("{first}{list}---\nkind: Secret\n{other}\n")).unwrap();
+            let names: Vec<_> = objects.streams.iter().map(ResourceExt::name_any).collect();
+            assert_eq!(names, ["a", "b"]);
+        }
+    }
+
+    #[test]
+    fn utf16_is_decoded_by_its_byte_order_mark() {
+        for bytes in [&b"\xff\xfe\xe9\0"[..], b"\xfe\xff\0\xe9", b"\xef\xbb\xbf\xc3\xa9"] {
+            assert_eq!(decode(bytes.to_vec()).unwrap(), "\u{feff}é");
+        }
+        for bytes in [&b"\xff\xfe\xe9"[..], b"\xff\xfe\0\xd8", b"\xe9\0"] {
+            assert!(decode(bytes.to_vec()).is_err());
+        }
+    }
+
+    #[test]
+    fn last_object_of_a_name_replaces_earlier_ones() {
+        let last = stream("a, namespace: shop", "spec: {retention: {maxBytes: 2Mi}}");
+        let subscription = stream("s", "spec: {streams: [{name: a}]}");
+        let subscriptions = subscription.replace("kind: Stream", "kind: Subscription").repeat(2);
+        let mut objects = Objects::default();
+        objects.parse(&[stream("a", ""), last, subscriptions].concat()).unwrap();
+        objects.remove_repeated("shop");
+        let Plan { streams, deliveries } = objects.plan("shop").unwrap();
+        let sizes: Vec<_> = streams.values().map(|it| it.unwrap().retention_bytes).collect();
+        assert_eq!((sizes, deliveries.len()), (vec![2 << 20], 1));
+        let ignored = Vec::from_iter(objects.ignored);
+        assert_eq!(ignored, ["an earlier Stream a", "an earlier Subscription s"]);
+    }
+
+    #[test]
+    fn unknown_fields_outside_the_spec_are_refused() {
+        for (metadata, rest, field) in [
+            ("{name: a}", "spec:\nretention: {maxAgeSeconds: 600}", "retention"),
+            ("{name: a}", "sepc: {}", "sepc"),
+            ("{name: a}", "items: []", "items"),
+            ("{name: a, namspace: bank}", "", "metadata.namspace"),
+        ] {
+            let error = plan(&[("Stream", metadata, rest)]).unwrap_err();
+            assert_eq!(error, format!("Stream a: unknown field {field}"));
+        }
     }
 
     #[test]
