@@ -22,7 +22,7 @@ const convertAttributes = (headers, convert) =>
 const commands = {
   send({ attributes, data }, url, mode) {
     const bytes = Buffer.from(data, "base64");
-    const parse = { "application/json": JSON.parse, "text/plain": String }[attributes.datacontenttype];
+    const parse = attributes.datacontenttype.endsWith("json") ? JSON.parse : { "text/plain": String }[attributes.datacontenttype];
     const event = new CloudEvent({ ...attributes, data: parse ? parse(bytes) : new Uint8Array(bytes) });
     const { headers, body } = mode === "structured" ? HTTP.structured(event) : HTTP.binary(event);
     return status(url, mode === "binary" ? convertAttributes(headers, encodeURIComponent) : headers, body);
@@ -31,10 +31,8 @@ const commands = {
   read(record, mode) {
     const stored = Object.fromEntries(record.headers.map(({ name, value }) => [name, value]));
     const headers = mode === "binary" ? convertAttributes(stored, decodeURIComponent) : stored;
-    const event = HTTP.toEvent({ headers, body: record.value ?? Buffer.from(record.value_base64, "base64") });
-    const { data, data_base64, ...attributes } = event;
-    const bytes = event.datacontenttype === "application/json" ? JSON.stringify(data) : data;
-    return { attributes, data: Buffer.from(bytes ?? "").toString("base64") };
+    const { data, data_base64, ...attributes } = HTTP.toEvent({ headers });
+    return { attributes, data: record.value_base64 ?? Buffer.from(record.value).toString("base64") };
   },
 
   post: (size, url) => status(url, {}, Buffer.alloc(size)),

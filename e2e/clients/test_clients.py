@@ -52,7 +52,10 @@ def generate_events(count):
     def event(number):
         content_type, data = generator.choice([
             ("application/json", json.dumps({text(): [text(), None, number]}).encode()),
+            ("application/json", generator.choice([b"0", b"false", b"null"])),
+            ("application/vnd.x+json", b'{"a":1}'),
             ("text/plain", text().encode()),
+            ("application/octet-stream", text().encode()),
             ("application/octet-stream", b"\xff" + generator.randbytes(8)),
         ])
         attributes = {"specversion": "1.0", "id": str(number), "source": "/" + quote(text(), safe=""), "type": "t",
@@ -64,9 +67,12 @@ def generate_events(count):
 
 def content(event):
     """Returns the attributes and the data of an event, as the SDK for Python has them."""
-    attributes, data = event["attributes"], b64decode(event["data"])
-    parse = {"application/json": json.loads, "text/plain": bytes.decode}.get(attributes["datacontenttype"], bytes)
-    return attributes | {"time": datetime.fromisoformat(attributes["time"])}, parse(data)
+    attributes = event["attributes"]
+    return attributes | {"time": datetime.fromisoformat(attributes["time"])}, parse(attributes["datacontenttype"], b64decode(event["data"]))
+
+
+def parse(content_type, data):
+    return json.loads(data) if content_type.endswith("json") else data.decode() if content_type == "text/plain" else data
 
 
 def value(record):
@@ -97,19 +103,29 @@ class CloudEvents(ClientTestCase):
         if language in CLIENTS:
             return self.client(language, events, "send", URL, mode)
         to_message = binding.to_binary_event if mode == "binary" else binding.to_structured_event
-        messages = [to_message(CloudEvent(*content(event))) for event in events]
+
+        def to_event(event):
+            attributes, data = content(event)
+            # Of JSON, the SDK serialises only objects in binary mode, and it omits null in both modes.
+            is_raw = data is None or (mode == "binary" and not isinstance(data, dict))
+            return CloudEvent(attributes, b64decode(event["data"]) if is_raw else data)
+
+        messages = [to_message(to_event(event)) for event in events]
         return [self.api.post(RECORDS, content=it.body, headers=it.headers).status_code for it in messages]
 
     def read(self, language, records, mode="binary"):
         if language in CLIENTS:
             return [content(event) for event in self.client(language, records, "read", mode)]
         events = [binding.from_binary_event(binding.HTTPMessage(headers(it), value(it))) for it in records]
-        return [(event.get_attributes(), event.get_data()) for event in events]
+        return [(event.get_attributes(), parse(event.get_datacontenttype(), value(it))) for event, it in zip(events, records)]
 
     def test_each_sdk_reads_what_each_sdk_has_sent(self):
-        events, languages = generate_events(200), ["Python", *CLIENTS]
+        generated, languages = generate_events(200), ["Python", *CLIENTS]
         for producer in languages:
             for mode in ["binary", "structured"]:
+                # In this mode, the SDK for Go sends the data of a +json type as a string.
+                is_go_structured = (producer, mode) == ("Go", "structured")
+                events = [it for it in generated if not (is_go_structured and "+json" in it["attributes"]["datacontenttype"])]
                 self.assertEqual(self.send(producer, mode, events), [200] * len(events), (producer, mode))
                 records = self.last_records(len(events))
                 for consumer in languages:
