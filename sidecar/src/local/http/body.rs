@@ -258,7 +258,6 @@ mod tests {
         ];
         assert_eq!(parsed(&binary, r#"{"n": 1.0}"#).unwrap(), [expected]);
         assert_eq!(parsed(&binary[..4], "{}"), Err(400));
-        assert_eq!(parsed(&binary, "{broken"), Err(400));
     }
 
     #[test]

@@ -131,7 +131,7 @@ fn into_record(
         headers.push(pb::Header { name, value: encoded.into() });
     }
     if let Some(content_type) = content_type {
-        check_content_type(content_type, &value)?;
+        check_content_type(content_type)?;
         let value = Bytes::copy_from_slice(content_type);
         headers.push(pb::Header { name: CONTENT_TYPE.as_str().to_owned(), value });
     }
@@ -184,14 +184,11 @@ fn is_json_type(content_type: &[u8]) -> bool {
     media_type.ends_with("/json") || media_type.ends_with("+json")
 }
 
-fn check_content_type(content_type: &[u8], value: &[u8]) -> Result<(), String> {
-    let is_json = || serde_json::from_slice::<&RawValue>(value).is_ok();
+fn check_content_type(content_type: &[u8]) -> Result<(), String> {
     let expected = if !str::from_utf8(content_type).is_ok_and(is_content_type) {
         "a media type, such as text/plain; charset=utf-8"
     } else if media_type(content_type).starts_with(EVENT_TYPE_PREFIX) {
         "another type than that of an event, or SDKs would return only the inner event"
-    } else if is_json_type(content_type) && !value.is_empty() && !is_json() {
-        "another type than JSON, because the data is not valid JSON"
     } else {
         return Ok(());
     };
@@ -360,7 +357,6 @@ mod tests {
             ("datacontenttype", r#""text/plain;\n""#),
             ("datacontenttype", r#""text/plain;;x""#),
             ("datacontenttype", r#""Application/CloudEvents+json","data":{}"#),
-            ("datacontenttype", r#""application/x+json","data_base64":"/w==""#),
             ("schemaurl", r#""x""#),
             ("tenantId", r#""7""#),
             ("count", "2147483648"),
