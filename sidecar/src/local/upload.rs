@@ -22,6 +22,8 @@ use super::pool::{STALL_TIMEOUT, Share};
 
 /// The time that a request may take to arrive if no other client waits.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most that is read of a refused body, so that a client cannot keep a core busy for nothing.
+const DISCARDED_BYTES_MAX: usize = 64 << 20;
 /// An upload has stalled if it neither ends nor sends this many bytes within [`STALL_TIMEOUT`].
 const PROGRESS_BYTES_MIN: usize = 256 << 10;
 /// The start of an append is received in the memory of its call, so a client that only announces an
@@ -132,13 +134,18 @@ impl Upload {
         self.ensure_reserved(bytes, share).await
     }
 
-    /// Discards the rest of the body, for at most [`UPLOAD_TIMEOUT`]. Many clients read the response
-    /// only after they have sent everything, and would see a broken connection instead of the
-    /// refusal. This holds no memory of appends, and ends early if it stalls while other clients wait.
+    /// Discards the rest of the body, within [`UPLOAD_TIMEOUT`] and [`DISCARDED_BYTES_MAX`]. Many
+    /// clients read the response only after they have sent everything, and would see a broken
+    /// connection instead of the refusal. This holds no memory of appends, and ends early if it
+    /// stalls while other clients wait.
     pub(super) async fn discard(&mut self) {
         self.restart_timers();
-        while Instant::now() < self.deadline && matches!(self.fill(None).await, Ok(true)) {
-            self.data = Bytes::new();
+        let mut discarded = 0;
+        while discarded <= DISCARDED_BYTES_MAX
+            && Instant::now() < self.deadline
+            && matches!(self.fill(None).await, Ok(true))
+        {
+            discarded += take(&mut self.data).len();
         }
     }
 

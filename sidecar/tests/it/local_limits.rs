@@ -184,6 +184,18 @@ async fn oversized_body_is_discarded_for_30_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn oversized_body_is_discarded_up_to_64_mib() {
+    let (_writer, _application, pusher) = start().await;
+    let mut endless = send(&pusher, &partial_post(1 << 30, 64 << 20)).await;
+    sleep(TICK).await;
+    assert!(endless.read_u8().now_or_never().is_none());
+    endless.write_u8(b'x').await.unwrap();
+    let last_byte_at = Instant::now();
+    assert_eq!(response(&mut endless).await.0, 413);
+    assert!(last_byte_at.elapsed() < TICK);
+}
+
+#[tokio::test(start_paused = true)]
 async fn oversized_body_may_pause_and_holds_no_memory() {
     let (_writer, _application, pusher) = start().await;
     let chunks = format!("100000\r\n{}\r\n", "x".repeat(1 << 20)).repeat(7);
