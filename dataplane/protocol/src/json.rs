@@ -276,7 +276,7 @@ impl Formatter for LineFormatter {
         for part in fragment.split_inclusive(LINE_BREAKS) {
             match part.strip_suffix(LINE_BREAKS).zip(part.chars().next_back()) {
                 Some((text, line_break)) => {
-                    write!(writer, "{text}\\u{:04x}", u32::from(line_break))?
+                    write!(writer, "{text}\\u{:04x}", u32::from(line_break))?;
                 }
                 None => writer.write_all(part.as_bytes())?,
             }
