@@ -128,11 +128,18 @@ impl Omission {
 }
 
 /// Follows the application's position to count the records that were parked in a row.
+///
+/// Another Pod on the same database may have parked the records that it has moved past. So its
+/// progress does not reset the count, or the Pods would take turns to park the whole stream.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OmissionTracker {
     run: Option<ParkedRun>,
     /// The record at the application's position, if it is being omitted.
     pending: Option<(Position, Omission)>,
+    /// Whether this pusher has seen the start of the run, so that no other Pod's count applies.
+    has_accepted: bool,
+    /// Whether another pusher may have held the lease since the last position.
+    was_standby: bool,
 }
 
 impl OmissionTracker {
@@ -153,7 +160,12 @@ impl OmissionTracker {
 
     /// Records that the application has accepted records.
     pub(crate) fn reset(&mut self) {
-        *self = Self::default();
+        *self = Self { has_accepted: true, ..Self::default() };
+    }
+
+    /// Records the loss of the lease. If its next holder moves the position, that one's count applies.
+    pub(crate) fn stand_by(&mut self) {
+        (self.has_accepted, self.was_standby) = (false, true);
     }
 
     /// Starts the count of parked records again, because an administrator has looked at the halt.
@@ -180,11 +192,16 @@ impl OmissionTracker {
         let count = |run: Option<ParkedRun>| {
             run.filter(|run| distance(run.up_to) == Some(0)).map_or(0, |run| run.records)
         };
-        let own = match completed {
-            Some(Omission::Parked) => self.parked_in_a_row().saturating_add(1),
-            Some(Omission::Skipped(_)) => self.parked_in_a_row(),
-            None => count(self.run),
+        let was_standby = std::mem::take(&mut self.was_standby);
+        let own = if was_standby && completed.is_none() {
+            count(self.run)
+        } else {
+            let before = self.run.filter(|run| distance(run.up_to).is_some());
+            let parked =
+                passed.is_some_and(|(at, how)| how == Omission::Parked && distance(at).is_some());
+            before.map_or(0, |run| run.records).saturating_add(u32::from(parked))
         };
+        let reported = reported.filter(|_| !self.has_accepted);
         self.run = Some(ParkedRun { up_to: position, records: own.max(count(reported)) });
         completed
     }
@@ -250,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn count_survives_skips_and_checks_but_not_progress() {
+    fn count_survives_everything_but_a_move_back() {
         let mut tracker = OmissionTracker::default();
         tracker.start(at(4), Omission::Parked);
         assert_eq!(tracker.observe(at(4), None), None);
@@ -262,7 +279,43 @@ mod tests {
         assert_eq!(tracker.parked_in_a_row(), 1);
         tracker.start(at(6), Omission::Parked);
         assert_eq!(tracker.observe(at(8), None), None);
-        assert_eq!((tracker.parked_in_a_row(), tracker.is_parked(at(6))), (0, false));
+        assert_eq!((tracker.parked_in_a_row(), tracker.is_parked(at(6))), (2, false));
+        tracker.observe(at(20), None);
+        assert_eq!(tracker.parked_in_a_row(), 2);
+        tracker.observe(at(19), None);
+        assert_eq!(tracker.parked_in_a_row(), 0);
+    }
+
+    #[test]
+    fn count_of_another_pod_applies_only_after_a_standby() {
+        let run = |offset| Some(ParkedRun { up_to: at(offset), records: 3 });
+        let mut tracker = OmissionTracker::default();
+        tracker.reset();
+        tracker.observe(at(9), run(9));
+        assert_eq!(tracker.parked_in_a_row(), 0);
+        for (offset, reported, count) in [(12, run(12), 3), (12, None, 3), (13, None, 0)] {
+            tracker.stand_by();
+            tracker.observe(at(offset), reported);
+            assert_eq!(tracker.parked_in_a_row(), count, "{offset}");
+        }
+    }
+
+    #[test]
+    fn pods_that_are_out_of_step_park_the_limit_each() {
+        let mut pods = [OmissionTracker::default(), OmissionTracker::default()];
+        let mut offset = 0;
+        for turn in 0..100 {
+            let pod = &mut pods[turn % 2];
+            pod.observe(at(offset), None);
+            for _ in 0..2 {
+                if park(record(1, &[]), pod.parked_in_a_row()).is_ok() {
+                    pod.start(at(offset), Omission::Parked);
+                    offset += 1;
+                    pod.observe(at(offset), None);
+                }
+            }
+        }
+        assert_eq!(offset, 6);
     }
 
     #[test]

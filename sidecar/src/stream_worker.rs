@@ -832,6 +832,7 @@ impl StreamWorker {
     /// if both share a database.
     async fn wait_for_lease(&mut self) -> Result<(), WorkerStopped> {
         self.stored_position = None;
+        self.omissions.stand_by();
         self.halt = None;
         self.source = None;
         // Keep the push size: the lease may return soon, with the application as slow as before.

@@ -170,6 +170,18 @@ async fn retry_resets_the_count_even_without_a_pusher() {
     assert_eq!(writer.values("p").len(), 9);
 }
 
+#[tokio::test(start_paused = true)]
+async fn progress_of_another_pod_does_not_reset_the_count() {
+    let writer = writer_with_parking(3).await;
+    let fault = ApplicationFault::RejectEach((17..40).collect());
+    let (application, _pusher) = start_with_fault(&writer, fault).await;
+    wait_for_message(&writer, "rejected the record at offset 20").await;
+    let moved = position(&writer, 1, 23);
+    application.change(|state| state.database.positions.insert("a".to_owned(), moved));
+    wait_for_message(&writer, "rejected the record at offset 23").await;
+    assert_eq!(writer.values("p").len(), 3);
+}
+
 /// Waits for another push with records, and for a position check that shows that it was handled.
 async fn wait_for_rejection(application: &FakeApplication, pushes: usize) {
     application.wait_for("another push", |state| state.pushes["a"] > pushes).await;
