@@ -84,12 +84,17 @@ impl fmt::Display for Target {
 /// The reason why a push got no valid response. All of these errors are retried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The application is not listening, or the connection broke.
+    /// The application is not listening.
     #[error(
         "the application at {address} cannot be reached: {message}; start it, or configure \
          the port on which it receives pushes"
     )]
     Unreachable { address: String, message: String },
+    /// The connection broke during the push, as it does after a crash or an uncaught exception.
+    #[error(
+        "the application at {address} closed the connection: {message}; see the application's log"
+    )]
+    Disconnected { address: String, message: String },
     /// Something listens on the port, but it speaks another protocol.
     #[error(
         "the application at {address} does not speak {expected}; check the port, and \
@@ -262,7 +267,9 @@ impl ApplicationClient {
                 );
                 return Err(oversized(bytes_max));
             }
-            Err(Error::Failed { .. } | Error::Unreachable { .. }) if records > 1 => {
+            Err(Error::Failed { .. } | Error::Unreachable { .. } | Error::Disconnected { .. })
+                if records > 1 =>
+            {
                 limit.record_failure(bytes, now);
             }
             Ok(_) | Err(_) => {}

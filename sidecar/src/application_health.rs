@@ -101,7 +101,8 @@ impl HealthMonitor {
 
     /// Records the result of a stream's push, unless it may be caused by the records.
     pub(crate) fn record_push(&self, result: &SendResult) {
-        if is_ready(result) || matches!(result, Err(application::Error::Unreachable { .. })) {
+        use application::Error::{Disconnected, Unreachable};
+        if is_ready(result) || matches!(result, Err(Unreachable { .. } | Disconnected { .. })) {
             self.record(result);
         }
     }

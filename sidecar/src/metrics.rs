@@ -93,9 +93,9 @@ impl Label for PushFailure {
 impl From<&application::Error> for PushFailure {
     fn from(error: &application::Error) -> Self {
         match error {
-            application::Error::Unreachable { .. } | application::Error::OtherProtocol { .. } => {
-                Self::Unreachable
-            }
+            application::Error::Unreachable { .. }
+            | application::Error::Disconnected { .. }
+            | application::Error::OtherProtocol { .. } => Self::Unreachable,
             application::Error::Timeout { .. } => Self::Timeout,
             application::Error::Failed { .. } | application::Error::Corrupt => Self::Failed,
         }

@@ -10,12 +10,14 @@ use pyramid_protocol::pb::v1::{self as pb, PushState};
 use pyramid_protocol::{Offset, Position, StreamName};
 use pyramid_runtime::millis;
 use pyramid_telemetry::health::OutageTimer;
+use pyramid_telemetry::metrics::Label;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::append_health::AppendHealth;
 use crate::fault_log::FaultLog;
 use crate::halt_message::failing_record_message;
+use crate::metrics::PushFailure;
 
 /// A stream that has work but makes no progress for this long is reported as `RETRYING`. This is
 /// the default push timeout, so a slow application that meets it is not reported.
@@ -94,7 +96,8 @@ pub(crate) struct FailedPush {
     pub(crate) reason: &'static str,
     /// The error, prefixed with the offsets of the records.
     pub(crate) error: String,
-    /// Whether the application returned an error for a single record, or timed out on it.
+    /// Whether the application returned an error for a single record, timed out on it, or closed
+    /// the connection on it again.
     pub(crate) record_fails: bool,
 }
 
@@ -434,16 +437,18 @@ fn report(
     stalled_for: Option<Duration>,
 ) -> pb::StreamReport {
     let retrying = status.retrying_since.map(|since| since.elapsed());
-    // A later, different error means that the record is not the only problem.
+    // A later, different error means that the record is not the only problem. But an application
+    // that crashes on the record is expected to be down afterwards.
     let failing_record = status.failed_push.as_ref().filter(|failed| {
-        failed.record_fails && retrying.is_some() && failed.error == status.message
+        let crashes = failed.reason == PushFailure::Unreachable.text();
+        failed.record_fails && retrying.is_some() && (crashes || failed.error == status.message)
     });
     let report = pb::StreamReport {
         stream: key.stream.to_string(),
         accepted: status.accepted.map(pb::Position::from),
         state: status.state.into(),
         message: match failing_record {
-            Some(failed) => failing_record_message(key, failed.first_offset, &failed.error),
+            Some(failed) => failing_record_message(key, failed.first_offset, &status.message),
             None => status.message.clone(),
         },
         record_fails: failing_record.is_some(),

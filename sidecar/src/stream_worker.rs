@@ -101,6 +101,9 @@ pub(crate) struct StreamWorker {
     unparked: Option<(Position, String)>,
     /// The last failed push other than a position check, until the application makes progress.
     failed_push: Option<FailedPush>,
+    /// The first offsets of the last two pushes of records without a response, if their connections
+    /// broke.
+    disconnected_at: [Option<Offset>; 2],
     last_push: Instant,
 }
 
@@ -148,6 +151,7 @@ impl StreamWorker {
             reservation: None,
             unparked: None,
             failed_push: None,
+            disconnected_at: [None; 2],
             last_push: Instant::now(),
         }
     }
@@ -446,6 +450,11 @@ impl StreamWorker {
         if is_timeout {
             self.retry_slot = RetrySlot::Needed;
         }
+        if pushed.records > 0 {
+            let is_disconnected = matches!(error, application::Error::Disconnected { .. });
+            self.disconnected_at =
+                [is_disconnected.then(|| pushed.first()), self.disconnected_at[0]];
+        }
         self.size.record_failure(pushed.records, is_timeout);
         self.handle_push_failure(pushed, reason.text(), &error.to_string()).await
     }
@@ -659,11 +668,16 @@ impl StreamWorker {
         let error = pushed.describe(error);
         if pushed.records > 0 || pushed.is_move {
             let first_offset = pushed.base.map_or(pushed.first(), |base| base.offset);
+            // Any outage can break one push. Before the second, the application has responded to a
+            // position check.
+            let crashes = reason == PushFailure::Unreachable.text()
+                && self.disconnected_at == [Some(pushed.first()); 2];
             // An application that is unreachable or not ready has not looked at the record.
             let record_fails = pushed.records == 1
-                && [PushFailure::Failed, PushFailure::Timeout]
-                    .map(PushFailure::text)
-                    .contains(&reason);
+                && (crashes
+                    || [PushFailure::Failed, PushFailure::Timeout]
+                        .map(PushFailure::text)
+                        .contains(&reason));
             let failed = FailedPush { first_offset, reason, error: error.clone(), record_fails };
             self.failed_push = Some(failed);
         }

@@ -70,9 +70,17 @@ impl GrpcClient {
             cause if cause.contains(NOT_HTTP2) => {
                 Error::OtherProtocol { address, expected: "gRPC" }
             }
-            message => Error::Unreachable { address, message },
+            message if is_connect_error(status) => Error::Unreachable { address, message },
+            message => Error::Disconnected { address, message },
         }
     }
+}
+
+/// Returns whether an error or one of its causes is a refused or timed-out connection attempt.
+fn is_connect_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    error.is::<tonic::ConnectError>()
+        || error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::TimedOut)
+        || error.source().is_some_and(is_connect_error)
 }
 
 /// Returns whether a gRPC library refused a message because of its size. Applications use the same

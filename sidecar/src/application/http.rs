@@ -13,7 +13,7 @@ use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, Method, Request, StatusCode, Uri};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pyramid_protocol::PositionToken;
 use pyramid_protocol::json::{JsonPush, VERSION, VERSION_HEADER};
@@ -153,7 +153,11 @@ impl HttpClient {
         if cause.is_some_and(hyper::Error::is_parse) {
             return Error::OtherProtocol { address, expected: "HTTP/1.1" };
         }
-        Error::Unreachable { address, message: root_cause(error) }
+        let message = root_cause(error);
+        if error.downcast_ref::<legacy::Error>().is_some_and(legacy::Error::is_connect) {
+            return Error::Unreachable { address, message };
+        }
+        Error::Disconnected { address, message }
     }
 }
 

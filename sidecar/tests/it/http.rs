@@ -125,6 +125,24 @@ async fn closed_connections_cause_no_position_checks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn skip_is_suggested_if_a_record_breaks_the_connection() {
+    let writer = writer_with_stream().await;
+    let (address, accept) = listen(ANY_PORT);
+    let handler = async |Json(push): Json<Value>| {
+        // The panic ends the task of the connection, which closes it.
+        assert_eq!(push["records"], json!([]), "the handler throws");
+        Json(json!({"position": push["next"]}))
+    };
+    let router = Router::new().route("/", post(handler));
+    let mut server = JoinSet::new();
+    server.spawn(axum::serve(PipeListener(accept), router).into_future());
+    let _pusher = start_pusher(&writer, format!("http://{address}/").parse().unwrap()).await;
+    let message = wait_for_report(&writer, "a", "the record", |it| it.record_fails).await.message;
+    assert!(message.contains("closed the connection"), "{message}");
+    assert!(message.ends_with("--offset 0 --reason TEXT`"), "{message}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn bare_200_and_redirects_acknowledge_nothing() {
     let (writer, application) = (writer_with_stream().await, HttpApplication::start().await);
     let _pusher = start_pusher(&writer, application.target.clone()).await;

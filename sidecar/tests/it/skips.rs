@@ -133,6 +133,27 @@ async fn no_skip_is_suggested_if_the_application_is_not_ready() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn skip_is_suggested_from_the_second_crash_on_a_record() {
+    let (writer, mut application, _pusher) = start_all().await;
+    application.wait_for_values("a", &writer.values("a")).await;
+    application.set_fault("a", Some(ApplicationFault::Hang));
+    let mut pushes = application.inspect(|state| state.pushes["a"]);
+    writer.append("a", &["crashes"]);
+    for is_suggested in [false, true] {
+        application.wait_for("its push", |state| state.pushes["a"] > pushes).await;
+        wait_for_report(&writer, "a", "the push", |it| !it.message.contains("since then")).await;
+        pushes += 1;
+        application.stop().await;
+        let is_down = |report: &pb::StreamReport| report.message.contains("since then");
+        let report = wait_for_report(&writer, "a", "the outage", is_down).await;
+        assert!(report.message.contains("record at offset 40: "), "{report:?}");
+        let has_command = report.message.ends_with("--offset 40 --reason TEXT`");
+        assert_eq!([report.record_fails, has_command], [is_suggested; 2], "{report:?}");
+        application.restart().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn skip_abandons_a_push_that_hangs_on_the_record() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;

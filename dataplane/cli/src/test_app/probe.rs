@@ -283,7 +283,11 @@ impl Probe {
                     );
                 }
                 Ok(None) => return Err(Failure::Broken(format!("{what}: the response is empty"))),
-                Err(error @ (Error::Unreachable { .. } | Error::OtherProtocol { .. })) => {
+                Err(
+                    error @ (Error::Unreachable { .. }
+                    | Error::Disconnected { .. }
+                    | Error::OtherProtocol { .. }),
+                ) => {
                     return Err(anyhow!(error).into());
                 }
                 Err(error) => return Err(Failure::Broken(format!("{what}: {error}"))),
