@@ -417,6 +417,7 @@ fn skip_warning(reports: &[StreamProgress], offset: u64) -> Option<String> {
         return None;
     }
     let detail = match reports.iter().filter_map(|it| it.accepted_offset).min() {
+        _ if reports.iter().any(has_unknown_position) => String::new(),
         Some(accepted) if accepted > offset => {
             format!("; the application is already at offset {accepted}, so only replays change")
         }
@@ -426,15 +427,29 @@ fn skip_warning(reports: &[StreamProgress], offset: u64) -> Option<String> {
     Some(format!("warning: the subscription is not halted or retrying at offset {offset}{detail}"))
 }
 
-/// Returns a warning if one Pod has passed a record that another one will skip.
+/// Returns whether a Pod has vanished, or has not reported a position although it should have one.
+fn has_unknown_position(it: &StreamProgress) -> bool {
+    let is_idle = it.is(PushState::Standby) || it.is(PushState::Paused);
+    it.pod.is_some() && it.accepted_offset.is_none() && !is_idle
+}
+
+/// Returns a warning if one Pod has passed a record that another one will skip, or may have.
 fn divergence_warning(reports: &[StreamProgress], skip: &Skip) -> Option<String> {
     let furthest = reports.iter().find_map(|it| {
         let first_skipped = it.accepted_offset?.max(skip.at.offset);
         it.furthest_offset.filter(|furthest| first_skipped < skip.end().min(*furthest))
-    })?;
+    });
+    let cause = match furthest {
+        Some(furthest) => {
+            format!("another Pod is already at offset {furthest}, and may have applied")
+        }
+        None if reports.len() > 1 && reports.iter().any(has_unknown_position) => {
+            "the position of a Pod is unknown, so only some Pods may have applied".to_owned()
+        }
+        None => return None,
+    };
     Some(format!(
-        "warning: another Pod is already at offset {furthest}, and may have applied what this \
-         skips; if the Pods have their own databases, their data will differ"
+        "warning: {cause} what this skips; if the Pods have their own databases, their data will differ"
     ))
 }
 
@@ -510,6 +525,16 @@ mod tests {
         assert_eq!([4, 5, 6, 7].map(skip).map(warns), [false, true, true, false]);
         assert!(warns(Skip { to_offset: Some(6), ..skip(0) }));
         assert_eq!(divergence_warning(&[progress(PushState::Retrying, 5)], &skip(5)), None);
+    }
+
+    #[test]
+    fn skip_warns_if_a_pod_has_vanished() {
+        let other = |state| StreamProgress { accepted_offset: None, ..progress(state, 0) };
+        let reports = [progress(PushState::Waiting, 9), other(PushState::Unspecified)];
+        assert!(divergence_warning(&reports, &skip(5)).unwrap().contains("is unknown"));
+        assert!(skip_warning(&reports, 5).unwrap().ends_with("retrying at offset 5"));
+        let reports = [progress(PushState::Waiting, 9), other(PushState::Standby)];
+        assert_eq!(divergence_warning(&reports, &skip(5)), None);
     }
 
     #[test]

@@ -60,6 +60,7 @@ struct PusherRegistry {
     final_reports: BTreeMap<String, Arc<FinalReports>>,
     /// The Pods that have neither detached nor come back, by subscription, oldest first.
     vanished: BTreeMap<String, Vec<VanishedPod>>,
+    departed: BTreeMap<String, Arc<DepartedPositions>>,
     /// The term in which this replica is the leader, and the time from which it grants leases.
     leadership: Option<(u64, Instant)>,
 }
@@ -155,13 +156,36 @@ pub(crate) struct VanishedPod {
     /// The uid of the object that declared the subscription.
     pub(crate) uid: String,
     pub(crate) at: Instant,
+    /// Whether another Pod has been attached since, whose position may have replaced this one's.
+    pub(crate) is_outlived: bool,
 }
 
+/// For each stream of a subscription, the furthest position of a pusher that is gone, and when it
+/// went. An entry counts for [`VANISHED_FOR`].
+pub(crate) type DepartedPositions = BTreeMap<String, (pb::Position, Instant)>;
+
 impl PusherRegistry {
+    fn add_departed(&mut self, pusher: &Pusher) {
+        let all =
+            Arc::make_mut(self.departed.entry(pusher.hello.subscription.clone()).or_default());
+        all.retain(|_, (_, at)| at.elapsed() <= VANISHED_FOR);
+        for (stream, report) in &*pusher.reports {
+            let Some(new) = report.accepted else { continue };
+            let is_furthest = all.get(stream).map_or(all.len() < REPORTS_MAX, |(old, _)| {
+                old.stream_id != new.stream_id || old.offset <= new.offset
+            });
+            if is_furthest {
+                all.insert(stream.clone(), (new, Instant::now()));
+            }
+        }
+    }
+
     /// Remembers the Pod of a call that has broken, unless it has already attached again.
     fn add_vanished(&mut self, pusher: Pusher) {
         let Pusher { caller, hello: pb::AttachHello { subscription, pod, .. }, uid, .. } = pusher;
         let calls = self.subscriptions.get(&subscription).map(|group| group.calls.keys());
+        let is_outlived =
+            self.subscriptions.get(&subscription).is_some_and(|it| !it.calls.is_empty());
         let is_attached =
             calls.into_iter().flatten().filter_map(|id| self.pushers.get(id)).any(|other| {
                 other.hello.pod == pod && other.caller.identity() == caller.identity()
@@ -174,7 +198,7 @@ impl PusherRegistry {
         if all.len() >= PUSHERS_PER_SUBSCRIPTION_MAX {
             all.remove(0);
         }
-        all.push(VanishedPod { name: pod, caller, uid, at: Instant::now() });
+        all.push(VanishedPod { name: pod, caller, uid, at: Instant::now(), is_outlived });
     }
 }
 
@@ -256,6 +280,9 @@ impl Attachments {
         }
         if let Some(all) = vanished.get_mut(&hello.subscription) {
             all.retain(|it| it.name != hello.pod || it.caller.identity() != caller.identity());
+            for pod in all {
+                pod.is_outlived = true;
+            }
         }
         let id = *next_id;
         *next_id += 1;
@@ -289,8 +316,8 @@ impl Attachments {
         (pushers, registry.final_reports.clone())
     }
 
-    /// Returns the Pod that has vanished last from each subscription, and forgets those that vanished
-    /// more than [`VANISHED_FOR`] ago.
+    /// Returns the Pod that has vanished last from each subscription, preferably an outlived one, and
+    /// forgets those that vanished more than [`VANISHED_FOR`] ago.
     pub(crate) fn vanished_pods(&self) -> BTreeMap<String, VanishedPod> {
         let vanished = &mut self.0.lock().vanished;
         vanished.retain(|_, all| {
@@ -299,8 +326,17 @@ impl Attachments {
         });
         vanished
             .iter()
-            .filter_map(|(name, all)| Some((name.clone(), all.last()?.clone())))
+            .filter_map(|(name, all)| {
+                Some((name.clone(), all.iter().max_by_key(|it| it.is_outlived)?.clone()))
+            })
             .collect()
+    }
+
+    /// Returns the departed positions by subscription, and forgets those that have all expired.
+    pub(crate) fn departed_positions(&self) -> BTreeMap<String, Arc<DepartedPositions>> {
+        let departed = &mut self.0.lock().departed;
+        departed.retain(|_, all| all.values().any(|(_, at)| at.elapsed() <= VANISHED_FOR));
+        departed.clone()
     }
 
     /// Drops these final reports, unless another pusher has added to them since.
@@ -320,6 +356,7 @@ impl Attachments {
         // Another leader may record newer positions.
         registry.final_reports.clear();
         registry.vanished.clear();
+        registry.departed.clear();
         for group in registry.subscriptions.values_mut() {
             group.leases.clear();
             group.wake_all();
@@ -494,6 +531,9 @@ impl Drop for AttachGuard {
         let pusher = registry.pushers.remove(&self.id);
         if let Some(pusher) = &pusher {
             registry.pod_loads.set(&pusher.hello.pod, self.id, 0);
+            if registry.leadership.is_some() {
+                registry.add_departed(pusher);
+            }
         }
         // The positions of a silent pusher may be older than the remembered ones.
         if let Some(pusher) = &pusher
@@ -608,6 +648,31 @@ mod tests {
             drop(attach(&number.to_string()));
         }
         assert_eq!(attachments.0.lock().vanished["s"].len(), PUSHERS_PER_SUBSCRIPTION_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outlived_pod_and_furthest_position_are_remembered() {
+        let attachments = Attachments::default();
+        attachments.set_leader_term(Some(1));
+        let attach = |pod: &str, offset: u64| {
+            let attached = attach_exclusive(&attachments, pod);
+            let accepted = Some(pb::Position { stream_id: 7, epoch: 0, offset });
+            let report = pb::StreamReport { stream: "a".into(), accepted, ..Default::default() };
+            attached.report(pb::AttachReport { streams: vec![report], ..Default::default() });
+            attached
+        };
+        let outlived = || {
+            attachments.vanished_pods().remove("s").filter(|it| it.is_outlived).map(|it| it.name)
+        };
+        let furthest = || attachments.departed_positions().get("s").map(|it| it["a"].0.offset);
+        drop(attach("halted", 1));
+        assert_eq!((outlived(), furthest()), (None, Some(1)));
+        attach("healthy", 3).leave();
+        drop(attach("last", 2));
+        advance(VANISHED_FOR).await;
+        assert_eq!((outlived().as_deref(), furthest()), (Some("halted"), Some(3)));
+        advance(Duration::from_millis(1)).await;
+        assert_eq!((outlived(), furthest()), (None, None));
     }
 
     /// Returns which of the streams `a` and `b` each pusher holds.

@@ -23,7 +23,9 @@ use tokio::time::Instant;
 
 use self::backlog::{Backlog, Lag};
 use crate::member::Member;
-use crate::member::attachments::{FinalReports, Pusher, VanishedPod, is_failure};
+use crate::member::attachments::{
+    DepartedPositions, FinalReports, Pusher, VANISHED_FOR, VanishedPod, is_failure,
+};
 use crate::member::permissions::{AccessDecision, Caller, Permission, subscription_may_read};
 
 /// The number of listed streams per subscription, by default and at most.
@@ -44,6 +46,7 @@ pub(crate) struct LagSnapshot {
     pushers: BTreeMap<String, Vec<Pusher>>,
     final_reports: BTreeMap<String, Arc<FinalReports>>,
     vanished: BTreeMap<String, VanishedPod>,
+    departed: BTreeMap<String, Arc<DepartedPositions>>,
     now: Instant,
     time_ms: u64,
     running_ms: u64,
@@ -74,7 +77,7 @@ struct Progress<'a> {
     outdated_because: Option<&'static str>,
     /// The name of the Pod, if the entry stands for one that has vanished.
     vanished_pod: Option<&'a str>,
-    /// The highest offset of any pusher in the stream.
+    /// The highest offset of any pusher in the stream, including those that have just gone.
     furthest_offset: Option<u64>,
 }
 
@@ -91,6 +94,7 @@ impl LagSnapshot {
             pushers,
             final_reports,
             vanished: member.attachments.vanished_pods(),
+            departed: member.attachments.departed_positions(),
             now: Instant::now(),
             time_ms: member.appender.log_time_ms()?,
             running_ms: member.appender.running_ms()?,
@@ -243,6 +247,7 @@ impl<'a> SubscriptionLag<'a> {
         }
         let in_stream = all.iter().filter(|it| it.lag.is_some());
         let furthest_offset = in_stream.filter_map(|it| Some(it.accepted?.offset)).max();
+        let furthest_offset = furthest_offset.max(stream.and_then(|it| self.departed_offset(it)));
         for progress in &mut all {
             progress.furthest_offset = furthest_offset;
         }
@@ -254,11 +259,21 @@ impl<'a> SubscriptionLag<'a> {
         all
     }
 
-    /// Returns a Pod whose lag the attached ones would otherwise hide. In an Exclusive subscription,
+    /// Returns the furthest offset of the Broadcast Pods that have just gone.
+    fn departed_offset(&self, stream: &Stream) -> Option<u64> {
+        let all = self.snapshot.departed.get(&self.subscription.name)?;
+        let (position, at) = all.get(stream.name.as_str())?;
+        let counts = self.subscription.mode() != StoredDeliveryMode::Exclusive
+            && position.stream_id == stream.id.get()
+            && self.snapshot.now.saturating_duration_since(*at) <= VANISHED_FOR;
+        counts.then_some(position.offset)
+    }
+
+    /// Returns a Pod whose lag the other ones would otherwise hide. In an Exclusive subscription,
     /// they take over its streams.
     fn vanished_pod(&self) -> Option<&'a str> {
         let pod = self.snapshot.vanished.get(&self.subscription.name)?;
-        let is_hidden = !self.pushers.is_empty()
+        let is_hidden = pod.is_outlived
             && self.subscription.mode() != StoredDeliveryMode::Exclusive
             && pod.uid == uid(self.subscription);
         is_hidden.then_some(pod.name.as_str())

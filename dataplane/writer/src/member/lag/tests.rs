@@ -118,6 +118,7 @@ fn snapshot(log: &TestLog, attached: &[Pusher]) -> LagSnapshot {
         pushers,
         final_reports: BTreeMap::new(),
         vanished: BTreeMap::new(),
+        departed: BTreeMap::new(),
         now: attached.first().map_or_else(Instant::now, |it| it.last_message_at),
         time_ms: log.time_ms,
         running_ms: log.running_ms,
@@ -473,11 +474,37 @@ async fn worst_pod_is_listed_with_the_furthest_offset() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pod_that_has_just_gone_can_be_the_furthest() {
+    let furthest = |age: Duration| {
+        let mut snapshot = snapshot(&ten_records(), &[pusher("s", "p", [at(3)])]);
+        let all = BTreeMap::from([("orders".to_owned(), (at(4).accepted.unwrap(), snapshot.now))]);
+        snapshot.departed.insert("s".into(), Arc::new(all));
+        snapshot.now += age;
+        stats(&snapshot, "s").streams[0].furthest_offset
+    };
+    let expired = VANISHED_FOR + Duration::from_millis(1);
+    assert_eq!([VANISHED_FOR, expired].map(furthest), [Some(4), None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn outlived_pod_is_unknown_even_without_pushers() {
+    let is_known = |is_outlived| {
+        let mut snapshot = snapshot(&ten_records(), &[]);
+        let (name, uid, caller) = ("gone".to_owned(), "uid".to_owned(), Caller::Local);
+        let pod = VanishedPod { name, caller, uid, at: snapshot.now, is_outlived };
+        snapshot.vanished.insert("s".into(), pod);
+        stats(&snapshot, "s").lag_records.is_some()
+    };
+    assert_eq!([false, true].map(is_known), [true, false]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn vanished_pod_makes_a_broadcast_lag_unknown() {
     let shown = |log: &TestLog, uid: &str| {
         let mut snapshot = snapshot(log, &[pusher("s", "p", [at(10)])]);
         let (name, uid, caller) = ("gone".to_owned(), uid.to_owned(), Caller::Local);
-        snapshot.vanished.insert("s".into(), VanishedPod { name, caller, uid, at: snapshot.now });
+        let pod = VanishedPod { name, caller, uid, at: snapshot.now, is_outlived: true };
+        snapshot.vanished.insert("s".into(), pod);
         let mut stats = stats(&snapshot, "s");
         (stats.pusher_count, stats.lag_records, stats.stale_streams, stats.streams.remove(0).pod)
     };
