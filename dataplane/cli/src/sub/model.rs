@@ -191,6 +191,12 @@ impl Skip {
             && other.end() <= self.end()
     }
 
+    /// Returns whether this skip is removed to make room for `new` in the list `all`. That is the
+    /// last resort, because removing `new` does not bring it back.
+    pub(super) fn is_replaced_by(&self, new: &Self, all: &[Self]) -> bool {
+        all.len() >= SKIPS_MAX && new.covers(self)
+    }
+
     /// Returns `offset 5` or `offsets 5 to 9`, which includes both.
     pub(super) fn offsets(&self) -> String {
         match (self.at.offset, self.end().saturating_sub(1)) {
@@ -241,7 +247,7 @@ impl Change {
             Self::SetPaused(paused) => new.paused = *paused,
             Self::Retry { token } => new.retry_token.clone_from(token),
             Self::AddSkip(skip) if is_new_skip(name, &old.skips, skip)? => {
-                new.skips.retain(|existing| !skip.covers(existing));
+                new.skips.retain(|existing| !existing.is_replaced_by(skip, &old.skips));
                 new.skips.push(skip.clone());
             }
             Self::AddSkip(_) => {}
@@ -261,11 +267,11 @@ pub(super) fn is_new_skip(
     if skips.iter().any(|existing| existing.covers(skip)) {
         return Ok(false);
     }
-    let kept: Vec<_> = skips.iter().filter(|existing| !skip.covers(existing)).collect();
+    let kept: Vec<_> = skips.iter().filter(|it| !it.is_replaced_by(skip, skips)).collect();
     if let Some(existing) = kept.iter().find(|existing| existing.at == skip.at) {
         bail!(
-            "subscription {name} already has another skip or move at this position; remove it with \
-             `pyramid sub unskip {name} --stream {} --offset {}`",
+            "subscription {name} already has another skip or move at this position; start after it, \
+             or remove it with `pyramid sub unskip {name} --stream {} --offset {}`",
             argument(&existing.stream),
             token(existing.at)
         );
@@ -335,7 +341,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn range_replaces_the_skips_in_it_even_in_a_full_list() {
+    fn range_replaces_the_skips_in_it_in_a_full_list() {
         let range = Skip { to_offset: Some(99), ..skip(1) };
         let add = |skip, old: &Settings| Change::AddSkip(skip).apply(&name(), old).unwrap();
         let new = add(range.clone(), &with_skips(SKIPS_MAX)).unwrap();
@@ -343,6 +349,21 @@ pub(super) mod tests {
         assert_eq!(add(skip(98), &new), None);
         let later = Skip { at: pb::Position { epoch: 2, ..at(5) }, ..skip(5) };
         assert_eq!(add(later, &new).unwrap().skips.len(), 4);
+    }
+
+    #[test]
+    fn removing_a_range_leaves_the_earlier_skips() {
+        let old = Settings {
+            skips: (1..).take(SKIPS_MAX - 1).map(skip).collect(),
+            ..Settings::default()
+        };
+        let add = |first| {
+            Change::AddSkip(Skip { to_offset: Some(70), ..skip(first) }).apply(&name(), &old)
+        };
+        let new = add(0).unwrap().unwrap();
+        let undone = Change::RemoveSkip { at: at(0) }.apply(&name(), &new).unwrap();
+        assert_eq!(undone.as_ref(), Some(&old));
+        assert!(add(1).unwrap_err().to_string().contains("start after it"));
     }
 
     #[test]

@@ -2,6 +2,8 @@
 //!
 //! What a command is about to do goes to standard error, and its result to standard output.
 
+use std::ops::Range;
+
 use anyhow::{bail, ensure};
 use pyramid_protocol::limits::SKIP_REASON_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
@@ -51,7 +53,7 @@ The command shows the first record and the size of a range, and asks for confirm
 stay in the stream, but no pusher of this subscription delivers them, not even in a later replay.
 The application receives a push without records instead, which moves its position past them.
 
-A subscription holds up to 100 skips. A range counts as one, and replaces the skips in it.
+A subscription holds up to 100 skips. A range counts as one. In a full list, it replaces those in it.
 `pyramid sub status` lists them, and `pyramid sub unskip` removes one. On a cluster they are in
 spec.skips; if you keep the Subscription in Git, copy them there.")]
 pub(super) struct SkipArgs {
@@ -341,15 +343,30 @@ pub(super) async fn unskip(
     let UnskipArgs { target, offset } = args;
     let SubscribedStream { mut client, subscription, stream } =
         SubscribedStream::open(&target, backend).await?;
+    let inside = offset.get()..offset.get().saturating_add(1);
+    if !subscription.skips.iter().any(|it| offset.matches(it.at))
+        && let Some(skips) =
+            list_skips(&subscription.skips, &inside, |it| it.stream == stream.as_str())
+    {
+        bail!("no skip starts there, but these contain the offset: {skips}; pass one's position");
+    }
     let skip = find_skip(&subscription, stream.as_str(), |at| offset.matches(at))?;
     let name = &subscription.summary.name;
     let changed = client.update(name, &Change::RemoveSkip { at: skip.at }).await?;
     // A record that survived a recovery can be skipped in both epochs.
     let is_twin =
         |it: &&Skip| it.at != skip.at && pb::Position { epoch: skip.at.epoch, ..it.at } == skip.at;
-    let effect = match subscription.skips.iter().find(is_twin) {
-        Some(twin) => format!("the skip at {} may name the same record", token(twin.at)),
-        None => "it no longer applies to an application that reaches that position".to_owned(),
+    let is_other = |it: &Skip| it.at != skip.at && it.at.stream_id == skip.at.stream_id;
+    let others = list_skips(&subscription.skips, &(skip.at.offset..skip.end()), is_other);
+    let effect = match (subscription.skips.iter().find(is_twin), others) {
+        (_, Some(others)) => format!("these skips overlap it, and still apply: {others}"),
+        (Some(twin), None) => format!("the skip at {} may name the same record", token(twin.at)),
+        (None, None) if skip.to_offset.is_some() => {
+            format!("an application that reaches them now gets all records at {}", skip.offsets())
+        }
+        (None, None) => {
+            "it no longer applies to an application that reaches that position".to_owned()
+        }
     };
     let at = token(skip.at);
     let text =
@@ -360,11 +377,26 @@ pub(super) async fn unskip(
 /// Describes a range of records, and the existing skips that it replaces.
 fn range_notice(range: &Skip, existing: &[Skip]) -> String {
     let records = pluralize(range.end() - range.at.offset, "record");
-    let replaced = match existing.iter().filter(|it| range.covers(it)).count() {
-        0 => String::new(),
-        count => format!(", and replaces {}", pluralize(count as u64, "earlier skip")),
-    };
-    format!("The skip covers {records}, at {}{replaced}.", range.offsets())
+    let replaced = list_skips(existing, &(0..u64::MAX), |it| it.is_replaced_by(range, existing));
+    let warning = replaced.map(|skips| {
+        format!("\nwarning: the list is full, so it replaces these skips, and unskip will not restore them: {skips}")
+    });
+    format!("The skip covers {records}, at {}.{}", range.offsets(), warning.unwrap_or_default())
+}
+
+/// Lists the wanted skips that contain one of the offsets, if there are any. Moves contain none.
+fn list_skips(
+    all: &[Skip],
+    offsets: &Range<u64>,
+    is_wanted: impl Fn(&Skip) -> bool,
+) -> Option<String> {
+    let listed: Vec<_> = all
+        .iter()
+        .filter(|it| it.resume_at.is_none() && is_wanted(it))
+        .filter(|it| it.at.offset < offsets.end && offsets.start < it.end())
+        .map(|it| format!("{} ({})", token(it.at), it.offsets()))
+        .collect();
+    (!listed.is_empty()).then(|| listed.join(", "))
 }
 
 /// Returns the only skip of a stream whose position is wanted.
@@ -549,6 +581,19 @@ mod tests {
         assert_eq!(position(PushState::HaltedEpochChanged, 5, &[]), None);
         assert_eq!(position(PushState::Retrying, 5, &[]), None);
         assert_eq!(position(PushState::Waiting, 9, &[skip(5)]), Some(at(5)));
+    }
+
+    #[test]
+    fn overlapping_and_replaced_skips_are_named() {
+        let range = |first, end| Skip { to_offset: Some(end), ..skip(first) };
+        let list = |offsets| list_skips(&[range(0, 20), range(10, 30)], &offsets, |_| true);
+        assert_eq!(list(9..10).unwrap(), "7:1:0 (offsets 0 to 19)");
+        assert_eq!(list(19..20).unwrap(), "7:1:0 (offsets 0 to 19), 7:1:10 (offsets 10 to 29)");
+        assert_eq!(list(30..31), None);
+        let notice =
+            |count: u64| range_notice(&range(98, 200), &(0..count).map(skip).collect::<Vec<_>>());
+        assert!(notice(99).ends_with("at offsets 98 to 199."));
+        assert!(notice(100).ends_with("restore them: 7:1:98 (offset 98), 7:1:99 (offset 99)"));
     }
 
     #[test]
