@@ -281,6 +281,7 @@ pub(super) async fn trim(
     let (target, name) = backend.resolve_stream(name).await?;
     let (access, client) = (target.access(), target.client().await?);
     let info = get_stream(&client, &name, access).await?;
+    let first_offset = first_offset.in_epoch(&client, &name, info.epoch, 0).await;
     let first_offset = first_offset.resolve(info.stream_id, info.epoch)?;
     if !yes {
         confirm(&trim_question(&info, first_offset)).await?;

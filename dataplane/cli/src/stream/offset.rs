@@ -1,10 +1,17 @@
 //! [`OffsetArg`]: an offset on the command line, which may be written as a whole position.
 
 use std::str::FromStr;
+use std::time::Duration;
 
 use anyhow::ensure;
+use futures::StreamExt;
+use pyramid_client::read::{Options, ReadEvent};
+use pyramid_client::{Client, Reader};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Position, PositionToken};
+use pyramid_protocol::{Offset, Position, PositionToken, StreamName};
+
+/// The check of a position fails after being disconnected for this long.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An offset, or a position as commands print it. A position never names a record of another stream
 /// or epoch by accident.
@@ -43,6 +50,35 @@ impl OffsetArg {
         }
     }
 
+    /// Returns the same position in `epoch` if the Writer confirms that it has survived the
+    /// recoveries since, with the next `records` records. Otherwise it is returned unchanged.
+    pub(crate) async fn in_epoch(
+        self,
+        client: &Client,
+        stream: &StreamName,
+        epoch: u32,
+        records: u64,
+    ) -> Self {
+        let position = match self {
+            Self::Position(position) if position.epoch < epoch => position,
+            Self::Position(_) | Self::Offset(_) => return self,
+        };
+        let end = Position { offset: Offset::new(self.get().saturating_add(records)), ..position };
+        let give_up_after = Some(DISCONNECT_TIMEOUT);
+        let options = Options {
+            max_records: 1,
+            give_up_after,
+            ..Options::from_position(stream.clone(), end)
+        };
+        let mut reader = Reader::new(client.clone(), options);
+        while let Some(Ok(event)) = reader.next().await {
+            if matches!(event, ReadEvent::Started { is_stale: false, .. }) {
+                return Self::Position(Position { epoch, ..position });
+            }
+        }
+        self
+    }
+
     /// Returns the offset in a stream that now has this id and epoch.
     pub(crate) fn resolve(self, stream_id: u64, epoch: u32) -> anyhow::Result<u64> {
         let offset = self.get();
@@ -57,7 +93,37 @@ impl OffsetArg {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use pyramid_client::connection;
+    use pyramid_client::fake_network::FakeConnect;
+    use pyramid_client::fake_writer::FakeWriter;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn position_of_an_earlier_epoch_must_have_survived() {
+        let writer = FakeWriter::start().await;
+        writer.create("a");
+        writer.append("a", &["kept", "kept"]);
+        writer.append("a", &["lost"]);
+        writer.simulate_data_loss("a", 2);
+        writer.append("a", &["new", "new"]);
+        let options = connection::Options::tcp(writer.addresses());
+        let options = connection::Options { connect: Arc::new(FakeConnect), ..options };
+        let (client, stream) = (Client::new(options).unwrap(), "a".parse::<StreamName>().unwrap());
+        for (text, records, expected) in [
+            ("1:1:1", 1, Some(1)),
+            ("1:1:2", 1, None),
+            ("1:1:2", 0, Some(2)),
+            ("1:1:3", 0, None),
+            ("9:1:1", 0, None),
+        ] {
+            let arg =
+                text.parse::<OffsetArg>().unwrap().in_epoch(&client, &stream, 2, records).await;
+            assert_eq!(arg.resolve(1, 2).ok(), expected, "{text} {records}");
+        }
+    }
 
     #[test]
     fn position_needs_its_stream_and_epoch() {

@@ -138,7 +138,7 @@ pub(super) async fn read(
     let client = target.client().await?;
     if let Some(end @ OffsetArg::Position(_)) = to_offset {
         let info = get_stream(&client, &name, target.access()).await?;
-        end.resolve(info.stream_id, info.epoch)?;
+        end.in_epoch(&client, &name, info.epoch, 0).await.resolve(info.stream_id, info.epoch)?;
     }
     let options = match (from_offset, from_time) {
         (Some(OffsetArg::Position(position)), _) => Options::from_position(name, position),

@@ -192,10 +192,27 @@ impl SubscribedStream {
         }
     }
 
+    /// Returns an offset in the stream and epoch of `at`. A position of an earlier epoch must have
+    /// survived with the next `records` records.
+    async fn resolve(
+        &self,
+        offset: OffsetArg,
+        at: pb::Position,
+        records: u64,
+    ) -> anyhow::Result<u64> {
+        if let Ok(offset) = offset.resolve(at.stream_id, at.epoch) {
+            return Ok(offset);
+        }
+        let Self { client, subscription, stream } = self;
+        let target = client.stream_target(&subscription.summary.name, stream).await?;
+        let offset = offset.in_epoch(&target.client().await?, stream, at.epoch, records).await;
+        offset.resolve(at.stream_id, at.epoch)
+    }
+
     /// Returns the end of a range that starts at `at`. It must not cover future records.
     async fn check_end(&self, at: pb::Position, to_offset: OffsetArg) -> anyhow::Result<u64> {
         let Self { client, subscription, stream } = self;
-        let end = to_offset.resolve(at.stream_id, at.epoch)?;
+        let end = self.resolve(to_offset, at, 0).await?;
         ensure!(end > at.offset, "--to-offset is exclusive, so it must be above {}", at.offset);
         let name = &subscription.summary.name;
         let range =
@@ -252,7 +269,7 @@ pub(super) async fn skip(
     let mut target = SubscribedStream::open(&target, backend).await?;
     target.ensure_subscribed().await?;
     let at = target.show_record(offset.get()).await?;
-    offset.resolve(at.stream_id, at.epoch)?;
+    target.resolve(offset, at, 1).await?;
     let to_offset = match to_offset {
         Some(to_offset) => Some(target.check_end(at, to_offset).await?),
         None => None,
