@@ -128,6 +128,15 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         self.until("the database is rebuilt", lambda: dict(rows("positions")) == ends)
         self.assertEqual(rows(), expected)
 
+    def test_parked_copy_from_another_stream_is_not_applied(self):
+        db = self.database()
+        self.start_dev(PUSH_OVER_HTTP)
+        self.start_python(RECIPES / "parked.py")
+        copy = {"value": ORDERS[0], "headers": [{"name": "parked-position", "value": "1:0:0"}]}
+        self.pyramid("stream", "append", "orders", "--import", input=json.dumps(copy) + "\n")
+        self.until("the handler refuses it", lambda: "PARKING_STREAM" in self.pyramid("sub", "status", "dev-orders"))
+        self.assertEqual(db.execute("SELECT * FROM orders").fetchall(), [])
+
     def test_outbox(self):
         db = self.database()
         db.execute(re.search('TABLE = "(.*)"', (RECIPES / "outbox.py").read_text())[1])

@@ -16,6 +16,7 @@ with pool.connection() as db:
                   CREATE TABLE IF NOT EXISTS missed (position text PRIMARY KEY);
                   CREATE TABLE IF NOT EXISTS orders (customer text NOT NULL, cents bigint NOT NULL)""")
 
+PARKING_STREAM = os.environ.get("PARKING_STREAM", "orders-parked")
 START = "INSERT INTO positions VALUES (%(stream)s, %(next)s) ON CONFLICT DO NOTHING"
 ADVANCE = "UPDATE positions SET position = %(next)s WHERE stream = %(stream)s AND position = %(base)s"
 
@@ -43,8 +44,11 @@ def handle(push: dict, request: Request):
         if push.get("omitted", {}).get("cause") == "parked":
             db.execute("INSERT INTO missed VALUES (%(position)s) ON CONFLICT DO NOTHING", push["omitted"])
         for record in push["records"]:
-            if push["stream"].endswith("-parked"):
-                headers = {header["name"]: header.get("value") for header in record["headers"]}
+            headers = {header["name"]: header.get("value") for header in record["headers"]}
+            if ("parked-position" in headers) != (push["stream"] == PARKING_STREAM):
+                db.rollback()
+                return JSONResponse({"error": f"parked copies, and only they, must come from PARKING_STREAM ({PARKING_STREAM})"}, 500)
+            if push["stream"] == PARKING_STREAM:
                 original = headers["parked-position"]
                 if may_reach(stored(db, headers["parked-stream"]), original):
                     db.rollback()
