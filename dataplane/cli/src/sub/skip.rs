@@ -53,7 +53,7 @@ The command shows the first record and the size of a range, and asks for confirm
 stay in the stream, but no pusher of this subscription delivers them, not even in a later replay.
 The application receives a push without records instead, which moves its position past them.
 
-A subscription holds up to 100 skips. A range counts as one. In a full list, it replaces those in it.
+A subscription holds up to 100 skips. A range counts as one, and can replace others in a full list.
 `pyramid sub status` lists them, and `pyramid sub unskip` removes one. On a cluster they are in
 spec.skips; if you keep the Subscription in Git, copy them there.")]
 pub(super) struct SkipArgs {
@@ -396,7 +396,7 @@ fn range_notice(range: &Skip, existing: &[Skip]) -> String {
     let records = pluralize(range.end() - range.at.offset, "record");
     let replaced = list_skips(existing, &(0..u64::MAX), |it| it.is_replaced_by(range, existing));
     let warning = replaced.map(|skips| {
-        format!("\nwarning: the list is full, so it replaces these skips, and unskip will not restore them: {skips}")
+        format!(" It replaces skips in the full list, and unskip will not restore them: {skips}")
     });
     format!("The skip covers {records}, at {}.{}", range.offsets(), warning.unwrap_or_default())
 }
@@ -498,7 +498,8 @@ fn divergence_warning(reports: &[StreamProgress], skip: &Skip) -> Option<String>
         None => return None,
     };
     Some(format!(
-        "warning: {cause} what this skips; if the Pods have their own databases, their data will differ"
+        "warning: {cause} what this skips; if the Pods have their own databases, their data \
+         will differ"
     ))
 }
 
