@@ -9,10 +9,10 @@
 //! A replica of a replicated Writer does not wait for an election. It redirects requests until it
 //! is the leader. All replicas but the first get their identity from `Admin.Adopt`.
 //!
-//! At shutdown, a leader first transfers its leadership. Then streaming calls are closed, the
-//! appender completes in-flight work and refuses the rest, and the shipper abandons its uploads,
-//! whose intents stay open. Then the last entries are archived, Raft stops, a final checkpoint is
-//! written, and the log writes its last block.
+//! At shutdown, a leader first records the pushers' positions and transfers its leadership. Then
+//! streaming calls are closed, the appender completes in-flight work and refuses the rest, and the
+//! shipper abandons its uploads, whose intents stay open. Then the last entries are archived, Raft
+//! stops, a final checkpoint is written, and the log writes its last block.
 //! A log that cannot write because its volume is full delays shutdown by a few seconds
 //! at most.
 //!
@@ -56,6 +56,7 @@ use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::log::handover;
 use crate::log::raft::{self, RaftPort};
 use crate::member::MemberPhase;
+use crate::member::lag::recorder;
 use crate::memory::Memory;
 use crate::objects::keks::SharedKeks;
 use crate::ops::Ops;
@@ -99,15 +100,21 @@ pub async fn run_until(
     stopping: CancellationToken,
 ) -> Result<(), Error> {
     let phases = environment.phase.subscribe();
-    let mut serving = Box::pin(serve(config, environment, on_ready, stopping.clone()));
+    let records_positions = environment.tasks.contains(&Task::PositionRecorder);
+    let stop_serving = CancellationToken::new();
+    let mut serving = Box::pin(serve(config, environment, on_ready, stop_serving.clone()));
     let handed_over = async {
-        shutdown.cancelled().await;
-        hand_over(phases).await;
+        stopping.run_until_cancelled(shutdown.cancelled()).await;
+        let member = phases.borrow().member().ok();
+        if let Some(member) = member.filter(|_| records_positions) {
+            recorder::finish(&member).await;
+        }
+        stopping.run_until_cancelled(Box::pin(hand_over(phases))).await;
     };
     let outcome = tokio::select! {
         biased;
         () = handed_over => {
-            stopping.cancel();
+            stop_serving.cancel();
             serving.await
         }
         outcome = &mut serving => outcome,

@@ -25,7 +25,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::replicas::{ReplicaAddresses, ReplicaClients};
@@ -36,6 +36,8 @@ use crate::signals::{EXIT_INTERRUPTED, SignalListener};
 
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the followers keep running at shutdown while the leader stops.
+const LEADER_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings that a child needs in addition to the parent's flags. They are passed as
 /// `--as-replica`.
@@ -100,7 +102,7 @@ impl Supervisor {
     ) -> anyhow::Result<()> {
         let program = std::env::current_exe().context("find the path of this program")?;
         let count = u8::try_from(self.replicas.len())?;
-        let (mut children, mut starts) = (JoinSet::new(), Vec::new());
+        let (mut children, mut starts, mut turns) = (JoinSet::new(), Vec::new(), Vec::new());
         for replica in self.replicas.iter().cloned() {
             let spec = ChildSpec { replica, count, object_store: self.object_store.clone() };
             let mut arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
@@ -112,7 +114,9 @@ impl Supervisor {
                 arguments,
                 log_format: self.log_format,
                 stop: stop.clone(),
+                turn: CancellationToken::new(),
             };
+            turns.push(child.turn.clone());
             children.spawn(child.supervise(started));
             starts.push(start);
         }
@@ -123,6 +127,17 @@ impl Supervisor {
             Err(error) = self.manage(starts, ready) => Err(error),
         };
         stop.cancel();
+        // The leader stops first, because it needs a majority to record the pushers' positions.
+        let leader_stops = async {
+            let infos = self.clients.fetch_statuses().await;
+            let leader = infos.iter().position(|info| info.as_ref().is_ok_and(|it| it.leader))?;
+            turns.get(leader)?.cancel();
+            children.join_next().await
+        };
+        if let Ok(Some(exited)) = timeout(LEADER_STOP_TIMEOUT, leader_stops).await {
+            outcome = outcome.and(exited.context("stop a replica").flatten());
+        }
+        turns.iter().for_each(CancellationToken::cancel);
         while let Some(exited) = children.join_next().await {
             outcome = outcome.and(exited.context("stop a replica").flatten());
         }
@@ -233,6 +248,8 @@ struct ReplicaProcess {
     arguments: Vec<OsString>,
     log_format: LogFormat,
     stop: CancellationToken,
+    /// Cancelled after `stop`, once it is this replica's turn to shut down.
+    turn: CancellationToken,
 }
 
 impl ReplicaProcess {
@@ -299,6 +316,7 @@ impl ReplicaProcess {
         if let Some(status) = self.stop.run_until_cancelled(child.wait()).await {
             return Ok(status?);
         }
+        self.turn.cancelled().await;
         // Writing fails only if the process has just exited.
         drop(stdin.write_all(b"\n").await);
         // The process may be paused. It has not been reaped, so its pid cannot have been reused.

@@ -271,6 +271,19 @@ fn dev_parks_rejected_records_up_to_the_limit() {
 }
 
 #[test]
+fn parked_count_survives_a_graceful_stop_of_dev() {
+    for replicas in ["--replicas=1", "--replicas=3"] {
+        let application = Application::start();
+        let mut dev = DevProcess::start_with(&[&application.flag, "--park-to=parked", replicas]);
+        dev.run(["stream", "append", "orders", "bad", "bad", "tea"]).ok();
+        application.values_at(3);
+        assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
+        dev.restart();
+        assert_eq!(status(&dev)["parked_records"], 2, "{replicas}");
+    }
+}
+
+#[test]
 fn dev_removes_only_its_own_earlier_subscriptions() {
     let flags = ["--subscribe=orders=1", "--subscribe=a=1", "--subscribe=b=1"];
     let dev = DevProcess::start_with(&flags);

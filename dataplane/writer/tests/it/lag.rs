@@ -18,6 +18,8 @@ use crate::replicas::{Cluster, other_replicas};
 /// This is long enough for the leader to record a position.
 const RECORDED_AFTER: Duration = Duration::from_secs(11);
 
+const RETRY_HASH: u32 = 4_711;
+
 /// Returns the statistics of the subscription `s`.
 pub(crate) async fn stats(writer: &Writer) -> pb::SubscriptionStats {
     let request = pb::ListSubscriptionStatsRequest { name: "s".into(), ..Default::default() };
@@ -55,7 +57,14 @@ impl Pusher {
 
     async fn report(&self, accepted: pb::Position, parked_in_a_row: u32) {
         let (stream, accepted) = ("a".into(), Some(accepted));
-        let report = pb::StreamReport { stream, accepted, parked_in_a_row, ..Default::default() };
+        let report = pb::StreamReport {
+            stream,
+            accepted,
+            parked_in_a_row,
+            retry_hash: RETRY_HASH,
+            parked_records: parked_in_a_row.into(),
+            ..Default::default()
+        };
         let report = attach_request::Message::Report(pb::AttachReport {
             streams: vec![report],
             ..Default::default()
@@ -153,21 +162,56 @@ async fn positions_are_written_at_a_bounded_rate_and_only_if_changed() {
 async fn next_pusher_continues_the_count_of_parked_records() {
     let (_machine, mut writer) = Machine::with_stream_a(&[PositionRecorder], &[]).await;
     let position = three_records(&mut writer).await;
-    let mut expected = (None, 0);
+    let mut expected = (None, 0, 0, 0);
     for (generation, count) in [(1, 7), (2, 8), (3, 0), (4, 0)] {
         // The next pusher gets the count from the log, or from the final report.
         let delay = if generation % 2 == 0 { RECORDED_AFTER } else { Duration::ZERO };
         let pusher = Pusher::attach(&writer).await;
-        assert_eq!((pusher.assigned.parked_up_to, pusher.assigned.parked_in_a_row), expected);
+        let pb::AssignedStream {
+            parked_up_to, parked_in_a_row, retry_hash, parked_records, ..
+        } = pusher.assigned;
+        assert_eq!((parked_up_to, parked_in_a_row, retry_hash, parked_records), expected);
         pusher.report(position, count).await;
         sleep(delay).await;
         // This makes the Writer compute the assignment again.
         writer.put_subscription(subscription("other", generation, &["a"])).await.unwrap();
         pusher.leave().await;
         sleep(delay).await;
-        expected = ((count > 0).then_some(position), count);
+        expected = match count {
+            0 => (None, 0, 0, parked_records),
+            _ => (Some(position), count, RETRY_HASH, u64::from(count)),
+        };
     }
     writer.stop().await;
+}
+
+async fn park_seven_and_leave(writer: &mut Writer) {
+    let position = three_records(writer).await;
+    let pusher = Pusher::attach(writer).await;
+    pusher.report(position, 7).await;
+    pusher.leave().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn parked_count_survives_an_immediate_stop() {
+    let (machine, mut writer) = Machine::with_stream_a(&[PositionRecorder], &[]).await;
+    park_seven_and_leave(&mut writer).await;
+    writer.stop().await;
+    let writer = machine.start(&[]).await;
+    assert_eq!(stats(&writer).await.parked_records, 7);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn parked_count_survives_an_immediate_stop_of_the_leader() {
+    let mut cluster =
+        Cluster::with_stream_a(&[StoreMonitor, KeyRotation, PositionRecorder], &[]).await;
+    let leader = cluster.leader().await;
+    park_seven_and_leave(&mut cluster[leader]).await;
+    cluster.stop(leader).await;
+    let leader = cluster.leader().await;
+    cluster[leader].append("a", &["4"]).await;
+    assert_eq!(stats(&cluster[leader]).await.parked_records, 7);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! The leader's task that writes reported positions to the log.
 //!
 //! It writes at most one entry per [`INTERVAL`], and only what has changed. If that exceeds one
-//! entry, the subscriptions take turns.
+//! entry, the subscriptions take turns. At shutdown, it writes the rest without waiting.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use prost::Message as _;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{RememberPositions, SubscriptionPositions};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{FIELD_OVERHEAD_BYTES, LagSnapshot, uid};
 use crate::member::Member;
@@ -19,7 +19,10 @@ use crate::member::Member;
 /// The time between two entries.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The maximum size of an entry's positions. Those of the largest subscription take about two thirds.
+/// How long shutdown waits for the last entries. The log may be full, or lack a majority.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The maximum size of an entry's positions. The largest subscription takes about two thirds.
 pub(super) const ENTRY_BYTES_MAX: usize = 128 << 10;
 
 /// The work of one interval.
@@ -31,6 +34,8 @@ pub(super) struct Round {
     visited: Vec<String>,
     /// The subscription after which the next round starts.
     pub(super) cursor: String,
+    /// Whether further changes did not fit.
+    is_full: bool,
 }
 
 /// Records positions whenever this replica leads. Never returns.
@@ -39,28 +44,44 @@ pub(crate) async fn run(member: Arc<Member>) {
     loop {
         member.appender.wait_for_leadership().await;
         sleep(INTERVAL).await;
-        if member.check_serving().is_err() {
-            continue;
-        }
-        let Some(mut snapshot) = LagSnapshot::take(&member) else { continue };
-        let round = next_round(&snapshot, &cursor).await;
-        let (mut final_reports, deleted): (BTreeMap<_, _>, _) = take(&mut snapshot.final_reports)
-            .into_iter()
-            .partition(|(name, _)| snapshot.state.subscription(name).is_some());
-        member.attachments.forget_final_reports(&deleted);
-        // Apply must copy whatever it shares with a snapshot.
-        drop(snapshot);
-        if !round.changes.is_empty() {
-            let command = RememberPositions { subscriptions: round.changes };
-            if let Err(refusal) = member.command(Command::RememberPositions(command)).await {
-                tracing::debug!(reason = refusal.message, "recording positions failed; retrying");
-                continue;
-            }
-        }
-        final_reports.retain(|name, _| round.visited.binary_search(name).is_ok());
-        member.attachments.forget_final_reports(&final_reports);
-        cursor = round.cursor;
+        record_round(&member, &mut cursor).await;
     }
+}
+
+/// Records what has changed since the last round, before a leader shuts down. Pushers report their
+/// positions again, but one that has left was the only other holder of its count of parked records.
+pub(crate) async fn finish(member: &Member) {
+    let mut cursor = String::new();
+    let rounds = async { while record_round(member, &mut cursor).await {} };
+    if timeout(FINISH_TIMEOUT, Box::pin(rounds)).await.is_err() {
+        tracing::info!("shutting down without recording the last positions of pushers");
+    }
+}
+
+/// Writes at most one entry. Returns whether it was written and further changes did not fit.
+async fn record_round(member: &Member, cursor: &mut String) -> bool {
+    if member.check_serving().is_err() {
+        return false;
+    }
+    let Some(mut snapshot) = LagSnapshot::take(member) else { return false };
+    let round = next_round(&snapshot, cursor).await;
+    let (mut final_reports, deleted): (BTreeMap<_, _>, _) = take(&mut snapshot.final_reports)
+        .into_iter()
+        .partition(|(name, _)| snapshot.state.subscription(name).is_some());
+    member.attachments.forget_final_reports(&deleted);
+    // Apply must copy whatever it shares with a snapshot.
+    drop(snapshot);
+    if !round.changes.is_empty() {
+        let command = RememberPositions { subscriptions: round.changes };
+        if let Err(refusal) = member.command(Command::RememberPositions(command)).await {
+            tracing::debug!(reason = refusal.message, "recording positions failed; retrying");
+            return false;
+        }
+    }
+    final_reports.retain(|name, _| round.visited.binary_search(name).is_ok());
+    member.attachments.forget_final_reports(&final_reports);
+    *cursor = round.cursor;
+    round.is_full
 }
 
 /// Collects changes until an entry is full, starting after the subscription `cursor`. It lets other
@@ -81,6 +102,7 @@ pub(super) async fn next_round(snapshot: &LagSnapshot, cursor: &str) -> Round {
             let changes = SubscriptionPositions { name, uid, positions };
             bytes += changes.encoded_len() + FIELD_OVERHEAD_BYTES;
             if bytes > ENTRY_BYTES_MAX {
+                round.is_full = true;
                 break;
             }
             round.changes.push(changes);
