@@ -91,8 +91,8 @@ Examples:
   pyramid dev --subscribe orders=http://127.0.0.1:8081/
                                                # Push it as JSON over HTTP
   pyramid dev -f manifests.yaml                # Run the Streams and Subscriptions of production
-  pyramid dev --subscribe orders=50051 --park-to parked
-                                               # Copy rejected records to `parked` and continue
+  pyramid dev --subscribe orders=50051 --park-to orders-parked
+                                               # Copy rejected records to that stream and continue
   pyramid dev --replicas 3                     # Run three replicas; kill the leader to see a
                                                # failover
   pyramid dev --object-store s3://orders --store-endpoint https://s3.example.org --store-credentials keys

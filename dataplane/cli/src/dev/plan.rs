@@ -21,9 +21,9 @@ const AFTER_ADDRESSES: usize = 100;
 pub(super) struct PlanArgs {
     /// Push the records of STREAM to an application. TARGET is PORT or HOST:PORT for gRPC, or
     /// `http://HOST:PORT/PATH`. Can be repeated, also for one stream. The stream is created if it
-    /// does not exist, and so is that of --park-to. The subscription is named dev-STREAM, and
-    /// further ones dev-STREAM-2 and so on. A start without it deletes it, unless it has skips or
-    /// is paused.
+    /// does not exist, and so is that of --park-to, which applies to all other streams. The
+    /// subscription is named dev-STREAM, and further ones dev-STREAM-2 and so on. A start without
+    /// it deletes it, unless it has skips or is paused.
     #[arg(long, value_name = "STREAM=TARGET", value_parser = parse_subscribe)]
     subscribe: Vec<(StreamName, Target)>,
 
@@ -108,7 +108,13 @@ impl Plan {
     /// Adds the flags to the plan of the manifests, and checks both before anything is written.
     pub(super) fn new(args: &PlanArgs, from_manifests: Self) -> anyhow::Result<Self> {
         let parking = args.parking.to_request();
-        ensure!(parking.is_none() || !args.subscribe.is_empty(), "--park-to requires --subscribe");
+        let parking_of =
+            |stream: &StreamName| parking.clone().filter(|it| it.stream != stream.as_str());
+        ensure!(
+            parking.is_none()
+                || args.subscribe.iter().any(|(stream, _)| parking_of(stream).is_some()),
+            "--park-to requires --subscribe for another stream"
+        );
         let mut plan = from_manifests;
         let mut counts = BTreeMap::new();
         for (stream, target) in &args.subscribe {
@@ -118,7 +124,7 @@ impl Plan {
                 streams: vec![stream.to_string()],
                 start_from: pb::StartFrom::Earliest.into(),
                 mode: pb::DeliveryMode::Broadcast.into(),
-                parking: parking.clone(),
+                parking: parking_of(stream),
                 ..pb::PutSubscription::default()
             };
             plan.deliveries.push(Delivery {
@@ -236,6 +242,15 @@ mod tests {
         ] {
             assert_eq!(routes(flags).as_deref(), Some(expected));
         }
+    }
+
+    #[test]
+    fn subscription_of_the_parking_stream_does_not_park() {
+        let flags = "dev --subscribe a=1 --subscribe p=1 --park-to p";
+        let plan = Plan::new(&Command::parse_from(flags.split(' ')).args, Plan::default()).unwrap();
+        let parks: Vec<_> =
+            plan.deliveries.iter().map(|it| it.subscription.parking.is_some()).collect();
+        assert_eq!(parks, [true, false]);
     }
 
     #[test]
