@@ -6,7 +6,6 @@ use pyramid_runtime::text::truncate;
 use pyramid_telemetry::terminal::shell_quote;
 
 use crate::negotiation::{HaltReason, StreamView};
-use crate::parking::NotParked;
 use crate::status::SubscribedStream;
 
 /// The part of a report's message that the Writer keeps. The cause is shortened so that the
@@ -117,17 +116,15 @@ fn stream_flag(stream: &str) -> String {
 
 fn skip_command(subscription: &str, stream: &str, offset: Offset) -> String {
     let flags = format!("{} --offset {offset} --reason TEXT", stream_flag(stream));
-    command("skip", subscription, &flags)
+    format!("{}, with --to-offset for a range", command("skip", subscription, &flags))
 }
 
 fn advice(subscription: &str, stream: &str, halt: &HaltReason, view: Option<StreamView>) -> String {
     let (stored, lead_in, offset) = match *halt {
-        HaltReason::Rejected { offset, ref not_parked, .. } => {
+        HaltReason::Rejected { offset, .. } => {
             let skip = skip_command(subscription, stream, offset);
             let retry = command("retry", subscription, "");
-            let is_run = matches!(not_parked, Some(NotParked::TooMany(_)));
-            let range = if is_run { ", with --to-offset for a range" } else { "" };
-            return format!("; fix the cause and run {retry}, or run {skip}{range}");
+            return format!("; fix the cause and run {retry}, or run {skip}");
         }
         HaltReason::StreamReplaced { stored, .. } => {
             (stored, "decide what to do with the old records, then", Some(Offset::START))
@@ -162,6 +159,9 @@ mod tests {
     use pyramid_protocol::StreamId;
 
     use super::*;
+    use crate::parking::NotParked;
+
+    const SKIP_END: &str = "--offset 4 --reason TEXT`, with --to-offset for a range";
 
     fn message(subscription: &str, stream: &str, halt: &HaltReason) -> String {
         let key =
@@ -182,7 +182,7 @@ mod tests {
             message("shop/s", "shop/a", &rejected("bad\x1b[2J", None)),
             "the application rejected the record at offset 4: bad [2J; fix the cause and run \
              `pyramid sub retry shop/s`, or run `pyramid sub skip shop/s --stream shop/a \
-             --offset 4 --reason TEXT`"
+             --offset 4 --reason TEXT`, with --to-offset for a range"
         );
     }
 
@@ -191,7 +191,7 @@ mod tests {
         let key = SubscribedStream { subscription: "s".into(), stream: "a".parse().unwrap() };
         let message = failing_record_message(&key, Offset::new(4), &"e".repeat(MESSAGE_BYTES_MAX));
         assert_eq!(message.len(), MESSAGE_BYTES_MAX);
-        assert!(message.ends_with("run `pyramid sub skip s --stream a --offset 4 --reason TEXT`"));
+        assert!(message.ends_with(&format!("run `pyramid sub skip s --stream a {SKIP_END}")));
     }
 
     #[test]
@@ -228,7 +228,8 @@ mod tests {
             ("-s", "-a", "skip --stream=-a --offset 4 --reason TEXT -- -s`"),
         ] {
             let message = message(subscription, stream, &rejected("bad", None));
-            assert!(message.ends_with(command), "{message}");
+            let end = format!("{command}, with --to-offset for a range");
+            assert!(message.ends_with(&end), "{message}");
         }
     }
 
@@ -243,7 +244,7 @@ mod tests {
         {
             let message = message(&subscription, stream, &halt);
             assert_eq!(message.len(), MESSAGE_BYTES_MAX);
-            assert!(message.ends_with(&format!("--stream {shown} --offset 4 --reason TEXT`")));
+            assert!(message.ends_with(&format!("--stream {shown} {SKIP_END}")));
             assert!(message.contains("offset 4: rrr") && message.contains("refused: www"));
         }
     }

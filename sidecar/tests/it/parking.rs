@@ -76,7 +76,8 @@ async fn error_or_timeout_parks_nothing() {
         writer.change_assignment("s", |assignment| assignment.ack_timeout_ms = 100);
         let (application, _pusher) = start_with_fault(&writer, fault).await;
         let report = wait_for_message(&writer, "record at offset 0: ").await;
-        let skip = "run `pyramid sub skip s --stream a --offset 0 --reason TEXT`";
+        let skip = "run `pyramid sub skip s --stream a --offset 0 --reason TEXT`, with --to-offset \
+                    for a range";
         assert!(report.record_fails && report.message.ends_with(skip), "{report:?}");
         assert_eq!(application.inspect(|state| state.offset("a")), Some(0));
         assert_eq!(writer.inspect(|state| state.sessions), 0);
@@ -131,7 +132,8 @@ async fn too_many_in_a_row_halt_across_restarts() {
     let writer = writer_with_parking(3).await;
     let fault = ApplicationFault::RejectEach((17..22).collect());
     let (mut application, pusher) = start_with_fault(&writer, fault).await;
-    let limit = "limit of consecutive parked records is reached (3; see maxInARow";
+    let limit = "limit of consecutive parked records is reached (3; see maxInARow or --park-max); \
+                 a retry parks up to 3 more, and a skip parks none";
     assert_eq!(wait_for_message(&writer, limit).await.parked_in_a_row, 3);
 
     let pushes = application.inspect(|state| state.pushes["a"]);
