@@ -139,7 +139,7 @@ impl HttpClient {
                 let text = String::from_utf8_lossy(&body);
                 let words: Vec<_> = text.split_whitespace().collect();
                 let message = if words.is_empty() { "no body".to_owned() } else { words.join(" ") };
-                let (address, status) = (self.uri.to_string(), head.status.to_string());
+                let (address, status) = (self.uri.to_string(), status_text(head.status, &message));
                 Err(Error::Failed { address, status, message: truncate_reason(message), advice })
             }
         }
@@ -159,6 +159,12 @@ impl HttpClient {
         }
         Error::Disconnected { address, message }
     }
+}
+
+/// Formats a status, without its name if the body repeats it.
+fn status_text(status: StatusCode, body: &str) -> String {
+    let is_repeated = status.canonical_reason().is_some_and(|name| body.starts_with(name));
+    if is_repeated { status.as_str().to_owned() } else { status.to_string() }
 }
 
 /// Returns the result that a response stands for, or else advice for the application's developer.
@@ -243,6 +249,15 @@ mod tests {
         ] {
             assert_eq!(result(status, body), Some(expected));
         }
+    }
+
+    #[test]
+    fn name_of_a_status_is_not_repeated() {
+        let text = |body| status_text(StatusCode::INTERNAL_SERVER_ERROR, body);
+        assert_eq!(
+            ["Internal Server Error", "no table"].map(text),
+            ["500", "500 Internal Server Error"]
+        );
     }
 
     #[test]

@@ -56,7 +56,8 @@ async fn unreachable_application_is_retried() {
 async fn timed_out_push_is_retried() {
     assert_retries(
         ApplicationFault::Hang,
-        "; check what is blocking it, or increase the push timeout",
+        "; check what is blocking it, or raise the Subscription's spec.delivery.ackTimeoutSeconds \
+         or the pusher's --push-timeout-ms",
     )
     .await;
 }

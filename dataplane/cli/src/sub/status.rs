@@ -54,7 +54,8 @@ The worst streams come first: halted ones, then retrying ones, then those with t
 Writer shows each stream once per pusher. A cluster shows the 10 streams in the Subscription's
 status. The totals in the first line cover all streams.
 
-ACCEPTED is the offset that the application has stored, and SOURCE is where that position is from:
+NEXT is the offset that the next appended record gets. ACCEPTED is the offset that the application
+has stored, and SOURCE is where that position is from:
   reported    A pusher has reported it recently
   remembered  A pusher reported it earlier, so the application may have come further
   start       No pusher has ever reported one, so the lag counts from the starting position
@@ -256,10 +257,10 @@ fn stream_notes(progress: &StreamProgress) -> Vec<String> {
     let message = &progress.message;
     let message = match (progress.retrying_seconds, progress.push_records) {
         (None, _) => message.clone(),
-        (Some(seconds), None | Some(0)) => format!("for {seconds} s: {message}"),
+        (Some(seconds), None | Some(0)) => format!("retrying for {seconds} s: {message}"),
         (Some(seconds), Some(records)) => {
             let records = pluralize(records, "record");
-            format!("for {seconds} s, pushing {records}; last error: {message}")
+            format!("retrying a push of {records} for {seconds} s: {message}")
         }
     };
     let expiring = progress.expiring_records.filter(|&count| count > 0).map(|count| {
@@ -354,7 +355,7 @@ mod tests {
             "  text",
             "  STREAM  PUSHER  STATE     SOURCE    ACCEPTED  NEXT  LAG  LAG-TIME",
             "  orders  text    RETRYING  reported         7    10    3     1m30s",
-            "    for 61 s, pushing 1 record; last error: text",
+            "    retrying a push of 1 record for 61 s: text",
             "    retention has removed or will soon remove 2 unread records",
             "  5 more rows omitted",
             "  Parking target: parked",
