@@ -49,8 +49,9 @@ Examples:
   pyramid sub skip dev-orders --stream orders --offset 8 --reason 'ticket 4711' --yes
   pyramid sub skip dev-orders --stream orders --offset 9 --to-offset 99 --reason 'bad batch' --yes
 
-The command shows the first record and the size of a range, and asks for confirmation. The records
-stay in the stream, but no pusher of this subscription delivers them, not even in a later replay.
+The command shows the record, or both ends and the size of a range, and asks for confirmation.
+The records stay in the stream, but no pusher of this subscription delivers or parks them, not even
+good ones inside a range, and not in a later replay.
 The application receives a push without records instead, which moves its position past them.
 
 A subscription holds up to 100 skips. A range counts as one, and can replace others in a full list.
@@ -61,10 +62,10 @@ pub(super) struct SkipArgs {
     target: StreamArgs,
 
     /// Offset or position of the first record.
-    #[arg(long, value_name = "OFFSET")]
+    #[arg(long, visible_alias = "from-offset", value_name = "OFFSET")]
     offset: OffsetArg,
 
-    /// Skip all records before this offset or position (exclusive). Default: only one record.
+    /// Offset or position at which the range ends (exclusive). Default: skip only one record.
     #[arg(long, value_name = "OFFSET")]
     to_offset: Option<OffsetArg>,
 
@@ -228,6 +229,34 @@ impl SubscribedStream {
         Ok(end)
     }
 
+    /// Shows the records on both sides of the end of a range, so that a wrong end is noticed.
+    async fn show_end(&self, first: u64, end: u64) {
+        let Self { client, subscription, stream } = self;
+        let sides = [("last skipped record", end - 1), ("first record after the range", end)];
+        for (what, offset) in sides.into_iter().filter(|(_, offset)| *offset > first) {
+            let lookup = async {
+                let target = client.stream_target(&subscription.summary.name, stream).await?;
+                record::read_record(&target, stream, offset).await
+            };
+            match lookup.await {
+                Ok(RecordLookup::Found { at, time_ms, record }) => {
+                    print_notice(&format!("{what}, at offset {offset}:"));
+                    record::describe(at, time_ms, &record)
+                        .iter()
+                        .for_each(|line| print_notice(line));
+                }
+                Ok(RecordLookup::NotAppended { .. }) => {
+                    print_notice("The range extends to the end of the stream.");
+                }
+                Ok(RecordLookup::Trimmed { .. }) | Err(_) => {
+                    print_notice(&format!(
+                        "warning: the {what}, at offset {offset}, cannot be read"
+                    ));
+                }
+            }
+        }
+    }
+
     /// Adds the skip after printing `notices` and asking `question`. Returns whether it is new.
     async fn add(
         &mut self,
@@ -274,6 +303,9 @@ pub(super) async fn skip(
         Some(to_offset) => Some(target.check_end(at, to_offset).await?),
         None => None,
     };
+    if let Some(end) = to_offset {
+        target.show_end(at.offset, end).await;
+    }
     let Subscription { summary, streams, skips, .. } = &target.subscription;
     let (name, stream) = (summary.name.clone(), target.stream.to_string());
     let skip = Skip { stream: stream.clone(), at, to_offset, resume_at: None, reason };

@@ -205,12 +205,23 @@ fn one_skip_ends_a_run_of_bad_records() {
     let stream = wait_for(&dev, "HALTED_REJECTED", Some(1))["streams"][0].clone();
     let first = format!("{}:{}:1", stream["stream_id"], stream["epoch"]);
     let skip = |rest: &str| {
-        sub(&dev, &format!("skip dev-orders --stream orders --offset {first} --to-offset {rest}"))
+        sub(
+            &dev,
+            &format!("skip dev-orders --stream orders --from-offset {first} --to-offset {rest}"),
+        )
     };
     for (rest, code, expected) in [
         ("1 --reason test --yes", 1, "it must be above 1"),
         ("1203 --reason test --yes", 1, "whose next offset is 1202"),
         ("1201 --reason TEXT --yes", 2, "replace TEXT with the reason"),
+        (
+            "1202 --reason test",
+            1,
+            "  value     milk\nThe range extends to the end of the stream.\n",
+        ),
+        ("1201 --reason test", 1, "  value     bad\nlast skipped record, at offset 1200:\n"),
+        ("1201 --reason test", 1, "  value     bad\nfirst record after the range, at offset 1201:"),
+        ("1201 --reason test", 1, "  value     milk\nThe skip covers 1200 records"),
         ("1202 --reason test", 1, "covers 1201 records, at offsets 1 to 1201.\nerror: nothing was"),
     ] {
         let error = skip(rest).expect_failure(code);
