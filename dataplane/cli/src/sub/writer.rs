@@ -205,3 +205,14 @@ fn to_progress(progress: pb::StreamProgress) -> StreamProgress {
         version: non_empty(progress.version),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_has_the_offset_of_the_furthest_pod() {
+        let progress = pb::StreamProgress { furthest_offset: Some(7), ..Default::default() };
+        assert_eq!(to_progress(progress).furthest_offset, Some(7));
+    }
+}

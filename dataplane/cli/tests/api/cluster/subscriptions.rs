@@ -56,7 +56,7 @@ async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
     let stream = json!({
         "name": "orders", "namespace": "shop", "streamId": id, "epoch": epoch, "acceptedOffset": 1,
         "lagRecords": 2, "lagSeconds": 90, "activePod": "web-0", "state": "HALTED_REJECTED",
-        "message": "no such item\u{1b}[2J",
+        "message": "no such item\u{1b}[2J", "furthestOffset": 3,
     });
     let status = Patch::Merge(json!({"status": {
         "streamCount": 3, "connectedPushers": 1, "lagRecords": 2, "lagSeconds": 90,
@@ -76,7 +76,7 @@ async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
             "stream": "shop/orders", "pod": "web-0", "state": "HALTED_REJECTED", "stream_id": id,
             "epoch": epoch, "accepted_offset": 1, "next_offset": 3, "lag_records": 2,
             "lag_seconds": 90, "position_source": "operator", "message": "no such item\u{1b}[2J",
-            "furthest_offset": null, "record_fails": false,
+            "furthest_offset": 3, "record_fails": false,
             "expiring_records": null, "retrying_seconds": null, "push_records": null,
             "version": null,
         }],
@@ -192,6 +192,8 @@ async fn check_skips(cluster: &TestCluster, id: u64, epoch: u64) {
     });
     assert!(tea.stderr.contains("\n  value     tea\n") && tea.code == Some(0), "{tea:?}");
     assert!(milk.stderr.contains("not halted or retrying at offset 2"), "{milk:?}");
+    let warns = [&tea, &milk].map(|it| it.stderr.contains("another Pod is already at offset 3"));
+    assert_eq!(warns, [false, true], "{tea:?} {milk:?}");
     assert_eq!(spec(cluster).await["skips"].as_array().unwrap().len(), 3);
     for offset in 0..3 {
         sub(cluster, &format!("unskip projector --stream orders --offset {offset}")).ok();
