@@ -66,6 +66,12 @@ pub const STREAM_ID_MAX: i64 = (1 << 53) - 1;
         description = "The age of the oldest record that the application has not accepted yet"
     ),
     printcolumn(
+        name = "Parked",
+        type_ = "integer",
+        json_path = ".status.parkedRecords",
+        description = "The number of rejected records that have been parked"
+    ),
+    printcolumn(
         name = "Caught-Up",
         type_ = "string",
         json_path = ".status.conditions[?(@.type=='CaughtUp')].status"
@@ -441,7 +447,7 @@ pub struct SubscriptionStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_seconds: Option<i64>,
     /// The number of rejected records that have been parked. A record that a replay parks again
-    /// counts again. Absent if there is none, or if it is unknown.
+    /// counts again. Absent if it is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parked_records: Option<i64>,
     /// When the last of these records was parked.

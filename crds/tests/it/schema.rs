@@ -170,7 +170,7 @@ fn columns_and_short_names_match_the_docs() {
     let expected = [
         r#""pwr" "pyramid": Replicas Up Leader Streams Ready Degraded Reason RecoveryPoint Age"#,
         r#""pstr" "pyramid": Writer Next Bytes Ready Reason RecoveryPoint Age"#,
-        r#""psub" "pyramid": Mode Streams Lag Lag-Seconds Caught-Up Pushers Ready Reason Delivering Age"#,
+        r#""psub" "pyramid": Mode Streams Lag Lag-Seconds Parked Caught-Up Pushers Ready Reason Delivering Age"#,
     ];
     assert_eq!(shown, expected);
 }

@@ -239,7 +239,7 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
         lag_records: to_count(status.lag_records),
         lag_seconds: to_count(status.lag_seconds),
         // The operator leaves both out if the Writer has not responded.
-        parked_records: to_count(status.parked_records.or(status.connected_pushers.map(|_| 0))),
+        parked_records: to_count(status.parked_records),
         parked_time_ms: to_count(status.last_parked_time.as_ref().map(|it| it.0.as_millisecond())),
         message: message(&status),
     };
@@ -367,7 +367,7 @@ mod tests {
             (summary.parked_records, summary.parked_time_ms)
         };
         assert_eq!(parked(json!({})), (None, None));
-        assert_eq!(parked(json!({"connectedPushers": 0})), (Some(0), None));
+        assert_eq!(parked(json!({"parkedRecords": 0})), (Some(0), None));
         let status = json!({"parkedRecords": 45, "lastParkedTime": "1970-01-01T00:01:01Z"});
         assert_eq!(parked(status), (Some(45), Some(61_000)));
     }

@@ -291,6 +291,17 @@ async fn lag_is_reported_per_subscription() {
     let names = ["pushers", "paused", "halted_streams", "expiring_records", "lag_unknown"];
     assert_eq!(names.map(|name| all[&series(name)]), [1.0, 0.0, 1.0, 0.0, 0.0]);
     assert_eq!(all[&series("last_parked_timestamp_seconds")], 0.0);
+    let parked = pb::StreamReport {
+        stream: "a".into(),
+        accepted,
+        parked_records: 1,
+        parked_time_ms: 61_000,
+        ..Default::default()
+    };
+    let report = pb::AttachReport { streams: vec![parked], ..Default::default() };
+    let message = Some(pb::attach_request::Message::Report(report));
+    sender.send(pb::AttachRequest { message }).await.unwrap();
+    wait_for_metric(&writer, &series("last_parked_timestamp_seconds"), 61.0).await;
     drop(sender);
     let all = wait_for_metric(&writer, "pushers", 0.0).await;
     assert_eq!(["pushers", "lag_records"].map(|name| all[&series(name)]), [0.0, 2.0]);

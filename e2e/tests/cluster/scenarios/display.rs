@@ -53,6 +53,7 @@ pub(crate) async fn columns_show_offsets_and_lag(cluster: &Cluster) -> anyhow::R
             ("STREAMS", "1"),
             ("LAG", &lag.to_string()),
             ("LAG-SECONDS", seconds),
+            ("PARKED", "0"),
             ("CAUGHT-UP", if lag == 0 { "True" } else { "False" }),
             ("PUSHERS", "1"),
             ("READY", "True"),

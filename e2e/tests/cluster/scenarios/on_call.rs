@@ -20,7 +20,7 @@ const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
 /// The body that the consumer rejects.
 const POISON: &str = "poison";
 
-/// A developer gets past two poison records while the pusher and the Writer are killed. The lag is
+/// A developer gets past three poison records while the pusher and the Writer are killed. The lag is
 /// then known without a consumer, and a replay leaves out the same records.
 pub(crate) async fn poison_is_retried_skipped_and_parked(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, NAMESPACE).await?;
@@ -35,20 +35,24 @@ pub(crate) async fn poison_is_retried_skipped_and_parked(cluster: &Cluster) -> a
     let consumer = example("consumer")?;
     ensure!(consumer.contains("args: ["), "the example has changed: {consumer}");
     shop.apply(&consumer.replace("args: [", &format!("args: [--reject, {POISON}, "))).await?;
-    alice.pyramid(&["stream", "append", "orders", "tea", POISON, "milk", POISON, "sugar"]).await?;
+    alice
+        .pyramid(&["stream", "append", "orders", "tea", POISON, POISON, "milk", POISON, "sugar"])
+        .await?;
 
     retry(&shop, &alice).await?;
     diagnose(&shop).await?;
-    let skip = ["sub", "skip", NAME, "--stream=orders", "--offset=1", "--reason=test", "--yes"];
-    alice.pyramid(&skip).await?;
+    let skip = ["sub", "skip", NAME, "--stream=orders", "--offset=1", "--to-offset=3"];
+    alice.pyramid(&[&skip[..], &["--reason=test", "--yes"]].concat()).await?;
+    let end = shop.get(&[SUBSCRIPTION], "{.spec.skips[*].toOffset}").await?;
+    ensure!(end == "3", "the skip ends at {end:?}");
     kill_pusher(&shop).await?;
-    let is_at_second_poison = async || {
+    let is_at_last_poison = async || {
         let status = alice.pyramid(&["sub", "status", NAME, "--output", "json"]).await?;
         let status: Value = serde_json::from_str(&status)?;
         let stream = &status["streams"][0];
-        Ok(stream["accepted_offset"] == 3 && stream["state"] == "HALTED_REJECTED")
+        Ok(stream["accepted_offset"] == 4 && stream["state"] == "HALTED_REJECTED")
     };
-    cluster.wait_for("the second poison record halts", DEADLINE, is_at_second_poison).await?;
+    cluster.wait_for("the last poison record halts", DEADLINE, is_at_last_poison).await?;
 
     shop.patch_spec(SUBSCRIPTION, json!({"onReject": {"parkTo": {"name": "parked"}}})).await?;
     tokio::try_join!(kill_writer(cluster), kill_pusher(&shop))?;
@@ -58,10 +62,14 @@ pub(crate) async fn poison_is_retried_skipped_and_parked(cluster: &Cluster) -> a
     // The new Pod has an empty database.
     shop.kubectl(&["scale", CONSUMER_DEPLOYMENT, "--replicas=1"]).await?;
     wait_caught_up(&shop, &alice).await?;
-    // A record can be parked more than once, but the skipped one is never parked.
+    let is_counted = async || {
+        Ok(shop.get(&[SUBSCRIPTION], "{.status.parkedRecords}").await?.parse::<u64>()? > 0)
+    };
+    cluster.wait_for("the status counts the parked record", DEADLINE, is_counted).await?;
+    // A record can be parked more than once, but the skipped ones are never parked.
     let parked = alice.pyramid(&["stream", "read", "parked"]).await?;
     ensure!(parked.lines().collect::<BTreeSet<_>>() == [POISON].into(), "{parked}");
-    let header = format!("parked-position={}:0:3", shop.stream_id().await?);
+    let header = format!("parked-position={}:0:4", shop.stream_id().await?);
     let second = alice.pyramid(&["stream", "read", "parked", "--header", &header]).await?;
     ensure!(second == parked, "{second:?} instead of {parked:?}");
     let label = format!("{NAMESPACE}/{NAME}");

@@ -58,7 +58,7 @@ impl DeliverySummary {
                 .then(|| truncate(&stats.append_error, REMOTE_TEXT_BYTES_MAX).to_owned()),
             lag_records: stats.lag_records.map(to_i64),
             lag_seconds: stats.lag_ms.map(to_seconds),
-            parked_records: has_parked.then(|| to_i64(stats.parked_records)),
+            parked_records: Some(to_i64(stats.parked_records)),
             last_parked_time: parked_time.filter(|_| has_parked).map(Time),
             streams,
             delivering: delivering(stats),
@@ -328,7 +328,7 @@ pub(super) mod tests {
         stats.streams[0].pod.clear();
         stats.streams[0].report.as_mut().unwrap().message.clear();
         let expected = json!({"connectedPushers": 0, "lagRecords": 10, "lagSeconds": 61,
-            "appendError": null, "parkedRecords": null, "lastParkedTime": null,
+            "appendError": null, "parkedRecords": 0, "lastParkedTime": null,
             "streams": [{"name": "orders", "namespace": "shop", "streamId": 7, "epoch": 1,
                 "acceptedOffset": 90, "lagRecords": 10, "lagSeconds": 61}]});
         assert_eq!(Value::from_iter(DeliverySummary::new(&stats).fields()), expected);

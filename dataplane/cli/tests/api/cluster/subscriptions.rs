@@ -60,7 +60,7 @@ async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
     });
     let status = Patch::Merge(json!({"status": {
         "streamCount": 3, "connectedPushers": 1, "lagRecords": 2, "lagSeconds": 90,
-        "streams": [stream],
+        "parkedRecords": 0, "streams": [stream],
         "conditions": [{
             "type": "Ready", "status": "True", "reason": "Ready", "message": "",
             "lastTransitionTime": "2030-01-01T00:00:00Z",
