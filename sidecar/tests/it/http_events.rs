@@ -154,3 +154,12 @@ async fn only_a_final_refusal_has_an_error_status() {
     writer.delete("a");
     assert_eq!(get(&pusher, "last=0", "").await.0, "404");
 }
+
+#[tokio::test(start_paused = true)]
+async fn position_as_an_offset_is_refused_with_advice() {
+    let (_writer, _application, pusher) = start_all().await;
+    let (status, mut response) = get(&pusher, "offset=7:0:1", "").await;
+    let problem = read_line(&mut response).await.unwrap();
+    assert_eq!(status, "400");
+    assert!(problem.contains("to start at a position, use from"), "{problem}");
+}

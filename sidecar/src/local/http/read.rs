@@ -48,7 +48,7 @@ const START_HEADER: HeaderName = HeaderName::from_static("pyramid-start");
 #[serde(deny_unknown_fields)]
 struct ReadQuery {
     from: Option<PositionToken>,
-    offset: Option<u64>,
+    offset: Option<String>,
     time_ms: Option<u64>,
     last: Option<u64>,
     follow: Option<bool>,
@@ -156,8 +156,11 @@ fn start_of(
     query: &ReadQuery,
     resume_at: Option<PositionToken>,
 ) -> Result<pb::ReadRequest, Problem> {
+    let offset = query.offset.as_deref().map(str::parse::<u64>).transpose().map_err(|_| {
+        Problem::invalid("offset must be a non-negative integer; to start at a position, use from")
+    })?;
     let starts = [
-        query.offset.map(Start::Offset),
+        offset.map(Start::Offset),
         query.time_ms.map(Start::TimeMs),
         query.last.map(Start::LastRecords),
     ];
