@@ -92,6 +92,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     for rule in &RULES {
         let (result, detail) = match check(rule, &mut probe, &args).await {
             Ok(Verdict::Pass) => ("PASS", String::new()),
+            Ok(Verdict::NotApplicable) => continue,
             Ok(Verdict::NotSeen(detail)) => ("NOT SEEN", detail),
             Err(Failure::Unprepared(_)) if failed > 0 => {
                 ("NOT SEEN", "first fix the failure above".to_owned())

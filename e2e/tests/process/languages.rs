@@ -118,8 +118,10 @@ async fn run_test_app(
     let mut test = Command::new(program("pyramid")?);
     test.args(["test-app", &format!("{scheme}127.0.0.1:{port}"), "--count-command", count]);
     let report = capture_output(test.args(["--record", "tea", "--record", ""]), None).await?;
+    // The rule about web pages applies only to HTTP.
+    let passes = if scheme.is_empty() { 9 } else { 10 };
     ensure!(
-        report.success && report.stdout.matches("PASS").count() == 10,
+        report.success && report.stdout.matches("PASS").count() == passes,
         "{command:?}: {report:?}"
     );
     Ok(())

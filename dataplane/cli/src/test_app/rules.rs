@@ -34,6 +34,8 @@ pub(super) enum Verdict {
     Pass,
     /// The rule may still be violated, for this reason.
     NotSeen(String),
+    /// The rule does not apply to this protocol, and is not reported.
+    NotApplicable,
 }
 
 type Checked = Result<Verdict, Failure>;
@@ -209,7 +211,7 @@ async fn large_offsets(probe: &mut Probe) -> Checked {
 /// and to the handler's address, with a type that needs no preflight or as a lax CORS policy allows.
 async fn web_page(probe: &mut Probe, target: &Target) -> Checked {
     // Browsers cannot speak gRPC.
-    let Some(path) = &target.http_path else { return Ok(Verdict::Pass) };
+    let Some(path) = &target.http_path else { return Ok(Verdict::NotApplicable) };
     let address = target.address.as_str();
     let own_host = format!("{FOREIGN_HOST}:{}", address.rsplit(':').next().unwrap_or_default());
     let any_headers = format!("Content-Type: application/json\r\n{VERSION_HEADER}: {VERSION}\r\n");

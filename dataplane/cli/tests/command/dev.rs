@@ -268,6 +268,7 @@ async fn grpc_handler_without_a_position_fails_test_app() {
     let report = run(command().args(["test-app", &port, "--record", "tea"]));
     assert_eq!(report.code, Some(1), "{report:?}");
     assert!(report.stdout.contains("FAIL      A repeated push has no effect\n"), "{report:?}");
+    assert!(!report.stdout.contains("web page"), "{report:?}");
 }
 
 #[tokio::test]
