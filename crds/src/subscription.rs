@@ -151,8 +151,9 @@ pub struct SubscriptionSpec {
         extend("x-kubernetes-list-type" = "set")
     )]
     pub service_accounts: Option<Vec<String>>,
-    /// Up to 100 records, or ranges of them, that are never delivered. The command pyramid sub skip adds an entry, and
-    /// pyramid sub unskip removes one. An entry for a Stream that is not selected has no effect.
+    /// Up to 100 records, or ranges of them, that are never delivered. The command pyramid sub skip
+    /// adds an entry, and pyramid sub unskip removes one. An entry for a Stream that is not
+    /// selected has no effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     // The API server evaluates no rule if a list exceeds its maximum length. One more entry is
     // allowed here, so that the user sees the message of the rule.
@@ -494,7 +495,8 @@ pub struct StreamLag {
     /// The accepted offset of the Pod that has come furthest, if that is another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub furthest_offset: Option<i64>,
-    /// True if the application returns an error for the record at acceptedOffset, or times out on it.
+    /// True if the application returns an error for the record at acceptedOffset, or times out on
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record_fails: Option<bool>,
     /// The number of records that the application has not accepted yet.

@@ -43,9 +43,9 @@ pub(super) struct ReadArgs {
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Start at this offset or position, such as the `next` of a record in JSON. With a position, the
-    /// read fails if the stream was recreated or has lost records before it. Default: the oldest
-    /// record.
+    /// Start at this offset or position, such as the `next` of a record in JSON. With a position,
+    /// the read fails if the stream was recreated or has lost records before it. Default: the
+    /// oldest record.
     #[arg(long, value_name = "OFFSET", allow_negative_numbers = true,
         conflicts_with_all = ["from_time", "last"])]
     from_offset: Option<OffsetArg>,

@@ -208,7 +208,8 @@ async fn large_offsets(probe: &mut Probe) -> Checked {
 }
 
 /// Posts pushes in the ways that a page can: to its own name, which it has pointed at the handler,
-/// and to the handler's address, with a type that needs no preflight or as a lax CORS policy allows.
+/// and to the handler's address, with a type that needs no preflight or as a lax CORS policy
+/// allows.
 async fn web_page(probe: &mut Probe, target: &Target) -> Checked {
     // Browsers cannot speak gRPC.
     let Some(path) = &target.http_path else { return Ok(Verdict::NotApplicable) };

@@ -20,8 +20,8 @@ const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
 /// The body that the consumer rejects.
 const POISON: &str = "poison";
 
-/// A developer gets past three poison records while the pusher and the Writer are killed. The lag is
-/// then known without a consumer, and a replay leaves out the same records.
+/// A developer gets past three poison records while the pusher and the Writer are killed. The lag
+/// is then known without a consumer, and a replay leaves out the same records.
 pub(crate) async fn poison_is_retried_skipped_and_parked(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, NAMESPACE).await?;
     let alice = CliUser::new(cluster, NAMESPACE).await?;

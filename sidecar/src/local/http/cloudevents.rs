@@ -1,9 +1,9 @@
 //! Turns a CloudEvent into a record. This module performs no I/O.
 //!
-//! The record is the event's message in binary mode: the data is the value, `datacontenttype` is the
-//! header `content-type`, and other attributes are percent-encoded `ce-` headers. The headers of a
-//! binary message are stored unchanged, because several SDKs do not encode them, and decoding would
-//! then lose information.
+//! The record is the event's message in binary mode: the data is the value, `datacontenttype` is
+//! the header `content-type`, and other attributes are percent-encoded `ce-` headers. The headers
+//! of a binary message are stored unchanged, because several SDKs do not encode them, and decoding
+//! would then lose information.
 
 use std::collections::{BTreeMap, BTreeSet};
 
