@@ -139,7 +139,10 @@ async fn skip_is_suggested_if_a_record_breaks_the_connection() {
     let _pusher = start_pusher(&writer, format!("http://{address}/").parse().unwrap()).await;
     let message = wait_for_report(&writer, "a", "the record", |it| it.record_fails).await.message;
     assert!(message.contains("closed the connection"), "{message}");
-    assert!(message.ends_with("--offset 0 --reason TEXT`"), "{message}");
+    assert!(
+        message.ends_with("--offset 0 --reason TEXT`, with --to-offset for a range"),
+        "{message}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

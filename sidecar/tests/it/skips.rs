@@ -147,7 +147,8 @@ async fn skip_is_suggested_from_the_second_crash_on_a_record() {
         let is_down = |report: &pb::StreamReport| report.message.contains("since then");
         let report = wait_for_report(&writer, "a", "the outage", is_down).await;
         assert!(report.message.contains("record at offset 40: "), "{report:?}");
-        let has_command = report.message.ends_with("--offset 40 --reason TEXT`");
+        let has_command =
+            report.message.ends_with("--offset 40 --reason TEXT`, with --to-offset for a range");
         assert_eq!([report.record_fails, has_command], [is_suggested; 2], "{report:?}");
         application.restart().await;
     }
