@@ -37,6 +37,10 @@ spec:
       jsonPath: .status.lagSeconds
       name: Lag-Seconds
       type: integer
+    - description: The number of rejected records that have been parked
+      jsonPath: .status.parkedRecords
+      name: Parked
+      type: integer
     - jsonPath: .status.conditions[?(@.type=='CaughtUp')].status
       name: Caught-Up
       type: string
@@ -543,7 +547,7 @@ spec:
               parkedRecords:
                 description: >-
                   The number of rejected records that have been parked. A record that a replay
-                  parks again counts again. Absent if there is none, or if it is unknown.
+                  parks again counts again. Absent if it is unknown.
                 format: int64
                 type: integer
               streamCount:
