@@ -70,6 +70,12 @@ pub const STREAM_ID_MAX: i64 = (1 << 53) - 1;
         description = "The age of the oldest record that the application has not accepted yet"
     ),
     printcolumn(
+        name = "Parked",
+        type_ = "integer",
+        json_path = ".status.parkedRecords",
+        description = "The number of rejected records that have been parked"
+    ),
+    printcolumn(
         name = "Caught-Up",
         type_ = "string",
         json_path = ".status.conditions[?(@.type=='CaughtUp')].status"
@@ -153,8 +159,9 @@ pub struct SubscriptionSpec {
         extend("x-kubernetes-list-type" = "set")
     )]
     pub service_accounts: Option<Vec<String>>,
-    /// Up to 100 records, or ranges of them, that are never delivered. The command pyramid sub skip adds an entry, and
-    /// pyramid sub unskip removes one. An entry for a Stream that is not selected has no effect.
+    /// Up to 100 records, or ranges of them, that are never delivered. The command pyramid sub skip
+    /// adds an entry, and pyramid sub unskip removes one. An entry for a Stream that is not
+    /// selected has no effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     // The API server evaluates no rule if a list exceeds its maximum length. One more entry is
     // allowed here, so that the user sees the message of the rule.
@@ -474,7 +481,7 @@ pub struct SubscriptionStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_seconds: Option<i64>,
     /// The number of rejected records that have been parked. A record that a replay parks again
-    /// counts again. Absent if there is none, or if it is unknown.
+    /// counts again. Absent if it is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parked_records: Option<i64>,
     /// When the last of these records was parked.
@@ -518,7 +525,8 @@ pub struct StreamLag {
     /// The accepted offset of the Pod that has come furthest, if that is another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub furthest_offset: Option<i64>,
-    /// True if the application returns an error for the record at acceptedOffset, or times out on it.
+    /// True if the application returns an error for the record at acceptedOffset, or times out on
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record_fails: Option<bool>,
     /// The number of records that the application has not accepted yet. For a shard, it counts all

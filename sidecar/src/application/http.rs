@@ -13,7 +13,7 @@ use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, Method, Request, StatusCode, Uri};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pyramid_protocol::PositionToken;
 use pyramid_protocol::json::{JsonPush, VERSION, VERSION_HEADER};
@@ -139,7 +139,7 @@ impl HttpClient {
                 let text = String::from_utf8_lossy(&body);
                 let words: Vec<_> = text.split_whitespace().collect();
                 let message = if words.is_empty() { "no body".to_owned() } else { words.join(" ") };
-                let (address, status) = (self.uri.to_string(), head.status.to_string());
+                let (address, status) = (self.uri.to_string(), status_text(head.status, &message));
                 Err(Error::Failed { address, status, message: truncate_reason(message), advice })
             }
         }
@@ -153,8 +153,18 @@ impl HttpClient {
         if cause.is_some_and(hyper::Error::is_parse) {
             return Error::OtherProtocol { address, expected: "HTTP/1.1" };
         }
-        Error::Unreachable { address, message: root_cause(error) }
+        let message = root_cause(error);
+        if error.downcast_ref::<legacy::Error>().is_some_and(legacy::Error::is_connect) {
+            return Error::Unreachable { address, message };
+        }
+        Error::Disconnected { address, message }
     }
+}
+
+/// Formats a status, without its name if the body repeats it.
+fn status_text(status: StatusCode, body: &str) -> String {
+    let is_repeated = status.canonical_reason().is_some_and(|name| body.starts_with(name));
+    if is_repeated { status.as_str().to_owned() } else { status.to_string() }
 }
 
 /// Returns the result that a response stands for, or else advice for the application's developer.
@@ -239,6 +249,15 @@ mod tests {
         ] {
             assert_eq!(result(status, body), Some(expected));
         }
+    }
+
+    #[test]
+    fn name_of_a_status_is_not_repeated() {
+        let text = |body| status_text(StatusCode::INTERNAL_SERVER_ERROR, body);
+        assert_eq!(
+            ["Internal Server Error", "no table"].map(text),
+            ["500", "500 Internal Server Error"]
+        );
     }
 
     #[test]

@@ -152,7 +152,6 @@ impl StreamWorker {
         stored: Position,
         next: Position,
     ) -> Result<(), WorkerStopped> {
-        self.omissions.pass_foreign(next);
         self.push(Some(stored), PushContent::empty(next)).await.map(drop)
     }
 

@@ -164,6 +164,15 @@ async fn filter_that_cannot_be_applied_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn empty_last_event_id_counts_as_absent() {
+    let (_writer, _application, pusher) = start_all().await;
+    let mut source = EventSource::new(&pusher, "last=0");
+    source.last_id = Some(String::new());
+    source.listen(10).await;
+    assert_eq!(source.received, ["start"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn response_stays_open_for_an_idle_hour() {
     let (writer, _application, pusher) = start_all().await;
     let mut source = EventSource::new(&pusher, "last=0");
@@ -210,4 +219,13 @@ async fn only_a_final_refusal_has_an_error_status() {
     sleep(READ_TIMEOUT).await;
     writer.delete("a");
     assert_eq!(get(&pusher, "last=0", "").await.0, "404");
+}
+
+#[tokio::test(start_paused = true)]
+async fn position_as_an_offset_is_refused_with_advice() {
+    let (_writer, _application, pusher) = start_all().await;
+    let (status, mut response) = get(&pusher, "offset=7:0:1", "").await;
+    let problem = read_line(&mut response).await.unwrap();
+    assert_eq!(status, "400");
+    assert!(problem.contains("to start at a position, use from"), "{problem}");
 }

@@ -80,7 +80,8 @@ async fn error_or_timeout_parks_nothing() {
         writer.change_assignment("s", |assignment| assignment.ack_timeout_ms = 100);
         let (application, _pusher) = start_with_fault(&writer, fault).await;
         let report = wait_for_message(&writer, "record at offset 0: ").await;
-        let skip = "run `pyramid sub skip s --stream a --offset 0 --reason TEXT`";
+        let skip = "run `pyramid sub skip s --stream a --offset 0 --reason TEXT`, with --to-offset \
+                    for a range";
         assert!(report.record_fails && report.message.ends_with(skip), "{report:?}");
         assert_eq!(application.inspect(|state| state.offset("a")), Some(0));
         assert_eq!(writer.inspect(|state| state.sessions), 0);
@@ -135,7 +136,8 @@ async fn too_many_in_a_row_halt_across_restarts() {
     let writer = writer_with_parking(3).await;
     let fault = ApplicationFault::RejectEach((17..22).collect());
     let (mut application, pusher) = start_with_fault(&writer, fault).await;
-    let limit = "limit of consecutive parked records is reached (3; see maxInARow";
+    let limit = "limit of consecutive parked records is reached (3; see maxInARow or --park-max); \
+                 a retry parks up to 3 more, and a skip parks none";
     assert_eq!(wait_for_message(&writer, limit).await.parked_in_a_row, 3);
 
     let pushes = application.inspect(|state| state.pushes["a"]);
@@ -172,6 +174,18 @@ async fn retry_resets_the_count_even_without_a_pusher() {
     let report = wait_for_message(&writer, "rejected the record at offset 26").await;
     assert_eq!((report.parked_records, report.parked_time_ms), (9, TIME_MS));
     assert_eq!(writer.values("p").len(), 9);
+}
+
+#[tokio::test(start_paused = true)]
+async fn progress_of_another_pod_does_not_reset_the_count() {
+    let writer = writer_with_parking(3).await;
+    let fault = ApplicationFault::RejectEach((17..40).collect());
+    let (application, _pusher) = start_with_fault(&writer, fault).await;
+    wait_for_message(&writer, "rejected the record at offset 20").await;
+    let moved = position(&writer, 1, 23);
+    application.change(|state| state.database.positions.insert("a".to_owned(), moved));
+    wait_for_message(&writer, "rejected the record at offset 23").await;
+    assert_eq!(writer.values("p").len(), 3);
 }
 
 /// Waits for another push with records, and for a position check that shows that it was handled.

@@ -45,9 +45,9 @@ pub(super) struct ReadArgs {
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Start at this offset or position, such as the `next` of a record in JSON. With a position, the
-    /// read fails if the stream was recreated or has lost records before it. Default: the oldest
-    /// record.
+    /// Start at this offset or position, such as the `next` of a record in JSON. With a position,
+    /// the read fails if the stream was recreated or has lost records before it. Default: the
+    /// oldest record.
     #[arg(long, value_name = "OFFSET", allow_negative_numbers = true,
         conflicts_with_all = ["from_time", "last"])]
     from_offset: Option<OffsetArg>,
@@ -144,7 +144,7 @@ pub(super) async fn read(
     let client = target.client().await?;
     if let Some(end @ OffsetArg::Position(_)) = to_offset {
         let info = get_stream(&client, &name, target.access()).await?;
-        end.resolve(info.stream_id, info.epoch)?;
+        end.in_epoch(&client, &name, info.epoch, 0).await.resolve(info.stream_id, info.epoch)?;
     }
     let options = match (from_offset, from_time) {
         (Some(OffsetArg::Position(position)), _) => Options::from_position(name, position),

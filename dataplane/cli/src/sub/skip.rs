@@ -2,6 +2,8 @@
 //!
 //! What a command is about to do goes to standard error, and its result to standard output.
 
+use std::ops::Range;
+
 use anyhow::{bail, ensure};
 use bytes::Bytes;
 use pyramid_protocol::limits::{KEY_BYTES_MAX, SKIP_REASON_BYTES_MAX};
@@ -50,12 +52,13 @@ Examples:
   pyramid sub skip dev-orders --stream orders --offset 9 --to-offset 99 --reason 'bad batch' --yes
   pyramid sub skip dev-orders --stream orders --offset 99 --to-offset 999 --key a --reason spam --yes
 
-The command shows the first record and the size of a range, and asks for confirmation. The records
-stay in the stream, but no pusher of this subscription delivers them, not even in a later replay.
+The command shows the record, or both ends and the size of a range, and asks for confirmation.
+The records stay in the stream, but no pusher of this subscription delivers or parks them, not even
+good ones inside a range, and not in a later replay.
 The application receives a push without records instead, which moves its position past them.
 It warns if another Pod or shard may have applied some of them already.
 
-A subscription holds up to 100 skips. A range counts as one, and replaces the skips in it.
+A subscription holds up to 100 skips. A range counts as one, and can replace others in a full list.
 `pyramid sub status` lists them, and `pyramid sub unskip` removes one. On a cluster they are in
 spec.skips; if you keep the Subscription in Git, copy them there.")]
 pub(super) struct SkipArgs {
@@ -63,10 +66,10 @@ pub(super) struct SkipArgs {
     target: StreamArgs,
 
     /// Offset or position of the first record.
-    #[arg(long, value_name = "OFFSET")]
+    #[arg(long, visible_alias = "from-offset", value_name = "OFFSET")]
     offset: OffsetArg,
 
-    /// Skip all records before this offset or position (exclusive). Default: only one record.
+    /// Offset or position at which the range ends (exclusive). Default: skip only one record.
     #[arg(long, value_name = "OFFSET")]
     to_offset: Option<OffsetArg>,
 
@@ -215,10 +218,27 @@ impl SubscribedStream {
         }
     }
 
+    /// Returns an offset in the stream and epoch of `at`. A position of an earlier epoch must have
+    /// survived with the next `records` records.
+    async fn resolve(
+        &self,
+        offset: OffsetArg,
+        at: pb::Position,
+        records: u64,
+    ) -> anyhow::Result<u64> {
+        if let Ok(offset) = offset.resolve(at.stream_id, at.epoch) {
+            return Ok(offset);
+        }
+        let Self { client, subscription, stream } = self;
+        let target = client.stream_target(&subscription.summary.name, stream).await?;
+        let offset = offset.in_epoch(&target.client().await?, stream, at.epoch, records).await;
+        offset.resolve(at.stream_id, at.epoch)
+    }
+
     /// Returns the end of a range that starts at `at`. It must not cover future records.
     async fn check_end(&self, at: pb::Position, to_offset: OffsetArg) -> anyhow::Result<u64> {
         let Self { client, subscription, stream } = self;
-        let end = to_offset.resolve(at.stream_id, at.epoch)?;
+        let end = self.resolve(to_offset, at, 0).await?;
         ensure!(end > at.offset, "--to-offset is exclusive, so it must be above {}", at.offset);
         let name = &subscription.summary.name;
         let range =
@@ -232,6 +252,36 @@ impl SubscribedStream {
             "--to-offset is beyond the end of stream {stream}, whose next offset is {next_offset}"
         );
         Ok(end)
+    }
+
+    /// Shows the records on both sides of the end of a range, so that a wrong end is noticed.
+    async fn show_end(&self, first: u64, end: u64, has_key: bool) {
+        let Self { client, subscription, stream } = self;
+        // It may have another key, and is then delivered.
+        let last = if has_key { "last record of the range" } else { "last skipped record" };
+        let sides = [(last, end - 1), ("first record after the range", end)];
+        for (what, offset) in sides.into_iter().filter(|(_, offset)| *offset > first) {
+            let lookup = async {
+                let target = client.stream_target(&subscription.summary.name, stream).await?;
+                record::read_record(&target, stream, offset).await
+            };
+            match lookup.await {
+                Ok(RecordLookup::Found { at, time_ms, record }) => {
+                    print_notice(&format!("{what}, at offset {offset}:"));
+                    record::describe(at, time_ms, &record)
+                        .iter()
+                        .for_each(|line| print_notice(line));
+                }
+                Ok(RecordLookup::NotAppended { .. }) => {
+                    print_notice("The range extends to the end of the stream.");
+                }
+                Ok(RecordLookup::Trimmed { .. }) | Err(_) => {
+                    print_notice(&format!(
+                        "warning: the {what}, at offset {offset}, cannot be read"
+                    ));
+                }
+            }
+        }
     }
 
     /// Adds the skip after printing `notices` and asking `question`. Returns whether it is new.
@@ -275,7 +325,7 @@ pub(super) async fn skip(
     let mut target = SubscribedStream::open(&target, backend).await?;
     target.ensure_subscribed().await?;
     let (at, first_key) = target.show_record(offset.get()).await?;
-    offset.resolve(at.stream_id, at.epoch)?;
+    target.resolve(offset, at, 1).await?;
     let to_offset = match to_offset {
         Some(to_offset) => Some(target.check_end(at, to_offset).await?),
         None => None,
@@ -284,6 +334,9 @@ pub(super) async fn skip(
         to_offset.is_some() || key.is_none() || first_key.is_none() || key == first_key,
         "the record has another key, so nothing would be skipped; pass --to-offset for a range"
     );
+    if let Some(end) = to_offset {
+        target.show_end(at.offset, end, key.is_some()).await;
+    }
     let Subscription { summary, streams, skips, .. } = &target.subscription;
     let (name, stream) = (summary.name.clone(), target.stream.to_string());
     let only_key = key.clone().or(first_key.filter(|_| to_offset.is_none()));
@@ -300,7 +353,7 @@ pub(super) async fn skip(
         shard_warning(&reports, &cursors, at.offset).filter(|_| is_sharded_range),
     ];
     let notices: Vec<_> = notices.into_iter().flatten().collect();
-    let offsets = format!("{}{}", skip.offsets(), skip.key_after(" with key "));
+    let offsets = extent(&skip);
     let question = format!("Never deliver {offsets} to subscription {name}?");
     let changed = target.add(&skip, &notices, (!yes).then_some(&question)).await?;
     let done = if changed {
@@ -386,6 +439,16 @@ pub(super) async fn unskip(
     let UnskipArgs { target, offset, key } = args;
     let SubscribedStream { mut client, subscription, stream } =
         SubscribedStream::open(&target, backend).await?;
+    let inside = offset.get()..offset.get().saturating_add(1);
+    if !subscription.skips.iter().any(|it| offset.matches(it.at))
+        && let Some(skips) =
+            list_skips(&subscription.skips, &inside, |it| it.stream == stream.as_str())
+    {
+        bail!(
+            "no skip starts there, but these contain the offset: {skips}; pass one's position, and \
+             --key if it has one"
+        );
+    }
     let key = key.unwrap_or_default();
     let skip = find_skip(&subscription, stream.as_str(), &key, |at| offset.matches(at))?;
     let name = &subscription.summary.name;
@@ -396,10 +459,19 @@ pub(super) async fn unskip(
             && it.key == skip.key
             && pb::Position { epoch: skip.at.epoch, ..it.at } == skip.at
     };
-    let effect = match subscription.skips.iter().find(is_twin) {
-        Some(twin) => format!("the skip at {} may name the same record", token(twin.at)),
-        None => "it no longer applies to an application that reaches that position".to_owned(),
-    };
+    let effect =
+        match (subscription.skips.iter().find(is_twin), overlaps(&subscription.skips, skip)) {
+            (_, Some(others)) => format!("these skips overlap it, and still apply: {others}"),
+            (Some(twin), None) => {
+                format!("the skip at {} may name the same record", token(twin.at))
+            }
+            (None, None) if skip.to_offset.is_some() => {
+                format!("an application that reaches them now gets all records at {}", extent(skip))
+            }
+            (None, None) => {
+                "it no longer applies to an application that reaches that position".to_owned()
+            }
+        };
     let at = token(skip.at);
     let text =
         format!("removed the skip at {at} of stream {stream} from subscription {name}; {effect}");
@@ -409,16 +481,46 @@ pub(super) async fn unskip(
 /// Describes a range of records, and the existing skips that it replaces.
 fn range_notice(range: &Skip, existing: &[Skip]) -> String {
     let records = pluralize(range.end() - range.at.offset, "record");
-    let replaced = match existing.iter().filter(|it| range.covers(it)).count() {
-        0 => String::new(),
-        count => format!(", and replaces {}", pluralize(count as u64, "earlier skip")),
-    };
+    let replaced = list_skips(existing, &(0..u64::MAX), |it| it.is_replaced_by(range, existing));
+    let warning = replaced.map(|skips| {
+        format!(" It replaces skips in the full list, and unskip will not restore them: {skips}")
+    });
     let among = range.key_text().map(|key| format!("those with key {} among ", argument(&key)));
     format!(
-        "The skip covers {}{records}, at {}{replaced}.",
+        "The skip covers {}{records}, at {}.{}",
         among.unwrap_or_default(),
-        range.offsets()
+        range.offsets(),
+        warning.unwrap_or_default()
     )
+}
+
+/// Returns the offsets of a skip, and its key if it has one.
+fn extent(skip: &Skip) -> String {
+    format!("{}{}", skip.offsets(), skip.key_after(" with key "))
+}
+
+/// Lists the other skips that can cover some of the same records, if there are any.
+fn overlaps(all: &[Skip], skip: &Skip) -> Option<String> {
+    list_skips(all, &(skip.at.offset..skip.end()), |it| {
+        !it.is_same_entry(skip)
+            && it.at.stream_id == skip.at.stream_id
+            && (it.key.is_empty() || skip.key.is_empty() || it.key == skip.key)
+    })
+}
+
+/// Lists the wanted skips that contain one of the offsets, if there are any. Moves contain none.
+fn list_skips(
+    all: &[Skip],
+    offsets: &Range<u64>,
+    is_wanted: impl Fn(&Skip) -> bool,
+) -> Option<String> {
+    let listed: Vec<_> = all
+        .iter()
+        .filter(|it| it.resume_at.is_none() && is_wanted(it))
+        .filter(|it| it.at.offset < offsets.end && offsets.start < it.end())
+        .map(|it| format!("{} ({})", token(it.at), extent(it)))
+        .collect();
+    (!listed.is_empty()).then(|| listed.join(", "))
 }
 
 /// Returns the exclusive end of a move's range.
@@ -509,6 +611,7 @@ fn skip_warning(reports: &[StreamProgress], offset: u64) -> Option<String> {
         return None;
     }
     let detail = match reports.iter().filter_map(|it| it.accepted_offset).min() {
+        _ if reports.iter().any(has_unknown_position) => String::new(),
         Some(accepted) if accepted > offset => {
             format!("; the application is already at offset {accepted}, so only replays change")
         }
@@ -518,15 +621,32 @@ fn skip_warning(reports: &[StreamProgress], offset: u64) -> Option<String> {
     Some(format!("warning: the subscription is not halted or retrying at offset {offset}{detail}"))
 }
 
-/// Returns a warning if one Pod has passed a record that another one will skip.
+/// Returns whether a Pod has vanished, or has not reported a position although it should have one.
+fn has_unknown_position(it: &StreamProgress) -> bool {
+    let is_idle = it.is(PushState::Standby) || it.is(PushState::Paused);
+    it.pod.is_some() && it.accepted_offset.is_none() && !is_idle
+}
+
+/// Returns a warning if one Pod has passed a record that another one will skip, or may have.
 fn divergence_warning(reports: &[StreamProgress], skip: &Skip) -> Option<String> {
     let furthest = reports.iter().find_map(|it| {
         let first_skipped = it.accepted_offset?.max(skip.at.offset);
         it.furthest_offset.filter(|furthest| first_skipped < skip.end().min(*furthest))
-    })?;
+    });
+    let has_peer =
+        |it: &StreamProgress| reports.iter().filter(|other| other.cursor == it.cursor).count() > 1;
+    let cause = match furthest {
+        Some(furthest) => {
+            format!("another Pod is already at offset {furthest}, and may have applied")
+        }
+        None if reports.iter().any(|it| has_unknown_position(it) && has_peer(it)) => {
+            "the position of a Pod is unknown, so only some Pods may have applied".to_owned()
+        }
+        None => return None,
+    };
     Some(format!(
-        "warning: another Pod is already at offset {furthest}, and may have applied what this \
-         skips; if the Pods have their own databases, their data will differ"
+        "warning: {cause} what this skips; if the Pods have their own databases, their data \
+         will differ"
     ))
 }
 
@@ -643,6 +763,40 @@ mod tests {
     }
 
     #[test]
+    fn skip_warns_if_a_pod_has_vanished() {
+        let other = |state| StreamProgress { accepted_offset: None, ..progress(state, 0) };
+        let reports = [progress(PushState::Waiting, 9), other(PushState::Unspecified)];
+        assert!(divergence_warning(&reports, &skip(5)).unwrap().contains("is unknown"));
+        assert!(skip_warning(&reports, 5).unwrap().ends_with("retrying at offset 5"));
+        let reports = [progress(PushState::Waiting, 9), other(PushState::Standby)];
+        assert_eq!(divergence_warning(&reports, &skip(5)), None);
+    }
+
+    #[test]
+    fn unknown_position_of_another_shard_is_not_another_pod() {
+        let known = |cursor: &str| StreamProgress {
+            cursor: cursor.to_owned(),
+            ..progress(PushState::Waiting, 9)
+        };
+        let warns = |cursor| {
+            let unknown = StreamProgress { accepted_offset: None, ..known(cursor) };
+            divergence_warning(&[known("orders#0/2"), unknown], &skip(5)).is_some()
+        };
+        assert_eq!(["orders#0/2", "orders#1/2"].map(warns), [true, false]);
+    }
+
+    #[test]
+    fn skips_of_different_keys_do_not_overlap() {
+        let keyed = |key: &'static str| Skip { key: key.into(), ..skip(5) };
+        let all = [keyed("a"), keyed("b"), skip(5)];
+        assert_eq!(overlaps(&all, &keyed("a")).unwrap(), "7:1:5 (offset 5)");
+        assert_eq!(
+            overlaps(&all, &skip(5)).unwrap(),
+            "7:1:5 (offset 5 with key a), 7:1:5 (offset 5 with key b)"
+        );
+    }
+
+    #[test]
     fn unreadable_record_needs_a_rejection_or_a_skip_there() {
         let position = |state, accepted, skips: &[Skip]| {
             let (streams, skips) = (vec![progress(state, accepted)], skips.to_vec());
@@ -654,6 +808,19 @@ mod tests {
         assert_eq!(position(PushState::HaltedEpochChanged, 5, &[]), None);
         assert_eq!(position(PushState::Retrying, 5, &[]), None);
         assert_eq!(position(PushState::Waiting, 9, &[skip(5)]), Some(at(5)));
+    }
+
+    #[test]
+    fn overlapping_and_replaced_skips_are_named() {
+        let range = |first, end| Skip { to_offset: Some(end), ..skip(first) };
+        let list = |offsets| list_skips(&[range(0, 20), range(10, 30)], &offsets, |_| true);
+        assert_eq!(list(9..10).unwrap(), "7:1:0 (offsets 0 to 19)");
+        assert_eq!(list(19..20).unwrap(), "7:1:0 (offsets 0 to 19), 7:1:10 (offsets 10 to 29)");
+        assert_eq!(list(30..31), None);
+        let notice =
+            |count: u64| range_notice(&range(98, 200), &(0..count).map(skip).collect::<Vec<_>>());
+        assert!(notice(99).ends_with("at offsets 98 to 199."));
+        assert!(notice(100).ends_with("restore them: 7:1:98 (offset 98), 7:1:99 (offset 99)"));
     }
 
     #[test]

@@ -58,7 +58,8 @@ status. The totals in the first line cover all streams.
 Each shard has its own row, such as orders#5/32. Its LAG counts all records after its position, also
 those of other shards. If only one shard lags, it has a hot key.
 
-ACCEPTED is the offset that the application has stored, and SOURCE is where that position is from:
+NEXT is the offset that the next appended record gets. ACCEPTED is the offset that the application
+has stored, and SOURCE is where that position is from:
   reported    A pusher has reported it recently
   remembered  A pusher reported it earlier, so the application may have come further
   start       No pusher has ever reported one, so the lag counts from the starting position
@@ -272,10 +273,10 @@ fn stream_notes(progress: &StreamProgress) -> Vec<String> {
     let message = &progress.message;
     let message = match (progress.retrying_seconds, progress.push_records) {
         (None, _) => message.clone(),
-        (Some(seconds), None | Some(0)) => format!("for {seconds} s: {message}"),
+        (Some(seconds), None | Some(0)) => format!("retrying for {seconds} s: {message}"),
         (Some(seconds), Some(records)) => {
             let records = pluralize(records, "record");
-            format!("for {seconds} s, pushing {records}; last error: {message}")
+            format!("retrying a push of {records} for {seconds} s: {message}")
         }
     };
     let expiring = progress.expiring_records.filter(|&count| count > 0).map(|count| {
@@ -370,7 +371,7 @@ mod tests {
             "  text",
             "  STREAM  PUSHER  STATE     SOURCE    ACCEPTED  NEXT  LAG  LAG-TIME",
             "  orders  text    RETRYING  reported         7    10    3     1m30s",
-            "    for 61 s, pushing 1 record; last error: text",
+            "    retrying a push of 1 record for 61 s: text",
             "    retention has removed or will soon remove 2 unread records",
             "  5 more rows omitted",
             "  Parking target: parked",

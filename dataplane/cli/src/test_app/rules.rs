@@ -39,6 +39,8 @@ pub(super) enum Verdict {
     Pass,
     /// The rule may still be violated, for this reason.
     NotSeen(String),
+    /// The rule does not apply to this protocol, and is not reported.
+    NotApplicable,
 }
 
 type Checked = Result<Verdict, Failure>;
@@ -314,11 +316,12 @@ async fn gaps(probe: &mut Probe) -> Checked {
     Ok(Verdict::Pass)
 }
 
-/// Posts pushes in the ways that a page can without the handler's consent: to its own name, which
-/// it has pointed at the handler, and to the handler's address, with a type that needs no preflight.
+/// Posts pushes in the ways that a page can: to its own name, which it has pointed at the handler,
+/// and to the handler's address, with a type that needs no preflight or as a lax CORS policy
+/// allows.
 async fn web_page(probe: &mut Probe, target: &Target) -> Checked {
     // Browsers cannot speak gRPC.
-    let Some(path) = &target.http_path else { return Ok(Verdict::Pass) };
+    let Some(path) = &target.http_path else { return Ok(Verdict::NotApplicable) };
     let address = target.address.as_str();
     let own_host = format!("{FOREIGN_HOST}:{}", address.rsplit(':').next().unwrap_or_default());
     let any_headers = format!("Content-Type: application/json\r\n{VERSION_HEADER}: {VERSION}\r\n");
@@ -326,6 +329,7 @@ async fn web_page(probe: &mut Probe, target: &Target) -> Checked {
         ("to a foreign host name", own_host.as_str(), any_headers.as_str()),
         ("as text/plain", address, "Content-Type: text/plain;charset=UTF-8\r\n"),
         ("without a content type", address, ""),
+        ("as JSON", address, any_headers.as_str()),
     ] {
         let stream = probe.started_stream(0).await?;
         let push = probe.records(&stream, stream.at, 1)?;

@@ -208,12 +208,23 @@ fn one_skip_ends_a_run_of_bad_records() {
     let stream = wait_for(&dev, "HALTED_REJECTED", Some(1))["streams"][0].clone();
     let first = format!("{}:{}:1", stream["stream_id"], stream["epoch"]);
     let skip = |rest: &str| {
-        sub(&dev, &format!("skip dev-orders --stream orders --offset {first} --to-offset {rest}"))
+        sub(
+            &dev,
+            &format!("skip dev-orders --stream orders --from-offset {first} --to-offset {rest}"),
+        )
     };
     for (rest, code, expected) in [
         ("1 --reason test --yes", 1, "it must be above 1"),
         ("1203 --reason test --yes", 1, "whose next offset is 1202"),
         ("1201 --reason TEXT --yes", 2, "replace TEXT with the reason"),
+        (
+            "1202 --reason test",
+            1,
+            "  value     milk\nThe range extends to the end of the stream.\n",
+        ),
+        ("1201 --reason test", 1, "  value     bad\nlast skipped record, at offset 1200:\n"),
+        ("1201 --reason test", 1, "  value     bad\nfirst record after the range, at offset 1201:"),
+        ("1201 --reason test", 1, "  value     milk\nThe skip covers 1200 records"),
         ("1202 --reason test", 1, "covers 1201 records, at offsets 1 to 1201.\nerror: nothing was"),
     ] {
         let error = skip(rest).expect_failure(code);
@@ -271,6 +282,19 @@ fn dev_parks_rejected_records_up_to_the_limit() {
     assert!(sub(&dev, "ls").ok().contains("LAST-PARKED"));
     assert_eq!(application.values_at(4), ["tea", "milk"]);
     assert_eq!(dev.run(["stream", "read", "parked"]).ok(), "bad-1\nbad-3\n");
+}
+
+#[test]
+fn parked_count_survives_a_graceful_stop_of_dev() {
+    for replicas in ["--replicas=1", "--replicas=3"] {
+        let application = Application::start();
+        let mut dev = DevProcess::start_with(&[&application.flag, "--park-to=parked", replicas]);
+        dev.run(["stream", "append", "orders", "bad", "bad", "tea"]).ok();
+        application.values_at(3);
+        assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
+        dev.restart();
+        assert_eq!(status(&dev)["parked_records"], 2, "{replicas}");
+    }
 }
 
 #[test]

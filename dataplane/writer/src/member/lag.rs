@@ -12,20 +12,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::Message as _;
-use pyramid_protocol::Shard;
 use pyramid_protocol::limits::STATS_BYTES_MAX;
 use pyramid_protocol::pb::stored::v1::{
     RememberedPosition, StoredDeliveryMode, StoredStartFrom, Subscription,
 };
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState};
 use pyramid_protocol::shard::cursor_name;
+use pyramid_protocol::{Shard, ShardCount};
 use pyramid_state::live_index::LiveIndex;
 use pyramid_state::{State, Stream};
 use tokio::time::Instant;
 
 use self::backlog::{Backlog, Lag};
 use crate::member::Member;
-use crate::member::attachments::{FinalReports, Pusher, VanishedPod, is_failure};
+use crate::member::attachments::{
+    DepartedPositions, FinalReports, Pusher, VANISHED_FOR, VanishedPod, is_failure,
+};
 use crate::member::permissions::{AccessDecision, Caller, Permission, subscription_may_read};
 
 /// The number of listed streams per subscription, by default and at most.
@@ -46,6 +48,7 @@ pub(crate) struct LagSnapshot {
     pushers: BTreeMap<String, Vec<Pusher>>,
     final_reports: BTreeMap<String, Arc<FinalReports>>,
     vanished: BTreeMap<String, VanishedPod>,
+    departed: BTreeMap<String, Arc<DepartedPositions>>,
     now: Instant,
     time_ms: u64,
     running_ms: u64,
@@ -77,7 +80,8 @@ struct Progress<'a> {
     outdated_because: Option<&'static str>,
     /// The name of the Pod, if the entry stands for one that has vanished.
     vanished_pod: Option<&'a str>,
-    /// The highest offset of any pusher in the stream or shard.
+    /// The highest offset of any pusher in the stream or shard, including those that have just
+    /// gone.
     furthest_offset: Option<u64>,
 }
 
@@ -94,6 +98,7 @@ impl LagSnapshot {
             pushers,
             final_reports,
             vanished: member.attachments.vanished_pods(),
+            departed: member.attachments.departed_positions(),
             now: Instant::now(),
             time_ms: member.appender.log_time_ms()?,
             running_ms: member.appender.running_ms()?,
@@ -257,6 +262,8 @@ impl<'a> SubscriptionLag<'a> {
         }
         let in_stream = all.iter().filter(|it| it.lag.is_some());
         let furthest_offset = in_stream.filter_map(|it| Some(it.accepted?.offset)).max();
+        let furthest_offset =
+            furthest_offset.max(stream.and_then(|it| self.departed_offset(it, shard)));
         for progress in &mut all {
             progress.furthest_offset = furthest_offset;
         }
@@ -268,11 +275,26 @@ impl<'a> SubscriptionLag<'a> {
         all
     }
 
-    /// Returns a Pod whose lag the attached ones would otherwise hide. In an Exclusive subscription,
+    /// Returns the furthest offset of the Broadcast Pods that have just gone. They may have reported
+    /// it for an ancestor of the shard, before a raise.
+    fn departed_offset(&self, stream: &Stream, shard: Shard) -> Option<u64> {
+        let all = self.snapshot.departed.get(&self.subscription.name)?;
+        let counts = (0..=shard.count().get().ilog2()).flat_map(|bits| ShardCount::new(1 << bits));
+        let cursors =
+            counts.map(|it| cursor_name(stream.name.as_str(), shard.ancestor(it).to_field()));
+        let current = cursors.filter_map(|cursor| all.get(&cursor)).filter(|(position, at)| {
+            self.subscription.mode() != StoredDeliveryMode::Exclusive
+                && position.stream_id == stream.id.get()
+                && self.snapshot.now.saturating_duration_since(*at) <= VANISHED_FOR
+        });
+        current.map(|(position, _)| position.offset).max()
+    }
+
+    /// Returns a Pod whose lag the other ones would otherwise hide. In an Exclusive subscription,
     /// they take over its streams.
     fn vanished_pod(&self) -> Option<&'a str> {
         let pod = self.snapshot.vanished.get(&self.subscription.name)?;
-        let is_hidden = !self.pushers.is_empty()
+        let is_hidden = pod.is_outlived
             && self.subscription.mode() != StoredDeliveryMode::Exclusive
             && pod.uid == uid(self.subscription);
         is_hidden.then_some(pod.name.as_str())

@@ -33,6 +33,7 @@ use super::{HttpApi, PathResult, key, parse_header, parse_query};
 use crate::local::read::{Format, LocalRead, Message, ReadLimit};
 
 const EVENT_STREAM: &str = "text/event-stream";
+const LAST_EVENT_ID: &str = "last-event-id";
 /// Without the charset, some clients assume Latin-1 or guess.
 const EVENTS_TYPE: &str = "text/event-stream; charset=utf-8";
 const LINES_TYPE: &str = "application/x-ndjson; charset=utf-8";
@@ -51,7 +52,7 @@ const START_HEADER: HeaderName = HeaderName::from_static("pyramid-start");
 #[serde(deny_unknown_fields)]
 struct ReadQuery {
     from: Option<PositionToken>,
-    offset: Option<u64>,
+    offset: Option<String>,
     time_ms: Option<u64>,
     last: Option<u64>,
     follow: Option<bool>,
@@ -80,7 +81,10 @@ pub(super) async fn read(
     let key = key::from_query(&uri)?;
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     let is_events = accept.is_some_and(|accept| accept.contains(EVENT_STREAM));
-    let resume_at = parse_header(&headers, "last-event-id", "a position")?;
+    // An empty id means that the client has received no event yet.
+    let has_id = headers.get_all(LAST_EVENT_ID).iter().any(|id| !id.is_empty());
+    let resume_at =
+        if has_id { parse_header(&headers, LAST_EVENT_ID, "a position")? } else { None };
     let request = pb::ReadRequest {
         stream: stream?.0,
         follow: query.follow.unwrap_or(is_events),
@@ -161,8 +165,11 @@ fn start_of(
     query: &ReadQuery,
     resume_at: Option<PositionToken>,
 ) -> Result<pb::ReadRequest, Problem> {
+    let offset = query.offset.as_deref().map(str::parse::<u64>).transpose().map_err(|_| {
+        Problem::invalid("offset must be a non-negative integer; to start at a position, use from")
+    })?;
     let starts = [
-        query.offset.map(Start::Offset),
+        offset.map(Start::Offset),
         query.time_ms.map(Start::TimeMs),
         query.last.map(Start::LastRecords),
     ];
