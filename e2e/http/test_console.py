@@ -6,8 +6,11 @@ import re
 import shutil
 import signal
 import subprocess
+import threading
+import time
 from base64 import b64encode
 from datetime import UTC, datetime, timedelta, timezone
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx
 from playwright.sync_api import expect, sync_playwright
@@ -19,6 +22,28 @@ POISON = '{"order":12345678901234567890,"lines":[],"total_cents":"free"}'
 HOSTILE = "\"><img src=x onerror=alert(1)><script>alert(2)</script>"
 
 expect.set_options(timeout=DEADLINE_SECONDS * 1000)
+
+
+class Application(BaseHTTPRequestHandler):
+    """Rejects the record `bad`, and fails on `error`."""
+
+    def do_POST(self):
+        push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        first = next((it for it in push["records"] if it["value"] in ["bad", "error"]), None)
+        if push["base"] != self.server.position:
+            status, body = 409, {"position": self.server.position}
+        elif first:
+            status, body = 422 if first["value"] == "bad" else 500, {"offset": first["offset"], "reason": "no; never"}
+        else:
+            self.server.position = push["next"]
+            status, body = 200, {"position": push["next"]}
+        self.send_response(status)
+        self.send_header("Content-Type", "application/json")
+        self.end_headers()
+        self.wfile.write(json.dumps(body).encode())
+
+    def log_message(self, *_):
+        pass
 
 
 class Console(TestCase):
@@ -121,6 +146,88 @@ class Console(TestCase):
         self.click("Cancel", "button")
         self.shows("Cancelled.")
         self.page.unroute("**/api/records?*")
+
+    def test_parked_failing_and_skipped_records_are_explained(self):
+        server = self.enterContext(ThreadingHTTPServer(("127.0.0.1", 8081), Application))
+        server.position = None
+        threading.Thread(target=server.serve_forever).start()
+        self.addCleanup(server.shutdown)
+        self.start_dev("--subscribe=orders=http://127.0.0.1:8081/", "--park-to=parked", "--park-max=1")
+        self.pyramid("stream", "append", "orders", "tea", "bad", "milk")
+        self.open(self.dev["console"])
+        self.shows("dev-orders has parked 1 record, the last ")
+        self.shows("pyramid stream read parked --output=json")
+        expect(self.main.locator("td .badge.warn")).to_contain_text("1, the last ")
+        self.screenshot("parked")
+
+        self.click("Subscriptions")
+        self.click("parked")
+        self.main.locator("summary").click()
+        original = self.records("orders")[0]["next"]
+        self.click(original)
+        expect(self.main.locator("details[open] pre")).to_have_text("bad")
+        for start, first in [(self.records("orders")[1]["next"], "milk"), (f" {original} ", "bad")]:
+            self.page.get_by_label("Start at").fill(start)
+            self.click("Show", "button")
+            expect(self.main.locator("summary").first).to_contain_text(first)
+        self.page.get_by_label("Start at").fill("1:0:1")
+        self.click("Show", "button")
+        self.shows("recreated")
+
+        # This one lags more, but the one that is stuck comes first.
+        self.pyramid("sub", "create", "absent", "--stream=orders", "--allow=pusher")
+        self.pyramid("stream", "append", "orders", "error", "error", "bad", "bad", "tea")
+        self.click("Subscriptions")
+        expect(self.main.locator("h2")).to_have_text(["dev-orders retrying", "absent no pusher"])
+        cause = self.main.locator("p", has_text="The application fails on record 3 of orders")
+        expect(cause.locator("strong")).to_have_text(re.compile(r'^the application .*500.*never"}[^`]*$'))
+        for text in ["An outage of your database", "skip dev-orders --stream=orders --offset=3", "--to-offset", "pass --subscribe"]:
+            self.shows(text)
+        self.screenshot("failing", full_page=True)
+        self.pyramid("sub", "skip", "dev-orders", "--stream=orders", "--offset=3", "--to-offset=5", "--reason=INC-18", "--yes")
+        self.shows("Skips 2 records of orders at offsets 3 to 4: INC-18")
+        self.shows(re.compile("rejected record 6 of orders: no; never; the record was not parked.*a retry parks as many again"))
+        self.screenshot("limit", full_page=True)
+
+    def test_problems_are_limited_in_number_and_age(self):
+        self.start_dev()
+        for stream in ["orders", "returns"]:
+            self.pyramid("stream", "create", stream)
+        self.pyramid("sub", "create", "billing", "--stream=orders", "--allow=pusher")
+        status = httpx.get(f"{self.dev['console']}api/status").json()
+        [billing] = status["subscriptions"]
+        self.open(self.dev["console"])
+        self.page.route("**/api/status?*", lambda route: route.fulfill(json=status))
+
+        def report(count=1, **fields):
+            status["subscriptions"] = [billing | {"name": f"s{n}", "state": "DELIVERING"} | fields for n in range(count)]
+
+        titles = self.main.locator(".card:is(.good, .warn) h2")
+        lagging = [f"s{n} is 5 records behind" for n in range(10)]
+        for count, more in [(11, ["1 more subscription with a problem"]), (10, [])]:
+            report(count, lag_records=5, lag_seconds=61)
+            expect(titles).to_have_text(lagging + more)
+        self.shows("A slow handler")
+        expect(self.main.locator("td .badge.warn")).to_have_text(["lagging"] * 10)
+        report(lag_records=5, lag_seconds=60)
+        expect(titles).to_have_text(["Everything is well"])
+        for hours, title in [(23, "s0 has parked 2 records, the last 23 h ago"), (24, "Everything is well")]:
+            report(parked_records=2, parked_time_ms=int(1000 * (time.time() - 3600 * hours)))
+            expect(titles).to_have_text([title])
+        self.shows("2, the last 24 h ago")
+
+        self.click("s0")
+        rate = self.main.locator("td").nth(4)
+        expect(rate).to_have_text("unknown")
+        billing["streams"][0]["accepted_offset"] = 0
+        expect(rate).to_have_text("0/s")
+        billing["streams"][0]["accepted_offset"] = 100_000
+        expect(rate).to_have_text(re.compile("^[1-9].*/s$"))
+
+        self.page.goto(self.dev["console"] + "#stream?name=returns")
+        self.shows("No subscription delivers this stream.")
+        report(streams_omitted=1)
+        self.shows("may have this one too: s0")
 
     def test_overview_leads_with_the_impact(self):
         self.start_dev("--replicas=3")

@@ -4,14 +4,16 @@
 
 import { consumersOf, streamPage } from "./stream.js";
 import {
-  address, ago, api, badge, bytes, command, count, duration, h, link, live, number, rate, ratio,
-  recordBody, rememberFocus, restoreFocus, status, table, tile, time, tone, unavailable,
+  address, ago, api, badge, bytes, command, count, duration, h, isMissingRole, link, live, number, rate,
+  rateMeter, ratio, recordBody, rememberFocus, restoreFocus, status, table, tile, time, tone, unavailable,
 } from "./view.js";
 
 /** The number of subscriptions that a page shows in detail. */
 const CARDS_MAX = 10;
 /** The age from which the oldest unread record is a problem. */
 const LAG_SECONDS_MAX = 60;
+/** The time over which the rate of an application is averaged. One push can take 30 s. */
+const ACCEPT_WINDOW_MS = 60000;
 /** How long a parked record counts as a problem. */
 const PARKED_AGE_MS_MAX = 24 * 3600 * 1000;
 /** The longest interval at which a Writer can be set to archive its log, and a minute more. */
@@ -32,6 +34,9 @@ const fullName = (it) => (it.namespace ? `${it.namespace}/${it.name}` : it.name)
 const isFailing = (row) => /^(HALTED|RETRYING)/.test(row.state);
 const hasBadRecord = (row) => row.state === "HALTED_REJECTED" || row.record_fails;
 const parked = (it) => it.parked_time_ms && `has parked ${count(it.parked_records, "record")}, the last ${ago(it.parked_time_ms)}`;
+const hasParkedRecently = (it) => Date.now() - it.parked_time_ms < PARKED_AGE_MS_MAX;
+const isLagging = (it) => /^(DELIVERING|PUSHING)$/.test(it.state) && it.lag_seconds > LAG_SECONDS_MAX;
+const stateBadge = (it) => badge(isLagging(it) ? "LAGGING" : it.state);
 const expiring = (it) => it.streams.reduce((sum, row) => Math.max(sum, row.expiring_records), 0);
 
 /** Returns what is wrong with a subscription, or nothing. */
@@ -44,44 +49,58 @@ function problem(it) {
     RETRYING: "is retrying",
     NO_PUSHER: it.lag_records !== 0 && "has no consumer",
     UNKNOWN: "has an unknown lag",
-    DELIVERING: it.lag_seconds > LAG_SECONDS_MAX && `is ${lag}`,
+    DELIVERING: isLagging(it) && `is ${lag}`,
   };
-  return texts[it.state] || (expiring(it) > 0 && "is about to lose records") || (Date.now() - it.parked_time_ms < PARKED_AGE_MS_MAX && parked(it));
+  return texts[it.state] || (expiring(it) > 0 && "is about to lose records") || (hasParkedRecently(it) && parked(it));
 }
 
 const severity = (it) => (tone(it.state) === "bad" || expiring(it) ? 2 : problem(it) ? 1 : 0);
-const worstFirst = (all) => all.toSorted((a, b) => severity(b) - severity(a) || b.lag_records - a.lag_records);
+const worstFirst = (all) =>
+  all.toSorted((a, b) => severity(b) - severity(a) || isFailing(b) - isFailing(a) || b.lag_records - a.lag_records);
 
 /** Explains a failing stream. The commands are built here, because a message can quote a record. */
 function failure(subscription, row) {
   const [name, offset] = [[fullName(subscription)], row.accepted_offset];
   if (!hasBadRecord(row)) return h("p", h("strong", row.stream, row.retrying_seconds != null && `, for ${duration(row.retrying_seconds)}`, ": "), row.message);
-  const reason = row.message.replace(/^(the application rejected the )?record at offset \d+: /, "").replace(/; (fix the cause and|if the record is the cause,) run `pyramid sub [^]*$/, "");
+  const reason = row.message.replace(/^[a-z ]*record at offset \d+: /, "").replace(/; [^;]*`pyramid sub [^]*$/, "");
+  const isRejected = row.state === "HALTED_REJECTED";
   return [
-    h("p", row.record_fails ? "The application fails on " : "The application rejected ", link(`record ${offset} of ${row.stream}`, "stream", { name: row.stream, record: offset }), ": ", h("strong", reason)),
-    h("p.muted", "Fix the cause and deliver it again, or continue without it:"),
-    command("sub retry", name),
+    h("p", isRejected ? "The application rejected " : "The application fails on ", link(`record ${offset} of ${row.stream}`, "stream", { name: row.stream, record: offset }), ": ", h("strong", reason)),
+    isRejected
+      ? [h("p.muted", "Fix the cause and deliver it again, or continue without it:"), command("sub retry", name)]
+      : h("p", "An outage of your database looks the same, and the pusher keeps retrying. Skip the record only if it is the cause:"),
     command("sub skip", name, { stream: row.stream, offset, reason: "TEXT" }),
+    h("p.muted", "For a run of bad records, add ", h("code", "--to-offset"), " with the offset of the next good one.",
+      isRejected && subscription.park_to && " Skipped records are not parked. At the parking limit, a retry parks as many again."),
   ];
 }
+
+const recipe = (title) => `see “${title}” in docs/recipes.md.`;
 
 function advice(it) {
   const [name, failing] = [[fullName(it)], it.streams.find(isFailing)];
   const loss = expiring(it) > 0 && h("p", h("strong", `Retention has removed or will soon remove ${count(expiring(it), "unread record")}.`), " Raise it first.");
-  if (failing && hasBadRecord(failing)) return [loss, failure(it, failing)];
+  if (failing) return [loss, failure(it, failing), !hasBadRecord(failing) && command("sub status", name)];
   if (it.state === "PAUSED") return [loss, command("sub resume", name)];
-  const text = it.state === "NO_PUSHER" ? "No pusher is attached. Start the application." : it.message;
-  return [loss, failing ? failure(it, failing) : h("p", text), command("sub status", name)];
+  if (problem(it) === parked(it)) {
+    return [h("p", it.message), h("p", "To apply the copies, ", recipe("Parked records, exactly once"), " This notice stays for a day, even if you do."),
+      it.park_to && command("stream read", [it.park_to], { output: "json" })];
+  }
+  const texts = {
+    NO_PUSHER: `No pusher is attached. ${it.namespace ? "Start the application." : "Start one, or pass --subscribe to `pyramid dev` again."}`,
+    DELIVERING: isLagging(it) && `The application is replaying, or is slower than the producers. To speed it up, ${recipe("A slow handler")}`,
+  };
+  return [loss, h("p", texts[it.state] || it.message), command("sub status", name)];
 }
 
 const card = (kind, title, ...content) => h(`section.card.${kind}`, h("h2", title), content);
 const moreProblems = (problems) => problems.length > CARDS_MAX &&
   card("warn", link(`${count(problems.length - CARDS_MAX, "more subscription")} with a problem`, "subscriptions"));
 
-/** Says what the state of the Writer means for producers, and then why. */
+/** Explains what the state of the Writer means for producers, and then why. */
 function impact({ error, append_error, notes }) {
-  // A missing role says nothing about the Writer.
-  if (error?.includes("kubectl create")) return unavailable("The replicas", error);
+  // A missing role is not a fault of the Writer.
+  if (error && isMissingRole(error)) return unavailable("The replicas", error);
   const causes = error ? [error] : notes.filter((it) => !append_error || !it.endsWith(append_error));
   const details = [causes.map((it) => h("p.muted", it)), command("replica list")];
   if (append_error) return card("bad", "Appends are failing", h("p", append_error[0].toUpperCase(), append_error.slice(1)), details);
@@ -141,7 +160,10 @@ function overview(_, signal) {
 }
 
 function subscriptionTable(all) {
-  const row = (it) => [link(it.name, "subscriptions", { name: it.name }), badge(it.state), number(it.pushers), number(it.lag_records), duration(it.lag_seconds), number(it.parked_records)];
+  const parkedCell = (it) => (it.parked_time_ms
+    ? h(hasParkedRecently(it) ? "span.badge.warn" : "span", `${number(it.parked_records)}, the last ${ago(it.parked_time_ms)}`)
+    : number(it.parked_records));
+  const row = (it) => [link(it.name, "subscriptions", { name: it.name }), stateBadge(it), number(it.pushers), number(it.lag_records), duration(it.lag_seconds), parkedCell(it)];
   return table(["Name", "State", ">Pushers", ">Records behind", ">Oldest unread", ">Parked"], all.map(row));
 }
 
@@ -207,6 +229,7 @@ function axisTop(peak) {
 /** Draws the lag. An unknown one leaves a gap. */
 function chart(points) {
   if (points.every(([, lag]) => lag == null)) return h("p.muted", "The lag is unknown.");
+  if (points.every(([, lag]) => lag === 0)) return null;
   const [start, end] = [points[0][0], Math.max(Date.now(), points.at(-1)[0] + 1)];
   const top = axisTop(Math.max(...points.map(([, lag]) => lag)));
   const x = (ms) => (1000 * (ms - start)) / (end - start);
@@ -226,7 +249,16 @@ function chart(points) {
     h("div.spread", h("span", time(start)), h("span", time((start + end) / 2).slice(11)), h("span", "now")))];
 }
 
-async function subscriptionCard(it, signal) {
+function skipLine({ stream, stream_id, epoch, offset, to_offset, resume_at: to, reason }) {
+  const from = `${stream_id}:${epoch}:${offset}`;
+  const records = (to_offset ?? offset + 1) - offset;
+  const [action, where] = to
+    ? ["Moves", `from ${from} to ${to.stream_id}:${to.epoch}:${to.offset}`]
+    : [`Skips ${count(records, "record")} of`, records > 1 ? `at offsets ${offset} to ${to_offset - 1}` : `at offset ${offset}`];
+  return h("p", `${action} ${stream} `, link(where, "stream", { name: stream, record: from }), `: ${reason}`);
+}
+
+async function subscriptionCard(it, measureRate, signal) {
   const failing = it.streams.filter(isFailing).slice(0, 3).map(async (row) => {
     if (!hasBadRecord(row)) return failure(it, row);
     const from = `${row.stream_id}:${row.epoch}:${row.accepted_offset}`;
@@ -234,25 +266,31 @@ async function subscriptionCard(it, signal) {
     const [cause, ...commands] = failure(it, row);
     return [cause, error ? h("p.muted", `The record cannot be shown: ${error}`) : records.map(recordBody), commands];
   });
-  const row = (row) => [link(row.stream, "stream", { name: row.stream }), row.pod ?? "none", row.state && badge(row.state), row.accepted_offset ?? "unknown", number(row.lag_records), duration(row.lag_seconds)];
+  const row = (row) => [
+    link(row.stream, "stream", { name: row.stream }), row.pod ?? "none", row.state && stateBadge(row), row.accepted_offset ?? "unknown",
+    row.accepted_offset == null ? "unknown" : rate(measureRate([it.name, row.pod, row.stream, row.stream_id, row.epoch], row.accepted_offset)),
+    number(row.lag_records), duration(row.lag_seconds),
+  ];
   return h(["section.card", "section.card.warn", "section.card.bad"][severity(it)],
-    h("h2", link(it.name, "subscriptions", { name: it.name }), " ", badge(it.state)),
+    h("h2", link(it.name, "subscriptions", { name: it.name }), " ", stateBadge(it)),
     h("p.muted", it.lag_records ? `${count(it.lag_records, "record")} behind, the oldest for ${duration(it.lag_seconds)}` : it.lag_records === 0 && "No record is waiting",
-      it.park_to && [" · parks in ", link(it.park_to, "stream", { name: it.park_to })], parked(it) && ` · ${parked(it)}`, it.skips.length > 0 && ` · ${count(it.skips.length, "skip")}`),
+      it.park_to && [" · parks in ", link(it.park_to, "stream", { name: it.park_to })], parked(it) && ` · ${parked(it)}`),
     failing.length ? await Promise.all(failing) : problem(it) && advice(it),
     chart(it.history),
-    table(["Stream", "Pusher", "State", ">At offset", ">Records behind", ">Oldest unread"], it.streams.map(row)),
-    it.streams.length > 0 && it.streams_omitted > 0 && h("p.muted", `${count(it.streams_omitted, "more row")} with less lag`));
+    table(["Stream", "Pusher", "State", ">At offset", ">Rate", ">Records behind", ">Oldest unread"], it.streams.map(row)),
+    it.streams.length > 0 && it.streams_omitted > 0 && h("p.muted", `${count(it.streams_omitted, "more row")} with less lag`),
+    it.skips.map(skipLine));
 }
 
 function subscriptions({ name }, signal) {
+  const measureRate = rateMeter(ACCEPT_WINDOW_MS);
   return [h("h1", "Subscriptions"), live(signal, async () => {
     const { subscriptions } = await status(signal);
     if (subscriptions.error) return unavailable("The subscriptions", subscriptions.error);
     const all = worstFirst(subscriptions).filter((it) => name == null || it.name === name);
     if (!all.length) return h("section.card", h("p", name ? `There is no subscription named ${name}.` : "There is no subscription yet. Create a Subscription, or start `pyramid dev` with --subscribe."));
-    if (name != null) return subscriptionCard(all[0], signal);
-    const cards = await Promise.all(all.filter(problem).slice(0, CARDS_MAX).map((it) => subscriptionCard(it, signal)));
+    if (name != null) return subscriptionCard(all[0], measureRate, signal);
+    const cards = await Promise.all(all.filter(problem).slice(0, CARDS_MAX).map((it) => subscriptionCard(it, measureRate, signal)));
     return [h("div", cards), h("section.card", subscriptionTable(all))];
   })];
 }

@@ -41,7 +41,7 @@ function toText(bytes) {
   }
 }
 
-/** Only the schema says whether a fixed-size field is an integer or a float, so both are shown. */
+/** Only the schema defines whether a fixed-size field is an integer or a float, so both are shown. */
 function fixed(bytes) {
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
   return bytes.length === 4

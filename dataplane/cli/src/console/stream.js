@@ -1,15 +1,15 @@
 // The page of one stream: its ranges, its consumers and its records.
 
 import {
-  address, ago, api, badge, bytes, command, count, duration, h, link, live, number, pause, preview, rate,
-  ratio, recordBody, restoreFocus, run, status, table, tile, time, tone, unavailable,
+  address, ago, api, badge, bytes, command, count, duration, h, isPosition, link, live, number, pause, preview,
+  rate, rateMeter, ratio, recordBody, restoreFocus, run, status, table, tile, time, tone, unavailable,
 } from "./view.js";
 
 /** The number of records on a page, and the most that are kept while following. */
 const PAGE_LEN = 50;
 const FOLLOW_MS = 500;
 const RETRY_MS = 2000;
-/** The time over which the rate of a stream is averaged. */
+/** The time over which the rate is averaged. The server's rates need a list of all streams. */
 const RATE_WINDOW_MS = 10000;
 const NO_LEADER = "The Writer has no leader, so newer records may exist.";
 
@@ -60,18 +60,6 @@ function consumers(info, subscriptions) {
       : !rows.length && h("p.muted", "No subscription delivers this stream."));
 }
 
-/** Returns a function that takes each new description of a stream, and returns its records per second. */
-function rateMeter() {
-  let samples = [];
-  return (info) => {
-    const now = performance.now();
-    samples = samples.filter((it) => now - it.ms <= RATE_WINDOW_MS && it.stream_id === info.stream_id && it.epoch === info.epoch);
-    const [oldest] = samples;
-    samples.push({ ...info, ms: now });
-    return oldest && (1000 * Math.max(0, info.next_offset - oldest.next_offset)) / (now - oldest.ms);
-  };
-}
-
 function recordRow(name, record, open) {
   const element = h("details", h("summary", h("span", record.offset), h("time.muted", time(record.time_ms, true)), h("span", preview(record, 200))));
   const body = () => h("div", recordBody(record), h("p", link("Link to this record", "stream", { name, record: record.offset })));
@@ -89,7 +77,9 @@ function parseTime(text) {
 /** Returns where the records start. Without a start, a search covers the whole stream. */
 function startOf({ record, start, follow, header, text }) {
   if (follow) return { last: header || text ? 0 : PAGE_LEN };
-  if (record ?? /^\d+$/.test(start)) return { offset: record ?? start };
+  const at = record ?? start?.trim();
+  if (isPosition(at)) return { from: at };
+  if (/^\d+$/.test(at)) return { offset: at };
   if (!start) return header || text ? {} : { last: PAGE_LEN };
   const [, amount, unit] = /^(\d+) ?([smhd])$/.exec(start) ?? [];
   const time_ms = unit ? Date.now() - amount * { s: 1e3, m: 6e4, h: 36e5, d: 864e5 }[unit] : parseTime(start);
@@ -104,7 +94,7 @@ async function browse(query, { rows, state }, signal) {
   const note = h("span.muted", "Reading…");
   state.replaceChildren(progress, note, h("button", { onclick: () => cancelled.abort() }, "Cancel"));
   let [start, first, page] = [startOf(query), null, null];
-  if (!start) return state.replaceChildren("Start at an offset, an age such as 15m, or a time such as 2026-11-24 18:30 UTC.");
+  if (!start) return state.replaceChildren("Start at an offset, a position, an age such as 15m, or a time such as 2026-11-24 18:30 UTC.");
   try {
     do {
       const limit = PAGE_LEN - rows.childElementCount;
@@ -118,7 +108,7 @@ async function browse(query, { rows, state }, signal) {
       }
       page = response;
       [start, first] = [{ from: page.next }, first ?? page.start_offset];
-      rows.append(...page.records.map((it) => recordRow(name, it, `${it.offset}` === query.record)));
+      rows.append(...page.records.map((it) => recordRow(name, it, `${it.offset}` === query.record?.split(":").at(-1))));
       Object.assign(progress, { value: page.next_offset - first, max: page.end_offset - first || 1 });
       note.textContent = `Searched ${number(page.next_offset - first)} of ${number(page.end_offset - first)} records`;
     } while (!page || (rows.childElementCount < PAGE_LEN && page.next_offset < page.end_offset));
@@ -178,12 +168,12 @@ function filters(query) {
     location.hash = target;
   };
   return h("form.row", { onsubmit },
-    field("Start at", "start", "offset, 15m or time in UTC"), field("Header", "header", "name=value"), field("Value contains", "text", "text", "search"),
+    field("Start at", "start", "offset, position, 15m or UTC time"), field("Header", "header", "name=value"), field("Value contains", "text", "text", "search"),
     h("button", "Show"), h("button", { name: "follow", value: "1" }, "Follow live"));
 }
 
 export function streamPage(query, signal) {
-  const measureRate = rateMeter();
+  const measureRate = rateMeter(RATE_WINDOW_MS);
   const summary = live(signal, async () => {
     const { subscriptions } = await status(signal);
     const stream = await api("stream", { stream: query.name }, signal);
@@ -191,7 +181,7 @@ export function streamPage(query, signal) {
     const { info } = stream;
     return [
       h("div.tiles",
-        tile("Rate", rate(measureRate(info)), "records appended"),
+        tile("Rate", rate(measureRate([info.stream_id, info.epoch], info.next_offset)), `appended, over ${RATE_WINDOW_MS / 1000} s`),
         tile("Records", number(info.next_offset - info.first_offset), info.closed ? "closed for appends" : `last append ${ago(info.last_time_ms)}`),
         tile("Size", bytes(stream.bytes), count(info.chunk_count, "chunk")),
         tile("Compression", ratio(stream.compression), "of the newest chunk"),

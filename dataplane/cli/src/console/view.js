@@ -25,6 +25,7 @@ export function h(selector, ...children) {
 const parameters = (values) =>
   new URLSearchParams(Object.entries(values).filter(([, value]) => value != null && value !== ""));
 export const address = (page, query = {}) => `#${page}?${parameters(query)}`;
+export const isPosition = (text) => /^\d+:\d+:\d+$/.test(text);
 export const link = (text, page, query) => h("a", { href: address(page, query) }, text);
 
 /** Returns the response, or `{error}`. */
@@ -108,6 +109,17 @@ export const ago = (ms) => (ms ? `${duration((Date.now() - ms) / 1000)} ago` : "
 /** Times are in UTC, as in the CLI and the logs. */
 export const time = (ms, hasMillis) => `${new Date(ms).toISOString().slice(0, hasMillis ? 23 : 19).replace("T", " ")} UTC`;
 
+/** Returns a function that takes each new offset of a key, and returns its records per second. */
+export function rateMeter(windowMs) {
+  const histories = new Map();
+  return (key, offset) => {
+    const ms = performance.now();
+    const samples = (histories.get(`${key}`) ?? []).filter((it) => ms - it.ms <= windowMs && it.offset <= offset);
+    histories.set(`${key}`, [...samples, { ms, offset }]);
+    return samples[0] && (1000 * (offset - samples[0].offset)) / (ms - samples[0].ms);
+  };
+}
+
 export function bytes(value) {
   const power = Math.min(5, Math.floor(Math.log2(value || 1) / 10));
   return `${(value / 1024 ** power).toFixed(power && 1)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB"][power]}`;
@@ -129,7 +141,8 @@ const STATE_NAMES = { WAITING: "caught up", PUSHING: "delivering" };
 export const badge = (state) =>
   h(`span.badge.${tone(state)}`, STATE_NAMES[state] ?? state.toLowerCase().replace("halted_", "halted: ").replaceAll("_", " "));
 export const tile = (label, value, note, kind = "div.card") => h(kind, h("small", label), h("strong", value), h("small", note));
-export const unavailable = (what, error) => h(error.includes("kubectl create") ? "section.card.warn" : "section.card.bad", h("h2", `${what} cannot be shown`), h("p", error));
+export const isMissingRole = (error) => error.includes("kubectl create");
+export const unavailable = (what, error) => h(isMissingRole(error) ? "section.card.warn" : "section.card.bad", h("h2", `${what} cannot be shown`), h("p", error));
 
 /** A heading that starts with `>`, or is `{number: element}`, has numbers. */
 export function table(headings, rows) {
@@ -140,6 +153,14 @@ export function table(headings, rows) {
   return h("div.scroll", h("table", h("thead", h("tr", labels.map(cell("th")))), body));
 }
 
+const copyButton = (label, text) => h("button", {
+  onclick: async ({ target }) => {
+    await navigator.clipboard.writeText(text());
+    target.textContent = "Copied";
+    setTimeout(() => (target.textContent = label), POLL_MS);
+  },
+}, label);
+
 /** Quotes a word for sh and for fish, which treats a backslash in single quotes as an escape. */
 const quote = (word) => (/^[\w./:@+,=-]+$/.test(word) ? word : `'${word.replace(/['\\]/g, "'\\$&'")}'`);
 
@@ -148,11 +169,7 @@ export function command(name, values = [], flags = {}) {
   const options = [...Object.entries(flags).map(([flag, value]) => `--${flag}=${value}`), ...connectionFlags];
   const rest = values.some((it) => it.startsWith("-")) ? [...options, "--", ...values] : [...values, ...options];
   const words = ["pyramid", name, ...rest.map(quote)];
-  const onclick = async ({ target }) => {
-    await navigator.clipboard.writeText(target.value);
-    target.textContent = "Copied";
-  };
-  return h("div.command", h("pre", words.map((it, index) => [index > 0 && " ", h("span", it)])), h("button", { onclick, value: words.join(" ") }, "Copy"));
+  return h("div.command", h("pre", words.map((it, index) => [index > 0 && " ", h("span", it)])), copyButton("Copy", () => words.join(" ")));
 }
 
 /** Makes characters visible that would reorder the text around them. */
@@ -201,14 +218,6 @@ function indent(text) {
   });
 }
 
-const copyButton = (label, text) => h("button", {
-  onclick: async ({ target }) => {
-    await navigator.clipboard.writeText(text());
-    target.textContent = "Copied";
-    setTimeout(() => (target.textContent = label), POLL_MS);
-  },
-}, label);
-
 /** Saves the exact bytes of a value. Their type keeps the browser from ever rendering them. */
 function download(record) {
   const href = URL.createObjectURL(new Blob([bytesOf(record)], { type: "application/octet-stream" }));
@@ -221,7 +230,10 @@ function download(record) {
 export function recordBody(record) {
   const whole = record.value ?? bytesOf(record);
   const [shown, fields] = [whole.slice(0, VALUE_LEN_MAX), protobuf(record, VALUE_LEN_MAX)];
-  const header = (it) => h("p", h("code.muted", `${it.name}: `), h("code", start(it, 3 * VALUE_LEN_MAX)));
+  const source = record.headers.findLast((it) => it.name === "parked-stream")?.value;
+  const header = (it) => h("p", h("code.muted", `${it.name}: `), h("code", source && it.name === "parked-position" && isPosition(it.value)
+    ? link(it.value, "stream", { name: source, record: it.value })
+    : start(it, 3 * VALUE_LEN_MAX)));
   return [
     record.headers.map(header),
     fields && [h("p.muted", "As Protobuf, by field number. Without the schema, the types are guesses."), h("pre", { tabIndex: 0 }, fields)],
