@@ -158,6 +158,42 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         self.until("the outbox is empty", lambda: not db.execute("SELECT FROM outbox").rowcount)
         self.assertEqual(self.values("orders"), [*ORDERS, "slow"])
 
+    def test_two_pods_apply_each_parked_record_once(self):
+        db = self.database()
+        self.start_dev()
+        for name, stream, flags in [("repair", "orders-parked", []), ("billing", "orders", ["--park-to=orders-parked", "--park-max=1000"])]:
+            self.pyramid("stream", "create", stream)
+            self.pyramid("sub", "create", name, f"--stream={stream}", "--allow=pusher", *flags)
+
+        def start_pod(number):
+            # Pod 1 rejects each 100th original, and Pod 2 each 200th. Record 99 is parked, but cannot be omitted.
+            source = (RECIPES / "parked.py").read_text().replace("port=8081", f"port=808{number}").replace(
+                'int(order["cents"])', f'int("" if push["stream"] == "orders" and (order["n"] + 1) % {100 * number} == 0 else order["cents"])'
+            ).replace('db.execute("INSERT INTO missed', 'assert not push["omitted"]["position"].endswith(":99"); db.execute("INSERT INTO missed')
+            return [self.start_python("-c", source), self.start(
+                "pyramid-pusher", "--writer=127.0.0.1:7400", "--tls=.pyramid/tls/pusher", f"--pod-name=pod-{number}",
+                f"--subscriptions=billing=http://127.0.0.1:808{number}/,repair=http://localhost:808{number}/",
+                "--local-listen=127.0.0.1:0", "--ops-listen=127.0.0.1:0", "--chunk-directory=.pyramid/objects")]
+
+        def is_applied(*streams):
+            positions = dict(db.execute("SELECT * FROM positions").fetchall())
+            return all(positions.get(it) == self.api.get(f"/streams/{it}").json()["next"] for it in streams)
+
+        pods = {1: start_pod(1)}
+        self.append_orders(ORDERS[:500])
+        self.until("Pod 1 parks a record that Pod 2 will apply", lambda: self.end("orders-parked"))
+        pods[2] = start_pod(2)
+        for start, number in [(500, 1), (1000, 2), (1500, 1)]:
+            self.until("the orders are applied", lambda: is_applied("orders"))
+            self.append_orders(ORDERS[start:start + 500])
+            for process in pods[number]:
+                process.kill()
+                process.wait()
+            pods[number] = start_pod(number)
+        self.until("the copies are applied", lambda: is_applied("orders", "orders-parked"))
+        self.assertEqual(sorted(db.execute("SELECT * FROM orders")), sorted((it["customer"], it["cents"]) for it in map(json.loads, ORDERS)))
+        self.assertEqual(db.execute("SELECT * FROM missed").fetchall(), [])
+
     def test_relay(self):
         self.start_dev()
         for stream in ["orders", "large-orders"]:
@@ -254,17 +290,22 @@ print(db.execute("SELECT FROM invoices").rowcount)'"""
             query = 'SELECT "offset", epoch_ms(time), next, value, value_base64, headers FROM read_parquet(?) ORDER BY 1'
             return duckdb.execute(query, [f"{self.directory}/lake/orders/*.parquet"]).fetchall()
 
-        self.assertEqual(export().returncode, 0)
+        empty = export()
+        self.assertEqual((empty.returncode, empty.stdout), (0, "no new records\n"))
+        for arguments, message in [([], "Usage:"), (["missing", "lake/missing"], "NOT_FOUND")]:
+            self.assertRegex(self.run_command(sys.executable, "-c", source, *arguments).stderr, f"^.*{message}.*\n?$")
         # Each run is killed at another step of writing a file.
         for start, step in zip(range(0, len(ORDERS), 500), ["os.fsync(directory_fd)", "duckdb.execute(CONVERT)", "os.rename("]):
             self.append_orders(ORDERS[start:start + 500])
             self.assertEqual(export(source.replace(step, crash + step)).returncode, -9)
         self.append_orders(ORDERS[1500:])
         self.pyramid("stream", "seal", "orders", "--wait")
-        odd = [{"value_base64": "AP8=", "headers": [{"name": "a", "value_base64": "/w=="}]}, {"value": ""}, {"value": "a\u2028\n"}]
+        odd = [{"value_base64": "AP8=", "headers": [{"name": "a", "value_base64": "/w=="}]}, {"value": ""}, {"value": "a\u2028\n"},
+               {"value": '{"customer":"c0","cents":"1,00"}'}]
         self.pyramid("stream", "append", "orders", "--import", input="\n".join(map(json.dumps, odd)))
         runs = [self.start_python("-c", source, "orders", "lake/orders") for _ in range(2)]
         self.assertEqual([run.wait() for run in runs], [0, 0], self.logged())
+        self.assertIn("exported up to offset 2003\n", self.logged())
         blank = {"value": None, "value_base64": None}
         expected = [(it["offset"], it["time_ms"], it["next"], it.get("value"), it.get("value_base64"), [blank | header for header in it["headers"]])
                     for it in map(json.loads, self.api.get("/streams/orders/records").content.splitlines())]
@@ -280,7 +321,7 @@ print(db.execute("SELECT FROM invoices").rowcount)'"""
         self.pyramid("stream", "rm", "orders", "--yes")
         self.pyramid("stream", "create", "orders")
         self.append_orders(ORDERS * 2)
-        self.assertIn("STREAM_RECREATED", export().stderr)
+        self.assertIn("lake/orders holds another stream", export().stderr)
         self.assertEqual(exported(), expected)
 
     def test_tracing(self):

@@ -16,8 +16,20 @@ CONVERT = """COPY (SELECT "offset", to_timestamp(time_ms / 1000) AS time, next, 
                        headers: 'struct(name text, value text, value_base64 text)[]'}))
              TO '.new' (FORMAT parquet, COMPRESSION zstd)"""
 
+if len(sys.argv) != 3:
+    sys.exit(__doc__)
 stream, directory = f"/streams/{quote(sys.argv[1], safe='')}", sys.argv[2]
-pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Version": "1"}, timeout=60)
+
+
+def exit_on_error(response):
+    if response.is_error:
+        error = response.read().decode()
+        sys.exit(f"{directory} holds another stream, or an earlier one of this name" if "STREAM_RECREATED" in error else error)
+
+
+pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Version": "1"}, timeout=60,
+                       event_hooks={"response": [exit_on_error]})
+end = pyramid.get(stream).json()["next_offset"]
 os.makedirs(directory, exist_ok=True)
 os.chdir(directory)
 directory_fd = os.open(".", os.O_RDONLY)
@@ -31,14 +43,12 @@ def last_record(file):
 # The newest file holds the position, so records and position are stored in one step.
 newest = max(Path().glob("*.parquet"), default=None)
 position = newest and last_record(newest.name)[1]
-end = pyramid.get(stream).raise_for_status().json()["next_offset"]
 while True:
     query = {"max_bytes": FILE_BYTES_MAX} | ({"from": position} if position else {})
     with pyramid.stream("GET", f"{stream}/records", params=query) as response, open(".new.jsonl", "wb") as lines:
-        if response.is_error:
-            sys.exit(response.read().decode())
         lines.writelines(response.iter_bytes())
     if os.path.getsize(".new.jsonl") == 0:
+        print("no new records")
         break
     duckdb.execute(CONVERT)
     offset, position = last_record(".new")
@@ -46,6 +56,7 @@ while True:
         os.fsync(file)
     os.rename(".new", f"{offset:020}.parquet")
     os.fsync(directory_fd)
+    print(f"exported up to offset {offset}")
     if offset + 1 >= end:
         break
 os.remove(".new.jsonl")
