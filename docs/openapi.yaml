@@ -131,7 +131,7 @@ components:
       description: The request was refused. If the pusher has no room for it, the status is 429, with `Retry-After`.
       content: {application/problem+json: {schema: {$ref: "#/components/schemas/Problem"}}}
   schemas:
-    Position: {type: string, pattern: "^[0-9]+:[0-9]+:[0-9]+$", description: An opaque position. Store it unchanged and compare it for equality.}
+    Position: {type: string, pattern: "^[0-9]+:[0-9]+:[0-9]+$", description: "A position, as STREAM_ID:EPOCH:OFFSET. Store it unchanged and compare it for equality."}
     OptionalPosition: {type: [string, "null"]}
     Record:
       type: object
