@@ -85,6 +85,7 @@ spec:
                 default:
                   ackTimeoutSeconds: 30
                   mode: Broadcast
+                  shards: 1
                 description: Configures how records are delivered to Pods.
                 properties:
                   ackTimeoutSeconds:
@@ -118,8 +119,8 @@ spec:
                     default: Broadcast
                     description: >-
                       Broadcast delivers every record to every Pod. Use it when each Pod has its own
-                      database; it is also safe with a shared one. Exclusive delivers each Stream to
-                      one Pod at a time while the others stand by. Immutable.
+                      database; it is also safe with a shared one. Exclusive delivers each Stream, or
+                      each of its shards, to one Pod at a time while the others stand by. Immutable.
                     enum:
                     - Broadcast
                     - Exclusive
@@ -127,6 +128,20 @@ spec:
                     x-kubernetes-validations:
                     - message: delivery.mode is immutable
                       rule: self == oldSelf
+                  shards:
+                    default: 1
+                    description: >-
+                      Divides the records of each Stream by key into this many shards, which are
+                      delivered in parallel, each in order. One of 1, 2, 4, 8, 16, 32 and 64. It can be
+                      raised at any time, but never lowered. Multiplied by the number of Streams, it must
+                      be at most 1024.
+                    format: int32
+                    type: integer
+                    x-kubernetes-validations:
+                    - message: delivery.shards must be 1, 2, 4, 8, 16, 32 or 64
+                      rule: self in [1, 2, 4, 8, 16, 32, 64]
+                    - message: delivery.shards cannot be lowered; run fewer Pods
+                      rule: self >= oldSelf
                 type: object
               onReject:
                 description: >-
@@ -259,6 +274,16 @@ spec:
                       maximum: 4294967295
                       minimum: 0
                       type: integer
+                    key:
+                      default: ""
+                      description: >-
+                        If not empty, only the records with this key are skipped. It has at most 256
+                        bytes.
+                      maxLength: 256
+                      type: string
+                      x-kubernetes-validations:
+                      - message: the key of a skip must have at most 256 bytes
+                        rule: size(bytes(self)) <= 256
                     namespace:
                       description: The namespace of the Stream. Defaults to the Subscription's namespace.
                       maxLength: 63
@@ -320,7 +345,8 @@ spec:
                     toOffset:
                       description: >-
                         The offset after the last record. By default, only one record is skipped.
-                        Offsets beyond the end of the Stream skip records that are appended later.
+                        Offsets beyond the end of the Stream skip records that are appended later. With
+                        resumeAt, every shard that is halted from offset up to this one, exclusive, is moved.
                       format: int64
                       minimum: 1
                       type: integer
@@ -332,14 +358,17 @@ spec:
                   - streamId
                   type: object
                   x-kubernetes-validations:
-                  - message: toOffset must be greater than offset, and cannot be combined with resumeAt
-                    rule: "!has(self.toOffset) || (self.toOffset > self.offset && !has(self.resumeAt))"
+                  - message: toOffset must be greater than offset
+                    rule: "!has(self.toOffset) || self.toOffset > self.offset"
+                  - message: key cannot be combined with resumeAt
+                    rule: "!has(self.resumeAt) || !has(self.key) || self.key == ''"
                 maxItems: 101
                 type: array
                 x-kubernetes-list-map-keys:
                 - streamId
                 - epoch
                 - offset
+                - key
                 x-kubernetes-list-type: map
                 x-kubernetes-validations:
                 - message: >-
@@ -451,6 +480,8 @@ spec:
               rule: has(self.streams) || has(self.selector)
             - message: onReject.parkTo must not be one of streams; park in a separate Stream
               rule: "!has(self.onReject) || !has(self.streams) || !self.streams.exists(s, s.name == self.onReject.parkTo.name && s.__namespace__ == self.onReject.parkTo.__namespace__)"
+            - message: the number of streams times delivery.shards must be at most 1024
+              rule: "!has(self.streams) || self.streams.size() * self.delivery.shards <= 1024"
           status:
             default:
               conditions:
@@ -525,8 +556,8 @@ spec:
               lagRecords:
                 description: >-
                   The number of records that the application has not accepted yet, summed over
-                  all Streams. For each Stream, the Pod with the largest lag counts. Without a
-                  pusher, the last reported position counts. Absent if it is unknown.
+                  all Streams. For each Stream, the Pod and the shard with the largest lag count.
+                  Without a pusher, the last reported position counts. Absent if it is unknown.
                 format: int64
                 type: integer
               lagSeconds:
@@ -555,9 +586,9 @@ spec:
                 format: int32
                 type: integer
               streams:
-                description: "The delivery state of up to ten Streams: halted ones first, then retrying ones, then those with an unknown lag, then those with the largest lag."
+                description: "The delivery state of up to ten Streams or shards: halted ones first, then retrying ones, then those with an unknown lag, then those with the largest lag."
                 items:
-                  description: The delivery state of one Stream.
+                  description: The delivery state of one Stream or shard.
                   properties:
                     acceptedOffset:
                       description: The offset of the next record that the application will accept.
@@ -577,7 +608,9 @@ spec:
                       format: int64
                       type: integer
                     lagRecords:
-                      description: The number of records that the application has not accepted yet.
+                      description: >-
+                        The number of records that the application has not accepted yet. For a shard,
+                        it counts all records of the Stream after its position.
                       format: int64
                       type: integer
                     lagSeconds:
@@ -598,6 +631,11 @@ spec:
                         True if the application returns an error for the record at acceptedOffset, or
                         times out on it.
                       type: boolean
+                    shard:
+                      description: >-
+                        The shard, as its index and the number of shards, such as 5/32. Absent without
+                        shards.
+                      type: string
                     state:
                       description: >-
                         The state of that Pod's pusher for this Stream, such as PUSHING, WAITING,
@@ -613,10 +651,7 @@ spec:
                   type: object
                 maxItems: 10
                 type: array
-                x-kubernetes-list-map-keys:
-                - name
-                - namespace
-                x-kubernetes-list-type: map
+                x-kubernetes-list-type: atomic
             type: object
         required:
         - spec
