@@ -390,9 +390,10 @@ mod tests {
     #[test]
     fn key_counts_towards_the_size_of_a_record() {
         let keyed = |len| pb::Record { key: "k".into(), ..record_of_len(len) };
+        assert!(Records::encode(&[keyed(RECORD_BYTES_MAX - 3)]).is_ok());
         assert_eq!(
-            Records::encode(&[keyed(RECORD_BYTES_MAX - 3), keyed(RECORD_BYTES_MAX - 2)]),
-            Err(Error::RecordTooLong { record: 1, len_bytes: RECORD_BYTES_MAX + 1 })
+            Records::encode(&[keyed(RECORD_BYTES_MAX - 2)]),
+            Err(Error::RecordTooLong { record: 0, len_bytes: RECORD_BYTES_MAX + 1 })
         );
     }
 
