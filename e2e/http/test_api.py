@@ -181,6 +181,7 @@ class Api(TestCase):
         self.addCleanup(server.shutdown)
         applied = self.api.get("/streams/orders/applied", params=wait | {"timeout_ms": 60000})
         self.assertEqual(applied.json(), {"position": wait["position"]})
+        self.assertEqual(self.api.get("/streams/orders/applied", params=wait | {"key": "ann"}).json(), applied.json())
         self.assertEqual({(path, version) for path, version, _ in list(pushes.queue)}, {("/push", "1")})
         pushed = [record for _, _, push in list(pushes.queue) for record in validate_as("Push", push)["records"]]
         self.assertEqual(pushed, self.records("orders"))

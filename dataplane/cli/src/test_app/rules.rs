@@ -269,6 +269,16 @@ async fn split(probe: &Probe, parent: &TestStream, count: u32) -> Result<Split, 
     Ok(Split { push, seal, shards })
 }
 
+/// Moves the shards far apart, because two of them never receive the same offset.
+async fn move_apart(probe: &mut Probe, shards: &mut [TestStream]) -> Result<(), Failure> {
+    for shard in shards {
+        let end = 1000 * u64::from(shard.shard.index() + 1);
+        let moved = probe.deliver("a push past the records of other shards", shard, &[], end).await;
+        moved.map_err(Failure::unprepared)?;
+    }
+    Ok(())
+}
+
 async fn splits(probe: &mut Probe) -> Checked {
     let stream = probe.started_stream(1).await?;
     // Such a position remains if a replay has deleted only that of the whole stream.
@@ -287,6 +297,7 @@ async fn seal(probe: &mut Probe) -> Checked {
     let Split { push: repeated, seal, mut shards } =
         split(probe, &stream, 2).await.map_err(Failure::unprepared)?;
     probe.expect_stored(&stream, Some(seal)).await?;
+    move_apart(probe, &mut shards).await?;
     for shard in &mut shards {
         probe.advance(shard, 1).await?;
     }
@@ -422,6 +433,7 @@ async fn races(probe: &mut Probe) -> Checked {
 async fn parallel_shards(probe: &mut Probe) -> Checked {
     let stream = probe.started_stream(0).await?;
     let mut shards = split(probe, &stream, 4).await.map_err(Failure::unprepared)?.shards;
+    move_apart(probe, &mut shards).await?;
     for _ in 0..PARALLEL_ROUNDS {
         let mut pushes = Vec::new();
         for shard in &shards {
