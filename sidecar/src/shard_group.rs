@@ -15,7 +15,7 @@ use pyramid_client::Reader;
 use pyramid_client::read::{self, ReadEvent};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::shard::cursor_name;
-use pyramid_protocol::{Cursor, Offset, Position, Shard, StreamId};
+use pyramid_protocol::{Offset, Position, Shard, StreamId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -213,11 +213,6 @@ impl GroupClient {
         Err("the application's position keeps changing, so it cannot be split yet".to_owned())
     }
 
-    fn key_of(&self, shard: Shard) -> SubscribedStream {
-        let cursor = Cursor { stream: self.key.cursor.stream.clone(), shard };
-        SubscribedStream { subscription: Arc::clone(&self.key.subscription), cursor }
-    }
-
     fn impossible_probe(&self, stream_id: StreamId) -> pb::PushRequest {
         let probe = cursor_request::probe(&self.key, stream_id);
         let cursor = cursor_name(&probe.stream, Some(IMPOSSIBLE_SHARD));
@@ -228,15 +223,17 @@ impl GroupClient {
     async fn start(&self) -> Result<Reply, String> {
         let stream = self.shared.stream_view(&self.key.cursor.stream).await?;
         let next = first_position(self.settings.start_from, stream);
-        let request = cursor_request::empty(&self.key_of(Shard::WHOLE), None, next);
+        let request = cursor_request::empty(&self.key.with_shard(Shard::WHOLE), None, next);
         self.send(pb::PushRequest { stream_next_offset: stream.next_offset.get(), ..request }).await
     }
 
     async fn split(&self, parent: Shard, at: Position) -> Result<Reply, String> {
-        let (key, count) = (self.key_of(parent), self.key.cursor.shard.count());
+        let (key, count) = (self.key.with_shard(parent), self.key.cursor.shard.count());
         let mut request = cursor_request::empty(&key, Some(at), at);
         for (shard, position) in split_positions(parent, at, count) {
-            request.positions.insert(self.key_of(shard).cursor.to_string(), position.into());
+            request
+                .positions
+                .insert(self.key.with_shard(shard).cursor.to_string(), position.into());
         }
         let reply = self.send(request).await?;
         let event = format!("{} is split at {at}", key.cursor);
@@ -257,7 +254,7 @@ impl GroupClient {
         epoch: u32,
     ) -> Result<bool, String> {
         let next = Position { epoch, ..stored };
-        let request = cursor_request::empty(&self.key_of(shard), Some(stored), next);
+        let request = cursor_request::empty(&self.key.with_shard(shard), Some(stored), next);
         let reply = self.send(request).await?;
         Ok(reply == Reply::Accepted || reply == Reply::Stored(Some(next)))
     }
@@ -298,7 +295,7 @@ impl GroupClient {
 
     async fn query(&self, shard: Shard, stream_id: StreamId) -> Result<Reply, String> {
         let _slot = self.shared.push_slots.acquire().await;
-        let (key, push_timeout) = (self.key_of(shard), self.settings.push_timeout);
+        let (key, push_timeout) = (self.key.with_shard(shard), self.settings.push_timeout);
         let stored = cursor_request::query(&self.application, &key, stream_id, push_timeout).await;
         self.record(stored.map(Reply::Stored))
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
-use pyramid_protocol::{Cursor, Offset, Position, StreamName};
+use pyramid_protocol::{Cursor, Offset, Position, Shard, StreamName};
 use pyramid_runtime::millis;
 use pyramid_telemetry::health::OutageTimer;
 use pyramid_telemetry::metrics::Label;
@@ -33,9 +33,15 @@ pub(crate) struct SubscribedStream {
     pub(crate) cursor: Cursor,
 }
 
-#[cfg(any(test, feature = "fuzz"))]
 impl SubscribedStream {
+    /// Returns the key of another shard of the same stream.
+    pub(crate) fn with_shard(&self, shard: Shard) -> Self {
+        let cursor = Cursor { stream: self.cursor.stream.clone(), shard };
+        Self { subscription: Arc::clone(&self.subscription), cursor }
+    }
+
     /// Returns the key of a stream without shards.
+    #[cfg(any(test, feature = "fuzz"))]
     pub(crate) fn whole(subscription: &str, stream: &str) -> Self {
         let stream: StreamName = stream.parse().expect("the name is valid");
         Self { subscription: subscription.into(), cursor: stream.into() }

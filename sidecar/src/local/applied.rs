@@ -142,7 +142,7 @@ impl Waiter<'_> {
         let mut cursors = Vec::new();
         for key in last.into_values() {
             let shards = key.cursor.shard.count().shards().filter(|shard| self.has_key(*shard));
-            cursors.extend(shards.map(|shard| with_shard(key, shard)));
+            cursors.extend(shards.map(|shard| key.with_shard(shard)));
         }
         cursors
     }
@@ -164,7 +164,7 @@ impl Waiter<'_> {
         let wanted = key.cursor.shard;
         let (mut shards, mut reached) = (vec![Shard::WHOLE], Vec::new());
         while let Some(shard) = shards.pop() {
-            let row = with_shard(key, shard);
+            let row = key.with_shard(shard);
             let stored = querier.query(&row, self.position.stream_id).await;
             let stored = stored.map_err(|error| error.to_string())?;
             let stored = stored.ok_or_else(|| format!("{} has no position", row.cursor))?;
@@ -182,11 +182,6 @@ impl Waiter<'_> {
         let lowest = reached.into_iter().min_by_key(|reached| reached.offset);
         lowest.ok_or_else(|| format!("{} has no position", key.cursor))
     }
-}
-
-fn with_shard(key: &SubscribedStream, shard: Shard) -> SubscribedStream {
-    let cursor = Cursor { stream: key.cursor.stream.clone(), shard };
-    SubscribedStream { subscription: Arc::clone(&key.subscription), cursor }
 }
 
 fn describe(cursor: &Cursor, status: &PushStatus) -> String {
