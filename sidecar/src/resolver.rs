@@ -74,21 +74,38 @@ pub(crate) struct Resolver {
 
 impl Resolver {
     /// Starts below `seals`, which were found for the same number of shards.
-    pub(crate) fn new(leaf: Shard, seals: Seals) -> Self {
-        let mut shard = Shard::WHOLE;
-        while let Some(count) = seals.get(&shard).filter(|_| shard != leaf) {
-            shard = leaf.ancestor(*count);
+    pub(crate) fn new(leaf: Shard, seals: &Seals) -> Self {
+        let mut resolver = Self {
+            leaf,
+            seals: Seals::new(),
+            step: Step::Query(Shard::WHOLE),
+            is_handler_tested: false,
+            split: None,
+            missing: None,
+        };
+        resolver.follow(seals);
+        resolver
+    }
+
+    /// Leaves out the next queries if `seals` has their results. After a missing position, those may
+    /// be outdated.
+    pub(crate) fn follow(&mut self, seals: &Seals) {
+        while let Step::Query(shard) = self.step
+            && shard != self.leaf
+            && self.missing.is_none()
+            && let Some(count) = seals.get(&shard)
+        {
+            self.step = self.after_seal(shard, *count);
         }
-        let step = Step::Query(shard);
-        Self { leaf, seals, step, is_handler_tested: false, split: None, missing: None }
     }
 
     pub(crate) fn step(&self) -> Step {
         self.step
     }
 
-    pub(crate) fn into_seals(self) -> Seals {
-        self.seals
+    /// Returns the seals on the way from the root to the current step.
+    pub(crate) fn seals(&self) -> &Seals {
+        &self.seals
     }
 
     /// Takes the application's reply to the current step.
@@ -215,10 +232,10 @@ mod tests {
         seals: &mut Seals,
         mut handler: impl FnMut(Step) -> Reply,
     ) -> (Result<Position, ShardFault>, usize) {
-        let mut resolver = Resolver::new(leaf, seals.clone());
+        let mut resolver = Resolver::new(leaf, seals);
         for requests in 0..20 {
             if let Step::Done(result) = resolver.step() {
-                *seals = resolver.into_seals();
+                seals.clone_from(resolver.seals());
                 return (result, requests);
             }
             resolver.observe(handler(resolver.step()));

@@ -6,6 +6,7 @@
 //! every shard's position is in the new epoch. `docs/decisions/0037-shards.md` has the reasons.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
@@ -16,7 +17,7 @@ use pyramid_client::read::{self, ReadEvent};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::shard::cursor_name;
 use pyramid_protocol::{Offset, Position, Shard, StreamId};
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::application::ApplicationClient;
@@ -29,8 +30,8 @@ use crate::settings::StreamSettings;
 use crate::status::SubscribedStream;
 use crate::stream_worker::WorkerContext;
 
-/// The number of requests after which a search backs off. One without a race needs at most 20.
-const SEARCH_REQUESTS_MAX: usize = 64;
+/// The number of steps after which a search backs off. One without a race needs fewer than 32.
+const SEARCH_STEPS_MAX: usize = 64;
 
 /// The shard in the name of a cursor that no push stores.
 const IMPOSSIBLE_SHARD: pb::Shard = pb::Shard { index: 0, count: 0 };
@@ -41,11 +42,29 @@ pub(crate) type Survey = Result<Vec<Position>, ShardFault>;
 /// The state that the workers of a stream share while it has one number of shards.
 #[derive(Debug, Default)]
 pub(crate) struct ShardGroup {
-    /// Held by the one worker that is sending requests, so that the others use its results.
+    /// Held by the one worker that surveys all shards, so that the others use its results.
     turn: tokio::sync::Mutex<()>,
+    /// Each parent has a turn of its own, so that one that hangs delays only its children.
+    parents: Mutex<BTreeMap<Shard, Parent>>,
     cache: Mutex<Cache>,
     /// Announces that a reason for which shards halt together may have ended.
     progress: watch::Sender<()>,
+}
+
+/// An ancestor of the group's shards. Clones share their state.
+#[derive(Clone, Debug, Default)]
+struct Parent {
+    /// Held by the one worker that queries or splits it.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// Its position before the split, if that worker knows it.
+    position: watch::Sender<Option<Position>>,
+}
+
+/// The held turn of a [`Parent`].
+struct ParentTurn {
+    parent: Shard,
+    position: watch::Sender<Option<Position>>,
+    _guard: OwnedMutexGuard<()>,
 }
 
 /// What is known about the application's positions.
@@ -116,9 +135,8 @@ pub(crate) struct GroupClient {
 impl GroupClient {
     /// Finds the position of the worker's own shard.
     pub(crate) async fn resolve(self) -> Result<Result<Position, ShardFault>, String> {
-        let _turn = self.group.turn.lock().await;
-        let found = self.search(self.key.cursor.shard).await?;
         let open = self.group.cache.lock().open;
+        let found = self.search(self.key.cursor.shard, None).await?;
         if let (Ok(found), Some((stream_id, epoch))) = (found, open)
             && found.stream_id == stream_id
             && found.epoch < epoch
@@ -130,9 +148,9 @@ impl GroupClient {
     }
 
     /// Returns the positions of all shards, which may be a few seconds old.
-    pub(crate) async fn survey(self) -> Result<Survey, String> {
+    pub(crate) async fn survey(self, stream: StreamView) -> Result<Survey, String> {
         let _turn = self.group.turn.lock().await;
-        self.search_all().await
+        self.search_all(stream).await
     }
 
     /// Takes all positions into the stream's current epoch, unless one is past its safe offset.
@@ -142,7 +160,7 @@ impl GroupClient {
         if self.group.cache.lock().open == Some(current) {
             return Ok(Gate::Open);
         }
-        let outdated = match self.search_all().await? {
+        let outdated = match self.search_all(stream).await? {
             Ok(positions) => outdated(self.key.cursor.shard, &positions, stream),
             Err(fault) => return Ok(Gate::Fault(fault)),
         };
@@ -165,7 +183,7 @@ impl GroupClient {
         Ok(Gate::Open)
     }
 
-    async fn search_all(&self) -> Result<Survey, String> {
+    async fn search_all(&self, stream: StreamView) -> Result<Survey, String> {
         let (generation, last) = (self.group.generation(), self.group.cache.lock().survey.clone());
         if let Some((_, survey)) = last.filter(|it| it.0.elapsed() < self.shared.timing.halt_check)
         {
@@ -174,7 +192,7 @@ impl GroupClient {
         // A query may have to wait for its shard's push, so they are sent at the same time.
         let mut searches = Vec::new();
         for shard in self.key.cursor.shard.count().shards() {
-            searches.push(self.search(shard));
+            searches.push(self.search(shard, Some(stream)));
         }
         let survey: Survey = try_join_all(searches).await?.into_iter().collect();
         self.group
@@ -182,14 +200,51 @@ impl GroupClient {
         Ok(survey)
     }
 
-    async fn search(&self, leaf: Shard) -> Result<Result<Position, ShardFault>, String> {
-        let stream_id = StreamId::new(self.settings.stream_id)
-            .ok_or("the Writer assigned a stream with an invalid id")?;
-        let generation = self.group.generation();
-        let mut resolver = Resolver::new(leaf, self.group.cache.lock().seals.clone());
+    /// Finds the position of `leaf`, for the worker itself or for a survey of a stream.
+    async fn search(
+        &self,
+        leaf: Shard,
+        surveyed: Option<StreamView>,
+    ) -> Result<Result<Position, ShardFault>, String> {
+        let found = self.walk(leaf, surveyed).await;
+        if !matches!(found, Ok(Ok(_))) {
+            // A faulty handler may return a seal for any cursor.
+            self.group.cache.lock().seals.clear();
+        }
+        found
+    }
+
+    async fn walk(
+        &self,
+        leaf: Shard,
+        surveyed: Option<StreamView>,
+    ) -> Result<Result<Position, ShardFault>, String> {
+        let (stream_id, generation) = (self.stream_id()?, self.group.generation());
+        let mut resolver = Resolver::new(leaf, &self.group.cache.lock().seals);
+        let mut turn: Option<ParentTurn> = None;
         let mut has_split = false;
-        for _ in 0..SEARCH_REQUESTS_MAX {
-            let reply = match resolver.step() {
+        for _ in 0..SEARCH_STEPS_MAX {
+            let step = resolver.step();
+            if let Step::Query(shard) = step {
+                turn.take_if(|turn| turn.parent != shard);
+                // A survey takes no turns, because it must not wait for a split that hangs.
+                if turn.is_none() && shard != leaf && surveyed.is_none() {
+                    turn = Some(self.take_turn(shard).await);
+                    resolver.follow(&self.group.cache.lock().seals);
+                    continue;
+                }
+            }
+            if let Step::TestHandler { at, .. } | Step::Split { at, .. } = step {
+                // The children will inherit this position, which needs no change of its epoch.
+                if surveyed.is_some_and(|it| (it.stream_id, it.epoch) == (at.stream_id, at.epoch)) {
+                    return Ok(Ok(at));
+                }
+                if let Some(turn) = &turn {
+                    turn.position.send_replace(Some(at));
+                    self.report_parent(turn.parent, Some(at));
+                }
+            }
+            let reply = match step {
                 Step::Query(shard) => self.query(shard, stream_id).await?,
                 Step::TestHandler { .. } => self.send(self.impossible_probe(stream_id)).await?,
                 Step::Start => self.start().await?,
@@ -197,20 +252,55 @@ impl GroupClient {
                     has_split = true;
                     self.split(parent, at).await?
                 }
-                // The seals are not kept, because a faulty handler may return one for any cursor.
-                Step::Done(Err(fault)) => return Ok(Err(fault)),
-                Step::Done(Ok(position)) => {
-                    self.group
-                        .update(generation, |cache| cache.seals.extend(resolver.into_seals()));
-                    if has_split {
+                Step::Done(found) => {
+                    if has_split && found.is_ok() {
                         self.group.progress.send_replace(());
                     }
-                    return Ok(Ok(position));
+                    return Ok(found);
                 }
             };
             resolver.observe(reply);
+            self.group.update(generation, |cache| cache.seals.extend(resolver.seals()));
         }
         Err("the application's position keeps changing, so it cannot be split yet".to_owned())
+    }
+
+    /// Waits until no other worker queries or splits `parent`, and reports what that one finds.
+    async fn take_turn(&self, parent: Shard) -> ParentTurn {
+        let Parent { turn, position } =
+            self.group.parents.lock().entry(parent).or_default().clone();
+        let (mut locking, mut found) = (pin!(turn.lock_owned()), position.subscribe());
+        found.mark_changed();
+        let guard = loop {
+            tokio::select! {
+                biased;
+                guard = &mut locking => break guard,
+                Ok(()) = found.changed() => self.report_parent(parent, *found.borrow()),
+            }
+        };
+        // While the parent's worker finishes its push, even a query may have to wait.
+        let reported = self.shared.board.accepted(&self.key.with_shard(parent));
+        position.send_replace(reported);
+        self.report_parent(parent, reported);
+        ParentTurn { parent, position, _guard: guard }
+    }
+
+    /// Reports the position of a parent that is not split yet as that of the worker's own shard.
+    fn report_parent(&self, parent: Shard, at: Option<Position>) {
+        let Some(at) = at else { return };
+        let parent = self.key.with_shard(parent).cursor;
+        self.shared.board.update(&self.key, |status| {
+            (status.accepted, status.stream_next) = (Some(at), status.stream_next.max(at.offset));
+            if status.state == pb::PushState::Asking {
+                status.message =
+                    format!("waiting for the split of {parent}, which follows its running push");
+            }
+        });
+    }
+
+    fn stream_id(&self) -> Result<StreamId, &'static str> {
+        StreamId::new(self.settings.stream_id)
+            .ok_or("the Writer assigned a stream with an invalid id")
     }
 
     fn impossible_probe(&self, stream_id: StreamId) -> pb::PushRequest {

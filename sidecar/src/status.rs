@@ -323,6 +323,11 @@ impl StatusBoard {
             .collect()
     }
 
+    /// Returns the position that a cursor reports, if it is on the board.
+    pub(crate) fn accepted(&self, key: &SubscribedStream) -> Option<Position> {
+        self.0.statuses.lock().get(key)?.accepted
+    }
+
     /// Returns the latest end of a stream that any worker has seen.
     pub(crate) fn stream_next(&self, stream: &StreamName) -> Offset {
         let statuses = self.0.statuses.lock();

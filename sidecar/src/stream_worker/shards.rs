@@ -39,6 +39,7 @@ impl StreamWorker {
         match found {
             Ok(position) => {
                 self.halt = None;
+                self.set_state_unless_failing(PushState::Asking);
                 self.track_omissions(position);
                 self.resume_at(position);
             }
@@ -106,7 +107,7 @@ impl StreamWorker {
         // If the others are unknown, the message has the command for this shard alone.
         if self.is_shard()
             && let Some(Ok(Ok(positions))) =
-                self.run_request(Box::pin(self.group_client().survey())).await?
+                self.run_request(Box::pin(self.group_client().survey(stream))).await?
         {
             context.shards = HaltedShards::find(halt, stream, &positions);
         }

@@ -87,6 +87,8 @@ pub(crate) enum ApplicationFault {
     HangAboveSize(u32),
     /// Blocks pushes with records until the token is cancelled.
     Gate(CancellationToken),
+    /// Blocks everything but queries until the token is cancelled, as a locked row does.
+    Locked(CancellationToken),
     /// Applies pushes with records, but never responds.
     HangAfterApply,
     /// Rejects the record at this offset in every push that contains it.
@@ -192,6 +194,12 @@ impl ApplicationState {
 
     pub(crate) fn offset(&self, stream: &str) -> Option<u64> {
         self.database.positions.get(stream).map(|position| position.offset)
+    }
+
+    fn fault_for(&self, request: &pb::PushRequest) -> Option<ApplicationFault> {
+        let fault = self.faults.get(&request.cursor)?;
+        let is_spared = matches!(fault, ApplicationFault::Locked(_)) && is_probe(request);
+        (!is_spared).then(|| fault.clone())
     }
 
     /// Applies the position and the effects atomically, or not at all.
@@ -328,7 +336,7 @@ impl Consumer for FakeConsumerService {
             is_exclusive(&request).then(|| InFlightGuard(Arc::clone(&self.0), cursor.clone()));
         let fault = self.0.change(|state| {
             state.check_rules(&request, &batches);
-            state.faults.get(&cursor).cloned()
+            state.fault_for(&request)
         });
         let all = |state: &mut ApplicationState| state.transact(&request, &batches, u64::MAX);
         let offsets = offsets_of(&batches);
@@ -364,7 +372,7 @@ impl Consumer for FakeConsumerService {
                 }
                 Some(self.0.change(all))
             }
-            Some(ApplicationFault::Gate(opened)) => {
+            Some(ApplicationFault::Gate(opened) | ApplicationFault::Locked(opened)) => {
                 opened.cancelled().await;
                 Some(self.0.change(all))
             }

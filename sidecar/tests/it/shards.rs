@@ -169,6 +169,25 @@ async fn number_is_raised_under_a_backlog_and_with_two_pushers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn hung_parent_delays_only_its_own_children() {
+    let (writer, application) = start(2, 1).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
+    wait_for_all(&writer, &application).await;
+    let unlocked = CancellationToken::new();
+    application.set_fault("a#0/2", Some(ApplicationFault::Locked(unlocked.clone())));
+    writer.assign_shards("s", &["a"], 8);
+    for cursor in ["a#0/8", "a#2/8", "a#4/8", "a#6/8"] {
+        let is_waiting = |it: &pb::StreamReport| it.message.contains("the split of a#0/2");
+        let report = wait_for_report(&writer, cursor, "the split", is_waiting).await;
+        assert_eq!(report.accepted, Some(position(&writer, 1, 8)));
+    }
+    append(&writer, 1);
+    wait_for_all_except(&writer, &application, &[8, 10, 12, 14]).await;
+    unlocked.cancel();
+    wait_for_all(&writer, &application).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn handler_without_shards_halts_until_it_is_fixed() {
     for (mistake, text) in [
         (HandlerMistake::IgnoresCursor, "one position for all shards"),
