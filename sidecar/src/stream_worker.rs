@@ -763,6 +763,10 @@ impl StreamWorker {
         // Keep reporting a halt, because it matters more than an unreachable application.
         if self.halt.is_none() {
             self.report_retrying(&message, fault);
+        } else if let Some(halt @ HaltReason::Shards(_)) = &self.halt {
+            // The handler may have been replaced by one that fails in another way.
+            let message = format!("{}; since then: {message}", self.halt_summary());
+            self.set_state(halt.state(), message);
         }
         if self.delays.failures() > FAILURES_WITH_READ_AHEAD_MAX
             || wait > WAIT_WITH_READ_AHEAD_MAX

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::fake_application::{
     ApplicationFault, ApplicationState, FakeApplication, FakeDatabase, HandlerMistake,
 };
-use crate::halts::position;
+use crate::halts::{position, store_position};
 use crate::ops::{wait_for_response, wait_for_value};
 use crate::skips::{add_skip, omitted, values_without};
 use crate::{LONG_TIMEOUT, TestPusher, config, wait_for_report, wait_for_state};
@@ -433,4 +433,20 @@ async fn shard_without_records_halts_where_a_loss_starts() {
     let _pusher = TestPusher::start(&writer, &application).await;
     let flags = "--from 1:1:8 --through 8 --to 1:1:16 ";
     wait_for_halt(&writer, "a#1/2", PushState::HaltedRecordsLost, flags).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn halt_before_a_split_has_the_position_and_the_latest_error() {
+    let (writer, application) = start(4, 1).await;
+    let stored = position(&writer, 1, 8);
+    store_position(&application, stored);
+    application.change(|state| state.mistake = Some(HandlerMistake::IgnoresCursor));
+    let _pusher = TestPusher::start(&writer, &application).await;
+    for cursor in SHARDS {
+        let is_halted = |it: &pb::StreamReport| it.state() == PushState::HaltedShards;
+        let report = wait_for_report(&writer, cursor, "a halt", is_halted).await;
+        assert_eq!(report.accepted, Some(stored));
+    }
+    application.set_fault("a", Some(ApplicationFault::FailAlways));
+    wait_for_halt(&writer, "a#3/4", PushState::HaltedShards, "injected").await;
 }
