@@ -70,12 +70,14 @@ impl StreamSettings {
     }
 
     /// Returns whether the change from `before` ends this halt, so that the rejected record is
-    /// read again, and then skipped or pushed.
+    /// read again, and then skipped or pushed. If a recovery has lost it, the read leads to the halt
+    /// that a move ends.
     pub(crate) fn ends_halt(&self, before: &Self, halt: &HaltReason) -> bool {
         let HaltReason::Rejected { offset, .. } = halt else { return false };
         let rejected = *offset..Offset::new(offset.get().saturating_add(1));
         self.retry_token != before.retry_token
             || self.skips.has_new_skip(&before.skips, &rejected)
+            || self.skips.has_new_move(&before.skips)
             || (self.parking.is_some() && self.is_reconfigured(before))
     }
 }

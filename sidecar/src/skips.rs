@@ -90,6 +90,11 @@ impl Skips {
         new.any(|(at, end)| overlaps(at, end)) || by_key.any(|(at, end, _)| overlaps(at, end))
     }
 
+    /// Returns whether a move was added since `before`.
+    pub(crate) fn has_new_move(&self, before: &Self) -> bool {
+        self.moves.iter().any(|it| !before.moves.contains(it))
+    }
+
     /// Returns the position at which an application that is halted at `stored` continues.
     pub(crate) fn move_from(&self, stored: Position) -> Option<Position> {
         self.moves

@@ -450,3 +450,21 @@ async fn halt_before_a_split_has_the_position_and_the_latest_error() {
     application.set_fault("a", Some(ApplicationFault::FailAlways));
     wait_for_halt(&writer, "a#3/4", PushState::HaltedShards, "injected").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn move_covers_a_shard_that_has_rejected_a_lost_record() {
+    let (writer, application) = start(4, 3).await;
+    application.set_fault("a#0/4", Some(ApplicationFault::RejectAt(20)));
+    let _pusher = TestPusher::start(&writer, &application).await;
+    wait_for_all_except(&writer, &application, &[20]).await;
+    wait_for_state(&writer, "a#0/4", PushState::HaltedRejected).await;
+    application.set_fault("a#0/4", None);
+    writer.simulate_data_loss("a", 16);
+    append(&writer, 2);
+    wait_for_halt(&writer, "a#1/4", PushState::HaltedEpochChanged, "1:1:20 --through 24").await;
+    application.change(|state| {
+        state.database.tables.get_mut("a").unwrap().retain(|(offset, _)| *offset < 16);
+    });
+    add_move(&writer, 24, position(&writer, 2, 16));
+    wait_for_all_except(&writer, &application, &[]).await;
+}
