@@ -147,6 +147,11 @@ impl GroupClient {
         Ok(found)
     }
 
+    /// Replaces the position of the worker's own shard. Returns whether that was accepted.
+    pub(crate) async fn store(self, stored: Position, next: Position) -> bool {
+        self.send(cursor_request::empty(&self.key, Some(stored), next)).await == Ok(Reply::Accepted)
+    }
+
     /// Returns the positions of all shards, which may be a few seconds old.
     pub(crate) async fn survey(self, stream: StreamView) -> Result<Survey, String> {
         let _turn = self.group.turn.lock().await;

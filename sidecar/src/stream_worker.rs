@@ -188,6 +188,7 @@ impl StreamWorker {
     /// Pushes until the worker is stopped, and then waits for any push in flight.
     pub(crate) async fn run(mut self) {
         while !self.stop.is_cancelled() && self.step().await.is_ok() {}
+        Box::pin(self.store_before_exit()).await;
     }
 
     /// Performs the next action for the current state.
@@ -695,8 +696,11 @@ impl StreamWorker {
             status.stream_next = status.stream_next.max(position.offset);
             (status.parked_in_a_row, status.retry_hash) = (parked_in_a_row, retry_hash);
             if has_moved {
-                status.accepted = Some(position);
-                status.unaccepted_time_ms = time_ms.unwrap_or(0);
+                // A halted shard has no buffer, and stores a position that it has already reported.
+                let is_reported = status.accepted.replace(position) == Some(position);
+                if self.halt.is_none() || !is_reported {
+                    status.unaccepted_time_ms = time_ms.unwrap_or(0);
+                }
             }
         });
         if has_moved && parked_in_a_row > 0 {

@@ -188,7 +188,12 @@ impl StreamWorker {
     /// Makes the move that an administrator has recorded for this halt. Without one, it updates the
     /// suggested move, because retention keeps advancing the start of the stream.
     pub(super) async fn review_halt(&mut self, stored: Position) -> Result<(), WorkerStopped> {
-        if matches!(self.halt, Some(HaltReason::Rejected { .. })) {
+        if let Some(HaltReason::Rejected { offset, .. }) = self.halt {
+            if stored.offset < offset {
+                // Retention must be free to remove the records of other shards before this one.
+                self.report_halt(&HaltContext::default());
+                return self.store_scanned(stored, Position { offset, ..stored }).await;
+            }
             // A pause may have replaced the status.
             self.needs_review = false;
             self.report_halt(&HaltContext::default());

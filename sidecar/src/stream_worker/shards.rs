@@ -7,7 +7,7 @@ use std::time::Duration;
 use pyramid_client::read;
 use pyramid_protocol::pb::v1::{PushState, Reason};
 use pyramid_protocol::{Offset, Position, Shard};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{StreamWorker, WorkerStopped};
 use crate::halt_message::{HaltContext, HaltedShards};
@@ -20,6 +20,9 @@ use crate::status::WaitCause;
 /// The interval at which a shard without records stores its position, if the stream has advanced.
 /// Retention would otherwise overtake it.
 const SCANNED_STORE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time that a worker waits for that store when it stops.
+const FINAL_STORE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl StreamWorker {
     pub(super) fn is_shard(&self) -> bool {
@@ -134,16 +137,18 @@ impl StreamWorker {
         });
     }
 
-    /// Returns the position that a shard without records has to store, and when.
+    /// Returns the position that a shard has to store, and when. A push of records would store it, so
+    /// there is one only if the shard has no records or fails on them.
     pub(super) fn next_store(&self, stored: Position) -> Option<(Position, Instant)> {
-        let source = self.source.as_ref().filter(|source| source.is_empty())?;
+        let source =
+            self.source.as_ref().filter(|it| it.is_empty() || self.failed_push.is_some())?;
         let next = Position { offset: self.passed_offset(stored)?, ..stored };
         match source.error() {
-            None => Some((next, self.moved_at + SCANNED_STORE_INTERVAL)),
+            None if source.is_empty() => Some((next, self.moved_at + SCANNED_STORE_INTERVAL)),
             // The records that were passed may be lost.
             Some(read::Error::Refused(refusal)) if refusal.reason() == Reason::EpochChanged => None,
             // The error is handled at the position to which it applies.
-            Some(_) => Some((next, self.moved_at)),
+            Some(_) | None => Some((next, self.moved_at)),
         }
     }
 
@@ -154,6 +159,18 @@ impl StreamWorker {
         next: Position,
     ) -> Result<(), WorkerStopped> {
         self.push(Some(stored), PushContent::empty(next)).await.map(drop)
+    }
+
+    /// Stores the position that the shard has reported, because the stream may be trimmed up to it
+    /// while no pusher runs. If that fails, it reports the stored one.
+    pub(super) async fn store_before_exit(&mut self) {
+        let Some(stored) = self.stored_position else { return };
+        let Some((next, _)) = self.next_store(stored) else { return };
+        let may_store = self.has_lease() && !self.is_at_gate(stored);
+        let storing = self.group_client().store(stored, next);
+        let is_stored = may_store && timeout(FINAL_STORE_TIMEOUT, storing).await == Ok(true);
+        let accepted = Some(if is_stored { next } else { stored });
+        self.shared.board.update(&self.key, |status| status.accepted = accepted);
     }
 
     fn group_client(&self) -> GroupClient {

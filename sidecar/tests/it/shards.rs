@@ -348,7 +348,7 @@ async fn each_shard_counts_its_own_parked_records() {
     wait_for_halt(&writer, "a#1/4", PushState::HaltedRejected, "consecutive").await;
     wait_for_all_except(&writer, &application, &[1, 5, 9, 13, 2, 6]).await;
 
-    // The next pusher continues the count, although the stored position precedes the reported one.
+    // The next pusher continues the count, although the shard has passed records of others.
     pusher.stop().await;
     let _pusher = TestPusher::start(&writer, &application).await;
     sleep(Duration::from_secs(1)).await;
@@ -467,4 +467,35 @@ async fn move_covers_a_shard_that_has_rejected_a_lost_record() {
     });
     add_move(&writer, 24, position(&writer, 2, 16));
     wait_for_all_except(&writer, &application, &[]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn shard_that_is_stuck_on_a_record_outlives_a_trim_before_it() {
+    for fault in [ApplicationFault::RejectAt(8), ApplicationFault::FailAt(8)] {
+        let (writer, application) = start(2, 0).await;
+        append_keys(&writer, &[1; 8]);
+        append_keys(&writer, &[0]);
+        application.set_fault("a#0/2", Some(fault));
+        let pusher = TestPusher::start(&writer, &application).await;
+        application.wait_for("the store", |state| state.offset("a#0/2") == Some(8)).await;
+        wait_for_count(&application, 8).await;
+        pusher.stop().await;
+        writer.trim("a", 8);
+        application.set_fault("a#0/2", None);
+        let _pusher = TestPusher::start(&writer, &application).await;
+        wait_for_all(&writer, &application).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopping_shard_stores_the_position_that_it_has_reported() {
+    let (writer, application) = start(2, 0).await;
+    let pusher = TestPusher::start(&writer, &application).await;
+    wait_for_state(&writer, "a#1/2", PushState::Waiting).await;
+    append_keys(&writer, &[0]);
+    let accepted = Some(position(&writer, 1, 1));
+    wait_for_report(&writer, "a#1/2", "no lag", |it| it.accepted == accepted).await;
+    assert_eq!(application.inspect(|state| state.offset("a#1/2")), Some(0));
+    pusher.stop().await;
+    assert_eq!(application.inspect(|state| state.offset("a#1/2")), Some(1));
 }
