@@ -16,7 +16,7 @@ use pyramid_client::Reader;
 use pyramid_client::read::{self, ReadEvent};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::shard::cursor_name;
-use pyramid_protocol::{Offset, Position, Shard, StreamId};
+use pyramid_protocol::{Offset, Position, Shard, ShardCount, StreamId};
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, timeout};
 
@@ -145,6 +145,12 @@ impl GroupClient {
             self.group.forget();
         }
         Ok(found)
+    }
+
+    /// Returns whether the position of the whole stream is still a seal.
+    pub(crate) async fn is_sealed(self) -> Result<bool, String> {
+        let reply = self.query(Shard::WHOLE, self.stream_id()?).await?;
+        Ok(matches!(reply, Reply::Stored(Some(root)) if ShardCount::of_seal(root).is_some()))
     }
 
     /// Replaces the position of the worker's own shard. Returns whether that was accepted.

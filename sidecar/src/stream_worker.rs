@@ -286,6 +286,10 @@ impl StreamWorker {
         if self.halt.is_none() {
             self.set_state_unless_failing(PushState::Asking);
         }
+        self.check_seal().await?;
+        if self.stored_position.is_none() {
+            return Ok(());
+        }
         // A position check can also introduce a new epoch, once a read has confirmed it at this
         // offset. Shards leave that to the gate.
         let confirmed = self.source.as_ref().map(StreamSource::position).filter(|position| {

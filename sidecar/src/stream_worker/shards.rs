@@ -13,6 +13,7 @@ use super::{StreamWorker, WorkerStopped};
 use crate::halt_message::{HaltContext, HaltedShards};
 use crate::lease;
 use crate::negotiation::{HaltReason, StreamView};
+use crate::position_checks::CheckCause;
 use crate::shard_group::{Gate, GroupClient};
 use crate::source::PushContent;
 use crate::status::WaitCause;
@@ -49,6 +50,29 @@ impl StreamWorker {
             Err(fault) => self.halt(HaltReason::Shards(fault), &HaltContext::default()),
         }
         self.needs_review = false;
+        Ok(())
+    }
+
+    /// Lets the first shard discard its position in a periodic check, if the seal of the whole stream
+    /// is gone. Deleting that position asks for a replay, as it does without shards.
+    pub(super) async fn check_seal(&mut self) -> Result<(), WorkerStopped> {
+        let is_first = self.is_shard() && self.key.cursor.shard.index() == 0;
+        if !is_first || self.needs_check != Some(CheckCause::Periodic) {
+            return Ok(());
+        }
+        let request = Box::pin(self.group_client().is_sealed());
+        // The position check that follows reports any failure.
+        if self.run_request(request).await? == Some(Ok(false)) {
+            tracing::warn!(
+                stream = %self.key.cursor.stream, subscription = &*self.key.subscription,
+                "the application has lost the seal of the stream; splitting it again"
+            );
+            self.group.forget();
+            self.shared.checks.check_all();
+            (self.stored_position, self.source, self.halt) = (None, None, None);
+            self.failed_push = None;
+            self.shared.board.update(&self.key, |status| status.accepted = None);
+        }
         Ok(())
     }
 

@@ -292,16 +292,18 @@ async fn many_shards_start_cheaply_and_share_the_position_checks() {
     let (writer, application) = start(64, 0).await;
     let mut config = config(&writer, &[("s", &application)]);
     config.timing.check_gap = Duration::from_millis(500);
+    config.timing.idle_check = Duration::from_secs(20);
     let _pusher = TestPusher::start_with(&writer, config).await;
     for index in 0..64 {
         wait_for_state(&writer, &format!("a#{index}/64"), PushState::Waiting).await;
     }
+    // Four queries surround the split. Each shard is then queried by itself and by the gate.
+    assert_eq!(application.inspect(|state| state.probes), 4 + 2 * 64);
+    sleep(Duration::from_secs(20)).await;
     let checks = |state: &ApplicationState| state.position_checks.values().sum::<usize>();
     let before = application.inspect(checks);
     sleep(Duration::from_secs(10)).await;
-    let (queries, checks) = application.inspect(|state| (state.probes, checks(state) - before));
-    // Four queries surround the split. Each shard is then queried by itself and by the gate.
-    assert_eq!(queries, 4 + 2 * 64);
+    let checks = application.inspect(checks) - before;
     assert!((19..=21).contains(&checks), "{checks}");
 }
 
@@ -498,4 +500,16 @@ async fn stopping_shard_stores_the_position_that_it_has_reported() {
     assert_eq!(application.inspect(|state| state.offset("a#1/2")), Some(0));
     pusher.stop().await;
     assert_eq!(application.inspect(|state| state.offset("a#1/2")), Some(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_seal_starts_a_replay_without_a_restart() {
+    let (writer, application) = start(4, 1).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
+    wait_for_all(&writer, &application).await;
+    application.change(|state| {
+        state.database.positions.remove("a");
+        state.database.tables.clear();
+    });
+    wait_for_all(&writer, &application).await;
 }
