@@ -513,3 +513,15 @@ async fn deleted_seal_starts_a_replay_without_a_restart() {
     });
     wait_for_all(&writer, &application).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn gate_needs_all_shards_at_each_start_after_a_recovery() {
+    let (writer, application) = start(4, 1).await;
+    store_shards(&writer, &application, [4; 4]);
+    application.change(|state| state.database.positions.remove("a#1/4"));
+    let _pusher = TestPusher::start(&writer, &application).await;
+    for cursor in SHARDS {
+        wait_for_halt(&writer, cursor, PushState::HaltedShards, "none for shard 1/4").await;
+    }
+    assert_eq!(application.values("a"), Vec::<String>::new());
+}
