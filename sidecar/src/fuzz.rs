@@ -95,7 +95,9 @@ fn push_result(mut bytes: &[u8]) {
         Ok(PushAction::Rejected { offset, reason }) => {
             assert!(offset == base.offset && offset < next.offset, "not the first pushed record");
             let key = SubscribedStream::whole("s", "a");
-            let halt = HaltReason::Rejected { offset, reason, not_parked: None };
+            let key_of_record = reason.clone().into();
+            let halt =
+                HaltReason::Rejected { offset, key: key_of_record, reason, not_parked: None };
             let message = halt_message(&key, &halt, &HaltContext::default());
             assert!(message.len() <= MESSAGE_BYTES_MAX, "the halt message is too long");
         }

@@ -3,7 +3,7 @@
 
 use pyramid_protocol::{Offset, Position, PositionToken};
 use pyramid_runtime::text::truncate;
-use pyramid_telemetry::terminal::shell_quote;
+use pyramid_telemetry::terminal::{escape, shell_quote};
 
 use crate::negotiation::{HaltReason, StreamView};
 use crate::status::SubscribedStream;
@@ -14,6 +14,8 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 1000;
 /// The room that the commands leave for the cause. Names that are too long for that are replaced
 /// by placeholders, because a truncated name could be that of another stream.
 const CAUSE_BYTES_MIN: usize = 200;
+/// The longest key that a message shows.
+const SHOWN_KEY_BYTES_MAX: usize = 64;
 
 /// What the pusher has found out since the stream was halted.
 #[derive(Clone, Debug, Default)]
@@ -171,10 +173,22 @@ fn skip_command(subscription: &str, stream: &str, offset: Offset) -> String {
     format!("{}, with --to-offset for a range", command("skip", subscription, &flags))
 }
 
+/// Names the flag that limits a skip to `key`. A key that is long or not plain text is left out.
+fn key_advice(key: &[u8]) -> String {
+    let is_shown = |text: &&str| text.len() <= SHOWN_KEY_BYTES_MAX && escape(key) == *text;
+    let text = match str::from_utf8(key).ok().filter(is_shown) {
+        Some("") => return String::new(),
+        Some(text) => text,
+        None => "KEY",
+    };
+    let separator = if text.starts_with('-') { '=' } else { ' ' };
+    format!("; add --key{separator}{} to limit the range to this record's key", shell_quote(text))
+}
+
 fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltContext) -> String {
     let (stored, lead_in, offset) = match *halt {
-        HaltReason::Rejected { offset, .. } => {
-            let skip = skip_command(subscription, stream, offset);
+        HaltReason::Rejected { offset, ref key, .. } => {
+            let skip = skip_command(subscription, stream, offset) + key_advice(key).as_str();
             let retry = command("retry", subscription, "");
             return format!("; fix the cause and run {retry}, or run {skip}");
         }
@@ -233,7 +247,26 @@ mod tests {
     }
 
     fn rejected(reason: &str, not_parked: Option<NotParked>) -> HaltReason {
-        HaltReason::Rejected { offset: Offset::new(4), reason: reason.to_owned(), not_parked }
+        let (offset, reason) = (Offset::new(4), reason.to_owned());
+        HaltReason::Rejected { offset, key: "".into(), reason, not_parked }
+    }
+
+    #[test]
+    fn key_is_shown_if_it_can_be_pasted() {
+        let longest = "k".repeat(SHOWN_KEY_BYTES_MAX);
+        let (too_long, shown) = (format!("{longest}k"), format!(" {longest}"));
+        let cases: [(&[u8], &str); 6] = [
+            (b"a b", " 'a b'"),
+            (b"-a", "=-a"),
+            (longest.as_bytes(), &shown),
+            (too_long.as_bytes(), " KEY"),
+            (b"\x1b[2J", " KEY"),
+            (b"\xff", " KEY"),
+        ];
+        for (key, value) in cases {
+            let expected = format!("; add --key{value} to limit the range to this record's key");
+            assert_eq!(key_advice(key), expected);
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, PushState, Reason, Refusal, StartFrom};
@@ -193,6 +194,8 @@ pub(crate) enum HaltReason {
     Rejected {
         /// The offset of the rejected record.
         offset: Offset,
+        /// Its key, which is empty if it has none or is no longer buffered.
+        key: Bytes,
         /// The reason that the application gave.
         reason: String,
         /// The reason why the record was not parked, if parking is configured.
@@ -804,6 +807,7 @@ mod tests {
             (
                 HaltReason::Rejected {
                     offset: Offset::new(4),
+                    key: Bytes::new(),
                     reason: "poison".to_owned(),
                     not_parked: None,
                 },

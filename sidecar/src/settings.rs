@@ -133,7 +133,7 @@ mod tests {
             (park, |_, one| one.parked_records = 1, false),
         ];
         let (offset, reason) = (Offset::new(4), String::new());
-        let rejected = HaltReason::Rejected { offset, reason, not_parked: None };
+        let rejected = HaltReason::Rejected { offset, key: "k".into(), reason, not_parked: None };
         let trimmed = HaltReason::Trimmed { stored: at(4).try_into().unwrap() };
         for (index, (base, change, ends)) in cases.into_iter().enumerate() {
             let (before, after) = (settings(&[base]), settings(&[base, change]));

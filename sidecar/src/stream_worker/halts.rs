@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use pyramid_client::{AppendSession, append};
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_protocol::{Offset, Position, PositionToken};
@@ -13,7 +14,7 @@ use crate::negotiation::{
     HaltReason, RefusalAction, StreamView, check_against_leader, classify_refused_read,
 };
 use crate::parking::{NotParked, Omission, RejectedRecord, is_permanent};
-use crate::source::PushContent;
+use crate::source::{PushContent, StreamSource};
 use crate::status::{FailedPush, WaitCause};
 
 /// The metric label of a record whose copy could not be appended.
@@ -53,8 +54,7 @@ impl StreamWorker {
             return Ok(());
         }
         let Some(target) = &self.applied.parking else {
-            let halt = HaltReason::Rejected { offset, reason, not_parked: None };
-            self.halt(halt, &HaltContext::default());
+            self.halt_on_record(offset, reason, None);
             return Ok(());
         };
         let Some(source) = &self.source else {
@@ -97,9 +97,19 @@ impl StreamWorker {
                 }
             },
         };
-        let halt = HaltReason::Rejected { offset, reason, not_parked: Some(not_parked) };
-        self.halt(halt, &HaltContext::default());
+        self.halt_on_record(offset, reason, Some(not_parked));
         Ok(())
+    }
+
+    /// Halts the stream on its first buffered record.
+    fn halt_on_record(&mut self, offset: Offset, reason: String, not_parked: Option<NotParked>) {
+        let record = self.source.as_ref().and_then(StreamSource::first_record);
+        // A slice would keep the whole batch in memory.
+        let key = record.map(|record| Bytes::copy_from_slice(&record.key)).unwrap_or_default();
+        self.halt(
+            HaltReason::Rejected { offset, key, reason, not_parked },
+            &HaltContext::default(),
+        );
     }
 
     fn count_parked(&self, time_ms: u64) {

@@ -313,6 +313,8 @@ async fn rejected_record_halts_only_its_shard() {
     application.set_fault("a#1/4", Some(ApplicationFault::RejectAt(13)));
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_halt(&writer, "a#1/4", PushState::HaltedRejected, "--stream a --offset 13").await;
+    let advice = format!("; add --key {} to limit", String::from_utf8_lossy(&key(5)));
+    wait_for_halt(&writer, "a#1/4", PushState::HaltedRejected, &advice).await;
     wait_for_all_except(&writer, &application, &[13, 17, 21]).await;
     add_skip(&writer, position(&writer, 1, 13), None);
     wait_for_all_except(&writer, &application, &[13]).await;
