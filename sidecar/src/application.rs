@@ -106,8 +106,8 @@ pub enum Error {
     /// duplicates.
     #[error(
         "the application at {address} did not respond within {deadline:?}; check what is \
-         blocking it, or raise the Subscription's spec.delivery.ackTimeoutSeconds or the pusher's \
-         --push-timeout-ms"
+         blocking it, lower the Subscription's spec.delivery.maxPushRecords, or raise its \
+         ackTimeoutSeconds or the pusher's --push-timeout-ms"
     )]
     Timeout { address: String, deadline: Duration },
     /// The application returned an error, or an HTTP response that the protocol does not define.

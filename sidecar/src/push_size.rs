@@ -45,6 +45,8 @@ pub(crate) struct PushSize {
     /// The length of the last period without growth, in accepted pushes, and the rest of it.
     steady_pushes: u32,
     steady_pushes_left: u32,
+    /// The duration of the quickest accepted push, which bounds the fixed cost of a push.
+    quickest: Duration,
 }
 
 impl PushSize {
@@ -59,6 +61,7 @@ impl PushSize {
             accepted_max: 0,
             steady_pushes: 0,
             steady_pushes_left: 0,
+            quickest: Duration::MAX,
         }
     }
 
@@ -92,6 +95,10 @@ impl PushSize {
     /// The next push may be twice as large. After a quick push, it stays within the timeout even if
     /// its duration doubles. A slow push may be dominated by a fixed cost, so it grows the size
     /// too, unless the doubled size has timed out before.
+    ///
+    /// Beyond the initial size, growth ends when a push takes over a quarter of the timeout and a
+    /// quicker one has shown that this is not a fixed cost. A larger push would gain little, and
+    /// delay splits and handovers.
     pub(crate) fn record_accepted(&mut self, records: u64, took: Duration, timeout: Duration) {
         if took > timeout {
             // Only a single record can get this much time.
@@ -109,6 +116,11 @@ impl PushSize {
         let doubled = records.saturating_mul(2);
         self.accepted_max = self.accepted_max.max(records);
         self.steady_pushes_left = self.steady_pushes_left.saturating_sub(1);
+        self.quickest = self.quickest.min(took);
+        let is_long = took > (timeout / 4).max(self.quickest * 3 / 2);
+        if is_long && records >= INITIAL_RECORDS_MAX {
+            return;
+        }
         if self.steady_pushes_left == 0 && (is_quick || doubled < self.timed_out_size) {
             self.records_max = self.records_max.max(doubled);
         }
@@ -288,12 +300,21 @@ mod tests {
     }
 
     #[test]
-    fn slow_application_gets_all_records_with_few_timeouts() {
+    fn slow_application_gets_all_records_without_a_timeout() {
         let slow = |_first: u64, records: u64| (Duration::from_millis(10 * records), true);
         let (_size, at, spent) = simulate_delivery(PushSize::new(), slow, 30);
         assert_eq!(at, 20_000);
-        // The work takes 200 s, and it takes one timeout to find the right size.
-        assert_eq!(spent, Duration::from_secs(200) + TIMEOUT);
+        assert_eq!(spent, Duration::from_secs(200));
+    }
+
+    #[test]
+    fn growth_ends_above_a_quarter_of_the_timeout() {
+        for (took, next) in [(TIMEOUT / 4, 1024), (TIMEOUT / 4 + Duration::from_nanos(1), 512)] {
+            let mut size = PushSize::new();
+            size.record_accepted(256, took / 2, TIMEOUT);
+            size.record_accepted(512, took, TIMEOUT);
+            assert_eq!(size.records_max(Offset::START), next);
+        }
     }
 
     #[test]

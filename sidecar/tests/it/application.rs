@@ -56,8 +56,8 @@ async fn unreachable_application_is_retried() {
 async fn timed_out_push_is_retried() {
     assert_retries(
         ApplicationFault::Hang,
-        "; check what is blocking it, or raise the Subscription's spec.delivery.ackTimeoutSeconds \
-         or the pusher's --push-timeout-ms",
+        "; check what is blocking it, lower the Subscription's spec.delivery.maxPushRecords, or \
+         raise its ackTimeoutSeconds or the pusher's --push-timeout-ms",
     )
     .await;
 }
@@ -71,6 +71,22 @@ async fn slow_application_gets_smaller_pushes() {
     let _pusher = TestPusher::start_with(&writer, config).await;
     application.wait_for_values("a", &writer.values("a")).await;
     wait_for_state(&writer, "a", PushState::Waiting).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn pushes_stop_growing_before_they_reach_the_timeout() {
+    let (writer, application) =
+        (FakeWriter::with_streams(&["a"]).await, FakeApplication::start().await);
+    for _ in 0..8 {
+        writer.append("a", &["x"; 500]);
+    }
+    writer.assign("s", &["a"]);
+    application.change(|state| state.time_per_record = Duration::from_millis(20));
+    let mut config = config(&writer, &[("s", &application)]);
+    config.timing.push_timeout = Duration::from_secs(30);
+    let _pusher = TestPusher::start_with(&writer, config).await;
+    application.wait_for_values("a", &writer.values("a")).await;
+    assert_eq!(application.inspect(|state| state.pushed_records), 4000);
 }
 
 #[tokio::test(start_paused = true)]

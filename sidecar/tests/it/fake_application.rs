@@ -40,6 +40,10 @@ pub(crate) struct ApplicationState {
     pub(crate) mistake: Option<HandlerMistake>,
     /// The injected fault for each cursor. Cursors without one behave correctly.
     pub(crate) faults: BTreeMap<String, ApplicationFault>,
+    /// The time that the handler needs for each record.
+    pub(crate) time_per_record: Duration,
+    /// The number of records in all pushes, including repeated ones.
+    pub(crate) pushed_records: u32,
     /// The number of empty pushes per cursor.
     pub(crate) position_checks: BTreeMap<String, usize>,
     /// The number of probes, which are not counted as position checks.
@@ -321,6 +325,19 @@ impl Drop for InFlightGuard {
     }
 }
 
+impl FakeConsumerService {
+    async fn work_on(&self, batches: &[Batch]) {
+        let records: u32 = batches.iter().map(|batch| batch.record_count).sum();
+        let time = self.0.change(|state| {
+            state.pushed_records += records;
+            state.time_per_record * records
+        });
+        if !time.is_zero() {
+            sleep(time).await;
+        }
+    }
+}
+
 #[tonic::async_trait]
 impl Consumer for FakeConsumerService {
     async fn push(
@@ -338,6 +355,7 @@ impl Consumer for FakeConsumerService {
             state.check_rules(&request, &batches);
             state.fault_for(&request)
         });
+        self.work_on(&batches).await;
         let all = |state: &mut ApplicationState| state.transact(&request, &batches, u64::MAX);
         let offsets = offsets_of(&batches);
         let contains = |offset: &u64| offsets.binary_search(offset).is_ok();
