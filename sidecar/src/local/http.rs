@@ -176,7 +176,10 @@ async fn get_stream(
 /// An append has no parameters. One that is ignored could be a condition that the caller relies on.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct AppendQuery {}
+struct AppendQuery {
+    /// Reads have this parameter, so its refusal names the header.
+    key: Option<IgnoredAny>,
+}
 
 /// The value of `Pyramid-Producer`, which is `ID:EPOCH`.
 struct ProducerToken(pb::Producer);
@@ -245,7 +248,12 @@ async fn append(
 ) -> Result<Json<Value>, Problem> {
     let (stream, (head, body)) = (stream?.0, request.into_parts());
     let mut upload = Upload::http(body, Arc::clone(&api.limits));
-    let options = parse_query(&head.uri).and_then(|AppendQuery {}| append_options(&head.headers));
+    let options = parse_query(&head.uri).and_then(|AppendQuery { key }| match key {
+        Some(_) => {
+            Err(Problem::invalid("an append has no parameter key; use the header Pyramid-Key"))
+        }
+        None => append_options(&head.headers),
+    });
     if options.is_err() {
         upload.discard().await;
     }

@@ -177,3 +177,12 @@ async fn lost_response_is_unknown_unless_there_is_a_producer() {
         assert_eq!(writer.values("a"), ["first", "once", "next"]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn key_in_the_query_of_an_append_points_to_the_header() {
+    let (writer, pusher) = start().await;
+    let request = post("a", "", "x").replace("/records", "/records?key=ann");
+    let (status, text) = exchange(&pusher, &request).await;
+    assert!(status == 400 && text.contains("use the header Pyramid-Key"), "{text}");
+    assert_eq!(writer.values("a"), ["first"]);
+}
