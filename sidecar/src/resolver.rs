@@ -42,6 +42,12 @@ pub(crate) enum ShardFault {
          delete all positions of the stream to start again"
     )]
     Missing(Shard),
+    /// The position of the whole stream was deleted. Starting again would apply records twice.
+    #[error(
+        "the application has positions of shards, but none of the whole stream; restore it, or \
+         delete all positions of the stream to start again"
+    )]
+    MissingRoot,
 }
 
 /// What to do next.
@@ -51,6 +57,8 @@ pub(crate) enum Step {
     Query(Shard),
     /// Query a cursor that cannot exist, before `parent` is split.
     TestHandler { parent: Shard, at: Position },
+    /// Query the shard's own position, because the whole stream has none.
+    TestLeaf,
     /// Send the first push of the whole stream.
     Start,
     /// Replace the position of `parent` with [`split_positions`].
@@ -66,6 +74,8 @@ pub(crate) struct Resolver {
     seals: Seals,
     step: Step,
     is_handler_tested: bool,
+    /// Whether the shard had a position after the whole stream had none.
+    has_found_leaf: bool,
     /// The last split that the application has accepted.
     split: Option<(Shard, Position)>,
     /// The shard whose position was missing, which may only mean that `seals` was outdated.
@@ -80,6 +90,7 @@ impl Resolver {
             seals: Seals::new(),
             step: Step::Query(Shard::WHOLE),
             is_handler_tested: false,
+            has_found_leaf: false,
             split: None,
             missing: None,
         };
@@ -118,6 +129,12 @@ impl Resolver {
             }
             (Step::TestHandler { .. }, _) | (Step::Query(_), Reply::Accepted) => {
                 Step::Done(Err(ShardFault::IgnoresCursor))
+            }
+            (Step::TestLeaf, Reply::Stored(None)) => Step::Start,
+            (Step::TestLeaf, _) => {
+                // Another Pod may have started and split the stream since the last query.
+                self.has_found_leaf = true;
+                Step::Query(Shard::WHOLE)
             }
             (Step::Start, _) => Step::Query(Shard::WHOLE),
             (Step::Split { parent, .. }, Reply::Accepted)
@@ -166,7 +183,13 @@ impl Resolver {
 
     fn after_missing(&mut self, shard: Shard) -> Step {
         if shard == Shard::WHOLE {
-            return Step::Start;
+            return if self.leaf == Shard::WHOLE {
+                Step::Start
+            } else if self.has_found_leaf {
+                Step::Done(Err(ShardFault::MissingRoot))
+            } else {
+                Step::TestLeaf
+            };
         }
         if self.missing.replace(shard) == Some(shard) {
             return Step::Done(Err(ShardFault::Missing(shard)));
@@ -213,6 +236,7 @@ mod tests {
     fn correct(rows: &mut Rows, leaf: Shard, step: Step) -> Reply {
         match step {
             Step::Query(shard) => Reply::Stored(rows.get(&shard).copied()),
+            Step::TestLeaf => Reply::Stored(rows.get(&leaf).copied()),
             Step::Start => {
                 assert_eq!(rows.insert(Shard::WHOLE, at(3)), None);
                 Reply::Accepted
@@ -251,7 +275,7 @@ mod tests {
     fn new_subscription_starts_once_and_is_then_split() {
         let (mut rows, mut seals) = (Rows::new(), Seals::new());
         for leaf in count(64).shards() {
-            let requests = if leaf.index() == 0 { 7 } else { 1 };
+            let requests = if leaf.index() == 0 { 8 } else { 1 };
             let found = resolve(leaf, &mut seals, |step| correct(&mut rows, leaf, step));
             assert_eq!(found, (Ok(at(3)), requests));
         }

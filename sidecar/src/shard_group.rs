@@ -258,6 +258,7 @@ impl GroupClient {
             let reply = match step {
                 Step::Query(shard) => self.query(shard, stream_id).await?,
                 Step::TestHandler { .. } => self.send(self.impossible_probe(stream_id)).await?,
+                Step::TestLeaf => self.query(leaf, stream_id).await?,
                 Step::Start => self.start().await?,
                 Step::Split { parent, at } => {
                     has_split = true;

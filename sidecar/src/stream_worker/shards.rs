@@ -54,7 +54,7 @@ impl StreamWorker {
     }
 
     /// Lets the first shard discard its position in a periodic check, if the seal of the whole stream
-    /// is gone. Deleting that position asks for a replay, as it does without shards.
+    /// is gone. The search for it then halts, or starts again if all positions are gone.
     pub(super) async fn check_seal(&mut self) -> Result<(), WorkerStopped> {
         let is_first = self.is_shard() && self.key.cursor.shard.index() == 0;
         if !is_first || self.needs_check != Some(CheckCause::Periodic) {
@@ -63,10 +63,7 @@ impl StreamWorker {
         let request = Box::pin(self.group_client().is_sealed());
         // The position check that follows reports any failure.
         if self.run_request(request).await? == Some(Ok(false)) {
-            tracing::warn!(
-                stream = %self.key.cursor.stream, subscription = &*self.key.subscription,
-                "the application has lost the seal of the stream; splitting it again"
-            );
+            self.log_mismatch(None);
             self.group.forget();
             self.shared.checks.check_all();
             (self.stored_position, self.source, self.halt) = (None, None, None);
@@ -191,7 +188,7 @@ impl StreamWorker {
         let Some(stored) = self.stored_position else { return };
         let Some((next, _)) = self.next_store(stored) else { return };
         let may_store = self.has_lease() && !self.is_at_gate(stored);
-        let storing = self.group_client().store(stored, next);
+        let storing = Box::pin(self.group_client().store(stored, next));
         let is_stored = may_store && timeout(FINAL_STORE_TIMEOUT, storing).await == Ok(true);
         let accepted = Some(if is_stored { next } else { stored });
         self.shared.board.update(&self.key, |status| status.accepted = accepted);

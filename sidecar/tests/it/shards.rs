@@ -297,8 +297,8 @@ async fn many_shards_start_cheaply_and_share_the_position_checks() {
     for index in 0..64 {
         wait_for_state(&writer, &format!("a#{index}/64"), PushState::Waiting).await;
     }
-    // Four queries surround the split. Each shard is then queried by itself and by the gate.
-    assert_eq!(application.inspect(|state| state.probes), 4 + 2 * 64);
+    // Five queries surround the split. Each shard is then queried by itself and by the gate.
+    assert_eq!(application.inspect(|state| state.probes), 5 + 2 * 64);
     sleep(Duration::from_secs(20)).await;
     let checks = |state: &ApplicationState| state.position_checks.values().sum::<usize>();
     let before = application.inspect(checks);
@@ -505,14 +505,15 @@ async fn stopping_shard_stores_the_position_that_it_has_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deleted_seal_starts_a_replay_without_a_restart() {
+async fn deleted_seal_halts_until_all_positions_are_deleted() {
     let (writer, application) = start(4, 1).await;
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_all(&writer, &application).await;
-    application.change(|state| {
-        state.database.positions.remove("a");
-        state.database.tables.clear();
-    });
+    application.change(|state| state.database.positions.remove("a"));
+    let before = database(&application);
+    wait_for_halt(&writer, "a#0/4", PushState::HaltedShards, "none of the whole stream").await;
+    assert_eq!(database(&application), before);
+    application.change(|state| state.database = FakeDatabase::default());
     wait_for_all(&writer, &application).await;
 }
 
