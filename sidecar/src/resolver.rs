@@ -42,6 +42,12 @@ pub(crate) enum ShardFault {
          delete all positions of the stream to start again"
     )]
     Missing(Shard),
+    /// A split has stored its seal, but not its children.
+    #[error(
+        "the handler stored only part of a split; make it insert each entry of the push's \
+         `positions`, and insert the position {at} for each shard with this message"
+    )]
+    PartialSplit { parent: Shard, at: Position },
     /// The position of the whole stream was deleted. Starting again would apply records twice.
     #[error(
         "the application has positions of shards, but none of the whole stream; restore it, or \
@@ -192,7 +198,10 @@ impl Resolver {
             };
         }
         if self.missing.replace(shard) == Some(shard) {
-            return Step::Done(Err(ShardFault::Missing(shard)));
+            return Step::Done(Err(match self.split {
+                Some((parent, at)) => ShardFault::PartialSplit { parent, at },
+                None => ShardFault::Missing(shard),
+            }));
         }
         // The database may have been restored to a time before the split.
         self.seals.clear();

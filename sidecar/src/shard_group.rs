@@ -46,6 +46,8 @@ pub(crate) struct ShardGroup {
     turn: tokio::sync::Mutex<()>,
     /// Each parent has a turn of its own, so that one that hangs delays only its children.
     parents: Mutex<BTreeMap<Shard, Parent>>,
+    /// The shards that a split has left without a position, which the database no longer has.
+    partial_splits: Mutex<BTreeMap<Shard, ShardFault>>,
     cache: Mutex<Cache>,
     /// Announces that a reason for which shards halt together may have ended.
     progress: watch::Sender<()>,
@@ -96,6 +98,26 @@ impl ShardGroup {
         self.progress.subscribe()
     }
 
+    /// Takes the result of a search, and replaces a missing position with its cause if that is known.
+    fn explain(
+        &self,
+        leaf: Shard,
+        found: Result<Position, ShardFault>,
+    ) -> Result<Position, ShardFault> {
+        let mut partial_splits = self.partial_splits.lock();
+        match found {
+            Ok(_) => partial_splits.retain(|shard, _| *shard != leaf),
+            Err(fault @ ShardFault::PartialSplit { parent, .. }) => {
+                partial_splits.extend(parent.split(leaf.count()).map(|child| (child, fault)));
+            }
+            Err(fault @ ShardFault::Missing(_)) => {
+                return Err(partial_splits.get(&leaf).copied().unwrap_or(fault));
+            }
+            Err(_) => {}
+        }
+        found
+    }
+
     fn generation(&self) -> u64 {
         self.cache.lock().generation
     }
@@ -144,7 +166,7 @@ impl GroupClient {
             // The database was restored while this worker did not look at it.
             self.group.forget();
         }
-        Ok(found)
+        Ok(self.group.explain(self.key.cursor.shard, found))
     }
 
     /// Returns whether the position of the whole stream is still a seal.

@@ -76,6 +76,8 @@ pub(crate) enum HandlerMistake {
     IgnoresCursor,
     /// It stores `next` under `cursor`.
     IgnoresPositions,
+    /// It stores only the entry of `positions` under `cursor`.
+    IgnoresChildren,
 }
 
 #[derive(Clone, Debug)]
@@ -225,6 +227,8 @@ impl ApplicationState {
         if next == request.next && self.mistake.is_none() {
             self.database.positions.extend(request.positions.clone());
             self.splits += usize::from(request.positions.len() > 1);
+        } else if self.mistake == Some(HandlerMistake::IgnoresChildren) {
+            self.database.positions.insert(cursor.clone(), request.positions[cursor]);
         } else {
             self.database.positions.insert(cursor.clone(), next.unwrap());
         }

@@ -528,3 +528,17 @@ async fn gate_needs_all_shards_at_each_start_after_a_recovery() {
     }
     assert_eq!(application.values("a"), Vec::<String>::new());
 }
+
+#[tokio::test(start_paused = true)]
+async fn partial_split_names_the_position_to_insert() {
+    let (writer, application) = start(4, 2).await;
+    store_position(&application, position(&writer, 1, 3));
+    application.change(|state| state.mistake = Some(HandlerMistake::IgnoresChildren));
+    let _pusher = TestPusher::start(&writer, &application).await;
+    for cursor in SHARDS {
+        wait_for_halt(&writer, cursor, PushState::HaltedShards, "insert the position 3 (").await;
+    }
+    application.change(|state| state.mistake = None);
+    store_shards(&writer, &application, [3; 4]);
+    wait_for_all_except(&writer, &application, &[0, 1, 2]).await;
+}
