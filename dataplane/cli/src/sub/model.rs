@@ -120,6 +120,22 @@ pub(super) struct Subscription {
     pub(super) streams_omitted: u64,
 }
 
+impl Subscription {
+    /// Returns whether `skip` is a move that no application is known or suspected to need.
+    pub(super) fn is_left_over(&self, skip: &Skip) -> bool {
+        let may_need = |it: &StreamProgress| {
+            it.needs_move()
+                || it.accepted().map_or(!it.is(PushState::Standby), |at| skip.contains(at))
+        };
+        // Halted rows come first.
+        let may_omit_halts =
+            self.streams_omitted > 0 && self.streams.last().is_none_or(StreamProgress::is_halted);
+        skip.resume_at.is_some()
+            && !may_omit_halts
+            && !self.streams.iter().any(|it| it.stream == skip.stream && may_need(it))
+    }
+}
+
 /// The progress of one application in one stream or shard. The fields are the JSON output.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(super) struct StreamProgress {
@@ -217,6 +233,12 @@ impl Skip {
     pub(super) fn key_after(&self, prefix: &str) -> String {
         let key = self.key_text().map(|key| format!("{prefix}{}", argument(&key)));
         key.unwrap_or_default()
+    }
+
+    /// Returns the command that removes this entry, in backticks.
+    pub(super) fn unskip_command(&self, name: &SubscriptionName) -> String {
+        let (stream, at, key) = (argument(&self.stream), token(self.at), self.key_after(" --key "));
+        format!("`pyramid sub unskip {name} --stream {stream} --offset {at}{key}`")
     }
 
     pub(super) fn key_text(&self) -> Option<String> {
@@ -328,10 +350,8 @@ pub(super) fn is_new_skip(
     if let Some(existing) = kept.iter().find(|it| it.is_same_entry(skip) || it.contradicts(skip)) {
         bail!(
             "subscription {name} already has another skip or move at this position; start after it, \
-             or remove it with `pyramid sub unskip {name} --stream {} --offset {}{}`",
-            argument(&existing.stream),
-            token(existing.at),
-            existing.key_after(" --key ")
+             or remove it with {}",
+            existing.unskip_command(name)
         );
     }
     ensure!(
@@ -463,6 +483,28 @@ pub(super) mod tests {
         assert_eq!(added(&existing, &moved(2, 9, 50)).unwrap(), Some(vec![moved(2, 9, 50)]));
         let is_refused = |(from, end)| added(&existing, &moved(from, end, 60)).is_err();
         assert_eq!([(0, 3), (0, 4), (5, 9), (6, 9)].map(is_refused), [false, true, true, false]);
+    }
+
+    #[test]
+    fn move_is_left_over_once_no_application_needs_it() {
+        let moved = Skip { to_offset: Some(6), resume_at: Some(at(9)), ..skip(4) };
+        let with = |row, streams_omitted| Subscription {
+            streams: vec![progress(PushState::Waiting, 9), row],
+            streams_omitted,
+            ..Subscription::default()
+        };
+        let is_left_over = |row| with(row, 0).is_left_over(&moved);
+        let paused = [5, 6].map(|offset| progress(PushState::Paused, offset));
+        assert_eq!(paused.map(is_left_over), [false, true]);
+        let unknown = |state| StreamProgress { accepted_offset: None, ..progress(state, 0) };
+        let unknown = [PushState::Asking, PushState::Standby].map(unknown);
+        assert_eq!(unknown.map(is_left_over), [false, true]);
+        let halted = progress(PushState::HaltedEpochChanged, 2);
+        assert!(!is_left_over(halted.clone()));
+        let other = StreamProgress { stream: "other".to_owned(), ..halted };
+        assert!(!with(other.clone(), 1).is_left_over(&moved));
+        assert!(!with(other.clone(), 0).is_left_over(&skip(4)));
+        assert!(is_left_over(other));
     }
 
     #[test]

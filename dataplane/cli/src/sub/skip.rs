@@ -94,7 +94,10 @@ command with both positions.
 
 A move accepts that the application's data no longer matches the stream. If that is not acceptable,
 rebuild the data instead. The move applies only while an application is halted at exactly --from,
-or between --from and --through, and counts as one of the subscription's 100 skips.")]
+or between --from and --through, and counts as one of the subscription's 100 skips.
+
+Remove it with `pyramid sub unskip` once the stream is delivered again. Otherwise it also moves a
+database backup that is restored later, although its data was not repaired.")]
 pub(super) struct MoveArgs {
     #[command(flatten)]
     target: StreamArgs,
@@ -312,7 +315,16 @@ impl SubscribedStream {
     ) -> anyhow::Result<()> {
         let summary = &self.subscription.summary;
         let json = summary.name.to_json(&json!({ "changed": changed, "skip": skip.to_json() }));
-        output.print_all(done.lines().chain([next_steps(summary).as_str()]), [json])
+        let mut lines: Vec<_> = done.lines().map(str::to_owned).collect();
+        lines.push(next_steps(summary));
+        if skip.resume_at.is_some() {
+            lines.push(format!(
+                "The move would also apply to a database backup that is restored later. Once the \
+                 stream is delivered again, remove it with {}.",
+                skip.unskip_command(&summary.name)
+            ));
+        }
+        output.print_all(lines, [json])
     }
 }
 
@@ -465,7 +477,7 @@ pub(super) async fn unskip(
             (Some(twin), None) => {
                 format!("the skip at {} may name the same record", token(twin.at))
             }
-            (None, None) if skip.to_offset.is_some() => {
+            (None, None) if skip.to_offset.is_some() && skip.resume_at.is_none() => {
                 format!("an application that reaches them now gets all records at {}", extent(skip))
             }
             (None, None) => {

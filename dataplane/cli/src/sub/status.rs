@@ -213,7 +213,15 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
     details.extend(park_to.iter().map(|to| format!("Parking target: {to}")));
     if !skips.is_empty() {
         details.push(format!("Skips ({} of {SKIPS_MAX}):", skips.len()));
-        details.extend(skips.iter().map(|skip| format!("  {}", describe_skip(skip))));
+    }
+    for skip in skips {
+        details.push(format!("  {}", describe_skip(skip)));
+        if subscription.is_left_over(skip) {
+            details.push(format!(
+                "    left over, and would also move a restored backup; remove it with {}",
+                skip.unskip_command(&summary.name)
+            ));
+        }
     }
     let counted = |count: Option<u64>, noun: &str| {
         count.map_or_else(|| format!("{UNKNOWN} {noun}s"), |count| pluralize(count, noun))
@@ -332,6 +340,9 @@ mod tests {
         assert_eq!(ages, ["59s", "1m0s", "59m59s", "1h0m", "23h59m", "1d0h"]);
     }
 
+    const LEFT_OVER: &str = "      left over, and would also move a restored backup; remove it \
+                             with `pyramid sub unskip billing --stream orders --offset 7:1:4`";
+
     fn retrying(text: &str) -> Subscription {
         let stream = StreamProgress {
             pod: Some(text.to_owned()),
@@ -378,6 +389,7 @@ mod tests {
             "  Skips (2 of 100):",
             "    orders offset 2 (7:1:2): text",
             "    orders from 7:1:4 to 7:1:6: bad",
+            LEFT_OVER,
         ];
         assert_eq!(status_lines(&retrying("text")), expected);
     }
@@ -398,6 +410,7 @@ mod tests {
         let skips = [
             "    orders offset 2 (7:1:2), key 'a b': text",
             "    orders from 7:1:4 through 5 to 7:1:6: bad",
+            LEFT_OVER,
         ];
         assert_eq!(lines[9..], skips);
         let table = summary_table(&[sharded.summary, retrying("text").summary]);

@@ -268,8 +268,17 @@ fn pause_survives_a_restart_and_a_trim_needs_a_move() {
     let expected = "The application continues at offset 3. It never receives the 2 records before \
                     that.\nerror: nothing was changed; pass --yes";
     assert!(error.starts_with(expected), "{error}");
-    assert_eq!(sub(&dev, &format!("{} --reason test --yes", move_to(3))).code, Some(0));
+    let moved = sub(&dev, &format!("{} --reason test --yes", move_to(3)));
+    assert_eq!(moved.code, Some(0));
     assert_eq!(application.values_at(4), ["tea", "milk"]);
+
+    let unskip = format!("unskip dev-orders --stream orders --offset {}", at(1));
+    assert!(moved.stdout.ends_with(&format!("with `pyramid sub {unskip}`.\n")), "{moved:?}");
+    wait_until("the move is left over", || {
+        sub(&dev, "status").ok().contains(&unskip).then_some(())
+    });
+    sub(&dev, &unskip).ok();
+    assert_eq!(status(&dev)["skips"], json!([]));
 }
 
 #[test]
