@@ -1,8 +1,9 @@
 //! Reads what a skip or a move refers to, and formats a record for a terminal.
 
+use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context, anyhow, bail};
 use futures::StreamExt;
 use pyramid_client::Reader;
 use pyramid_client::read::{Error, Options, ReadEvent, Start};
@@ -10,6 +11,7 @@ use pyramid_protocol::limits::KEY_BYTES_MAX;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Offset, StreamName};
+use tokio::time::{Instant, timeout_at};
 
 use super::model::token;
 use crate::connection::{WriterTarget, explain_refusal};
@@ -23,6 +25,8 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const VALUE_CHARS_MAX: usize = 1000;
 const HEADER_CHARS_MAX: usize = 200;
 const HEADERS_MAX: usize = 10;
+/// Counting the records of a key fails after this long.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of looking for a record.
 #[derive(Debug)]
@@ -40,9 +44,14 @@ pub(super) struct StreamRange {
 }
 
 /// Starts a read through the Writer, which needs no access to the object store.
-async fn open(target: &WriterTarget, stream: &StreamName, start: Start) -> anyhow::Result<Reader> {
+async fn open(
+    target: &WriterTarget,
+    stream: &StreamName,
+    start: Start,
+    max_records: u64,
+) -> anyhow::Result<Reader> {
     let give_up_after = Some(DISCONNECT_TIMEOUT);
-    let options = Options { max_records: 1, give_up_after, ..Options::new(stream.clone(), start) };
+    let options = Options { max_records, give_up_after, ..Options::new(stream.clone(), start) };
     Ok(Reader::new(target.client().await?, options))
 }
 
@@ -63,7 +72,7 @@ pub(super) async fn read_record(
     stream: &StreamName,
     offset: u64,
 ) -> anyhow::Result<RecordLookup> {
-    let mut reader = open(target, stream, Start::Offset(Offset::new(offset))).await?;
+    let mut reader = open(target, stream, Start::Offset(Offset::new(offset)), 1).await?;
     let mut started = None;
     while let Some(event) = reader.next().await {
         match event {
@@ -92,6 +101,37 @@ pub(super) async fn read_record(
     bail!("the read ended before offset {offset}")
 }
 
+/// Returns how many of the records at `offsets`, which must not be empty, have this key.
+pub(super) async fn count_key(
+    target: &WriterTarget,
+    stream: &StreamName,
+    offsets: Range<u64>,
+    key: &[u8],
+) -> anyhow::Result<u64> {
+    let start = Start::Offset(Offset::new(offsets.start));
+    let mut reader = open(target, stream, start, offsets.end - offsets.start).await?;
+    let deadline = Instant::now() + COUNT_TIMEOUT;
+    let mut count = 0;
+    while let Some(event) = timeout_at(deadline, reader.next()).await.context("read the range")? {
+        match event.map_err(|error| explain(target, stream, error))? {
+            ReadEvent::Started { is_stale: true, .. } => return Err(no_leader()),
+            ReadEvent::Batches(batches) => {
+                for batch in &batches.batches {
+                    for record in batch.iter() {
+                        let (offset, record) = record?;
+                        count += u64::from(offsets.contains(&offset.get()) && record.key == key);
+                        if offset.get() >= offsets.end - 1 {
+                            return Ok(count);
+                        }
+                    }
+                }
+            }
+            ReadEvent::Started { .. } | ReadEvent::CaughtUp(_) | ReadEvent::Interrupted(_) => {}
+        }
+    }
+    bail!("the read ended before offset {}", offsets.end)
+}
+
 fn missing_record(error: &Error) -> Option<RecordLookup> {
     let Error::Refused(refusal) = error else { return None };
     match (refusal.reason(), refusal.detail.as_ref()?) {
@@ -109,7 +149,7 @@ pub(super) async fn read_range(
     target: &WriterTarget,
     stream: &StreamName,
 ) -> anyhow::Result<StreamRange> {
-    let mut reader = open(target, stream, Start::LastRecords(0)).await?;
+    let mut reader = open(target, stream, Start::LastRecords(0), 1).await?;
     while let Some(event) = reader.next().await {
         match event.map_err(|error| explain(target, stream, error))? {
             ReadEvent::Started { is_stale: true, .. } => return Err(no_leader()),

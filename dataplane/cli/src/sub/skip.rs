@@ -50,7 +50,7 @@ Examples:
   pyramid sub skip dev-orders --stream orders --offset 7 --reason 'unknown item'
   pyramid sub skip dev-orders --stream orders --offset 8 --reason 'ticket 4711' --yes
   pyramid sub skip dev-orders --stream orders --offset 9 --to-offset 99 --reason 'bad batch' --yes
-  pyramid sub skip dev-orders --stream orders --offset 99 --to-offset 999 --key a --reason spam --yes
+  pyramid sub skip dev-orders --stream orders --offset 99 --to-offset 1250 --key a --reason spam --yes
 
 The command shows the record, or both ends and the size of a range, and asks for confirmation.
 The records stay in the stream, but no pusher of this subscription delivers or parks them, not even
@@ -252,9 +252,34 @@ impl SubscribedStream {
         };
         ensure!(
             end <= next_offset,
-            "--to-offset is beyond the end of stream {stream}, whose next offset is {next_offset}"
+            "--to-offset is beyond the end of stream {stream}, whose next offset is {next_offset}; \
+             future records cannot be skipped, but rejected ones can be parked"
         );
         Ok(end)
+    }
+
+    /// Shows how many records of a range have the key. Fails if none has it, as after a typo.
+    async fn show_matches(&self, offsets: Range<u64>, key: &[u8]) -> anyhow::Result<()> {
+        let Self { client, subscription, stream } = self;
+        let count = async {
+            let target = client.stream_target(&subscription.summary.name, stream).await?;
+            record::count_key(&target, stream, offsets, key).await
+        };
+        let key = key_argument(key);
+        match count.await {
+            Ok(0) => bail!("no record in the range has the key {key}, so nothing would be skipped"),
+            Ok(count) => {
+                print_notice(&format!(
+                    "The range has {} with key {key}.",
+                    pluralize(count, "record")
+                ));
+            }
+            Err(error) => print_notice(&format!(
+                "warning: the records with key {key} cannot be counted: {}",
+                escape_for_terminal(&format!("{error:#}"))
+            )),
+        }
+        Ok(())
     }
 
     /// Shows the records on both sides of the end of a range, so that a wrong end is noticed.
@@ -342,12 +367,17 @@ pub(super) async fn skip(
         Some(to_offset) => Some(target.check_end(at, to_offset).await?),
         None => None,
     };
-    ensure!(
-        to_offset.is_some() || key.is_none() || first_key.is_none() || key == first_key,
-        "the record has another key, so nothing would be skipped; pass --to-offset for a range"
-    );
+    let mismatch = key_mismatch(at.offset, first_key.as_deref(), key.as_deref());
     if let Some(end) = to_offset {
         target.show_end(at.offset, end, key.is_some()).await;
+        if let Some(mismatch) = &mismatch {
+            print_notice(&format!("warning: {mismatch}, so it is not skipped"));
+        }
+        if let Some(key) = &key {
+            Box::pin(target.show_matches(at.offset..end, key)).await?;
+        }
+    } else if let Some(mismatch) = &mismatch {
+        bail!("{mismatch}, so nothing would be skipped; pass --to-offset for a range");
     }
     let Subscription { summary, streams, skips, .. } = &target.subscription;
     let (name, stream) = (summary.name.clone(), target.stream.to_string());
@@ -360,7 +390,8 @@ pub(super) async fn skip(
     let is_sharded_range = summary.shards > 1 && to_offset.is_some();
     let notices = [
         to_offset.map(|_| range_notice(&skip, skips)),
-        skip_warning(&reports, at.offset),
+        // With another key, the reports may be those of another shard than the record's.
+        skip_warning(&reports, at.offset).filter(|_| mismatch.is_none()),
         divergence_warning(&reports, &skip),
         shard_warning(&reports, &cursors, at.offset).filter(|_| is_sharded_range),
     ];
@@ -488,6 +519,21 @@ pub(super) async fn unskip(
     let text =
         format!("removed the skip at {at} of stream {stream} from subscription {name}; {effect}");
     output.print(&text, &name.to_json(&json!({ "changed": changed, "skip": skip.to_json() })))
+}
+
+fn key_argument(key: &[u8]) -> String {
+    argument(&String::from_utf8_lossy(key))
+}
+
+/// Describes how the key of a record differs from the wanted one, if both are known.
+fn key_mismatch(offset: u64, found: Option<&[u8]>, wanted: Option<&[u8]>) -> Option<String> {
+    let (found, wanted) = found.zip(wanted).filter(|(found, wanted)| found != wanted)?;
+    let has = if found.is_empty() {
+        "no key".to_owned()
+    } else {
+        format!("the key {}, not {}", key_argument(found), key_argument(wanted))
+    };
+    Some(format!("the record at offset {offset} has {has}"))
 }
 
 /// Describes a range of records, and the existing skips that it replaces.

@@ -127,6 +127,9 @@ impl ExampleSandbox {
             "stream append" => {
                 self.shell("pyramid stream create kept && pyramid stream append kept tea").ok();
             }
+            "sub skip" => {
+                self.shell("seq 50 | pyramid stream append orders --key a").ok();
+            }
             "stream rm-producer" => {
                 self.shell("pyramid stream append orders tea --producer day-7").ok();
             }

@@ -378,8 +378,15 @@ fn shards_are_raised_kept_and_never_lowered() {
 
     let record = "billing --stream orders --offset 0 --key k";
     let error = sub(&dev, &format!("skip {record} --reason x --yes")).expect_failure(1);
-    assert!(error.contains("the record has another key"), "{error}");
-    let skipped = sub(&dev, &format!("skip {record} --to-offset 3 --reason x --yes"));
+    assert!(error.contains("the record at offset 0 has no key, so nothing would"), "{error}");
+    dev.run(["stream", "append", "orders", "--key=k", "d", "e", "f"]).ok();
+    let typo = "skip billing --stream orders --offset 3 --to-offset 6 --key kk --reason x --yes";
+    let error = sub(&dev, typo).expect_failure(1);
+    assert!(error.contains("the record at offset 3 has the key k, not kk"), "{error}");
+    assert!(error.contains("no record in the range has the key kk"), "{error}");
+    let skipped = sub(&dev, &format!("skip {record} --to-offset 5 --reason x --yes"));
+    assert!(skipped.stderr.contains("The range has 2 records with key k."), "{skipped:?}");
+    assert!(!skipped.stderr.contains("not halted"), "{skipped:?}");
     assert!(skipped.stderr.contains("may have applied part of the range"), "{skipped:?}");
     assert_eq!(status()["skips"][0]["key"], "k");
     sub(&dev, &format!("unskip {record}")).ok();
