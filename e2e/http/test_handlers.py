@@ -239,6 +239,7 @@ class Handlers(TestCase):
             (ChecksAllButTheOrigin, "A request from a web page has no effect"),
         ]:
             self.assertIn(rule, self.failed_rules(application()), application)
+        self.assertNotIn("A shard's records can have keys and gaps", self.failed_rules(IgnoresTheCursor()))
 
     def test_restart_shows_whether_the_position_is_durable(self):
         pid_file = self.directory / "pid"

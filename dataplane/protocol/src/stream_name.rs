@@ -31,7 +31,10 @@ pub enum Error {
     #[error("a stream name must not contain control characters")]
     ControlCharacter,
     /// The name contains `#`, so it could equal the cursor of another stream's shard.
-    #[error("a stream name must not contain #, which is reserved for the names of shards")]
+    #[error(
+        "a stream name must not contain #, which is reserved for the names of shards; for a shard \
+         such as orders#5/32, use orders"
+    )]
     NumberSign,
 }
 

@@ -203,7 +203,11 @@ pub(super) async fn scale(
     if is_raise(&name, summary.shards, shards)? {
         check_total(&summary, shards)?;
         if !args.yes {
-            print_notice("The number of shards can never be lowered again.");
+            print_notice(
+                "The number of shards can never be lowered again. Check the handler with `pyramid \
+                 test-app` first: if it ignores `cursor` or `positions`, delivery halts until it \
+                 is fixed.",
+            );
             confirm(&format!("Raise subscription {name} to {shards} shards?")).await?;
         }
     }

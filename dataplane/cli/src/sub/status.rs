@@ -273,14 +273,19 @@ fn stream_table(streams: &[StreamProgress]) -> Vec<String> {
     };
     let heading = ["STREAM", "PUSHER", "STATE", "SOURCE", "ACCEPTED", "NEXT", "LAG", "LAG-TIME"];
     let rows = format_table(4, &heading, &streams.iter().map(row).collect::<Vec<_>>());
-    let notes = std::iter::once(Vec::new()).chain(streams.iter().map(stream_notes));
+    let above = std::iter::once(None).chain(streams.iter().map(Some));
+    let notes = streams.iter().zip(above).map(|(it, above)| stream_notes(it, above));
+    let notes = std::iter::once(Vec::new()).chain(notes);
     rows.into_iter().zip(notes).flat_map(|(row, notes)| [row].into_iter().chain(notes)).collect()
 }
 
-fn stream_notes(progress: &StreamProgress) -> Vec<String> {
-    let message = &progress.message;
+fn stream_notes(progress: &StreamProgress, above: Option<&StreamProgress>) -> Vec<String> {
+    // One cause often halts all shards of a stream.
+    let is_repeated = progress.is_halted()
+        && above.is_some_and(|it| it.stream == progress.stream && it.message == progress.message);
+    let message = if is_repeated { "as above" } else { progress.message.as_str() };
     let message = match (progress.retrying_seconds, progress.push_records) {
-        (None, _) => message.clone(),
+        (None, _) => message.to_owned(),
         (Some(seconds), None | Some(0)) => format!("retrying for {seconds} s: {message}"),
         (Some(seconds), Some(records)) => {
             let records = pluralize(records, "record");
@@ -416,6 +421,17 @@ mod tests {
         let table = summary_table(&[sharded.summary, retrying("text").summary]);
         let column = table.iter().map(|row| row.split_whitespace().nth(3).unwrap());
         assert_eq!(column.collect::<Vec<_>>(), ["SHARDS", "32", "1"]);
+    }
+
+    #[test]
+    fn halt_of_several_shards_is_explained_once() {
+        let halted = |message: &str| StreamProgress {
+            message: message.to_owned(),
+            ..progress(PushState::HaltedShards, 7)
+        };
+        let lines = stream_table(&["a", "a", "a", "b"].map(halted));
+        let notes: Vec<_> = lines.iter().filter_map(|line| line.strip_prefix("  ")).collect();
+        assert_eq!(notes, ["a", "as above", "as above", "b"]);
     }
 
     #[test]

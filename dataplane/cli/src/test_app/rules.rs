@@ -316,7 +316,10 @@ async fn seal(probe: &mut Probe) -> Checked {
 
 async fn gaps(probe: &mut Probe) -> Checked {
     let stream = probe.started_stream(1).await?;
-    for mut shard in split(probe, &stream, 2).await.map_err(Failure::unprepared)?.shards {
+    let Split { seal, shards, .. } = split(probe, &stream, 2).await.map_err(Failure::unprepared)?;
+    // A handler with one position per stream seems to accept the split.
+    probe.expect_stored(&stream, Some(seal)).await.map_err(Failure::unprepared)?;
+    for mut shard in shards {
         // Each record belongs to one shard.
         let offsets = [10, 11, 15].map(|offset| offset + 2 * u64::from(shard.shard.index()));
         probe.deliver("records with keys and gaps", &mut shard, &offsets, 20).await?;

@@ -366,7 +366,10 @@ fn shards_are_raised_kept_and_never_lowered() {
     let status = || sub(&dev, "status billing --output json").json().remove(0);
     sub(&dev, &format!("{create} --shards 2")).ok();
     assert_eq!(status()["streams"][1]["cursor"], "orders#1/2");
-    assert!(sub(&dev, "scale billing --shards 4").expect_failure(1).contains("pass --yes"));
+    let asked = sub(&dev, "scale billing --shards 4").expect_failure(1);
+    assert!(asked.contains("pass --yes") && asked.contains("`pyramid test-app`"), "{asked}");
+    let error = sub(&dev, "unskip billing --stream orders#1/2 --offset 0").expect_failure(2);
+    assert!(error.contains("use orders"), "{error}");
     let raised = sub(&dev, "scale billing --shards 4 --yes").ok();
     assert!(raised.starts_with("raised subscription billing to 4 shards\n"), "{raised}");
     sub(&dev, create).ok();
