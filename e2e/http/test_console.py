@@ -30,12 +30,13 @@ class Application(BaseHTTPRequestHandler):
     def do_POST(self):
         push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         first = next((it for it in push["records"] if it["value"] in ["bad", "error"]), None)
-        if push["base"] != self.server.position:
-            status, body = 409, {"position": self.server.position}
+        stored = self.server.positions.get(push["cursor"])
+        if push["base"] != stored:
+            status, body = 409, {"position": stored}
         elif first:
             status, body = 422 if first["value"] == "bad" else 500, {"offset": first["offset"], "reason": "no; never"}
         else:
-            self.server.position = push["next"]
+            self.server.positions.update(push["positions"])
             status, body = 200, {"position": push["next"]}
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
@@ -63,6 +64,12 @@ class Console(TestCase):
         self.addCleanup(lambda: self.assertEqual(self.incidents, []))
         self.page.goto(url)
         self.main = self.page.locator("main")
+
+    def start_application(self):
+        server = self.enterContext(ThreadingHTTPServer(("127.0.0.1", 8081), Application))
+        server.positions = {}
+        threading.Thread(target=server.serve_forever).start()
+        self.addCleanup(server.shutdown)
 
     def click(self, name, role="link"):
         self.page.get_by_role(role, name=name).first.click()
@@ -148,10 +155,7 @@ class Console(TestCase):
         self.page.unroute("**/api/records?*")
 
     def test_parked_failing_and_skipped_records_are_explained(self):
-        server = self.enterContext(ThreadingHTTPServer(("127.0.0.1", 8081), Application))
-        server.position = None
-        threading.Thread(target=server.serve_forever).start()
-        self.addCleanup(server.shutdown)
+        self.start_application()
         self.start_dev("--subscribe=orders=http://127.0.0.1:8081/", "--park-to=parked", "--park-max=1")
         self.pyramid("stream", "append", "orders", "tea", "bad", "milk")
         self.open(self.dev["console"])
@@ -188,6 +192,31 @@ class Console(TestCase):
         self.shows("Skips 2 records of orders at offsets 3 to 4: INC-18")
         self.shows(re.compile("rejected record 6 of orders: no; never; the record was not parked.*a retry parks as many again"))
         self.screenshot("limit", full_page=True)
+
+    def test_halted_shard_leads_to_its_key(self):
+        self.start_application()
+        self.start_dev("--subscribe=orders=http://127.0.0.1:8081/")
+        self.pyramid("sub", "scale", "dev-orders", "--shards=4", "--yes")
+        orders = [("ann", "tea"), ("customer-17", "bad"), ("ann", "milk"), ("customer-17", "bad")]
+        self.pyramid("stream", "append", "orders", "--import", input="\n".join(json.dumps({"key": k, "value": v}) for k, v in orders))
+        self.open(self.dev["console"] + "#subscriptions?name=dev-orders")
+        self.shows("4 shards")
+        self.shows("rejected record 1 of orders#3/4")
+        shards = self.main.locator("tbody a")
+        expect(shards).to_have_count(4)
+        expect(shards.first).to_have_text("orders#3/4")
+        suggested = self.main.locator("pre", has_text="--key=customer-17").inner_text()
+        self.screenshot("shards", full_page=True)
+
+        shards.first.click()
+        expect(self.main.locator("details[open] summary .key")).to_have_text("customer-17")
+        expect(self.main.locator("tbody tr", has_text="dev-orders")).to_have_count(3)
+        self.shows("Only the worst shards are shown.")
+
+        self.pyramid(*suggested.replace("END", "4").replace("TEXT", "till").split()[1:], "--yes")
+        self.click("dev-orders")
+        self.shows("Skips the key customer-17 in orders at offsets 1 to 3: till")
+        self.shows("No record is waiting")
 
     def test_problems_are_limited_in_number_and_age(self):
         self.start_dev()

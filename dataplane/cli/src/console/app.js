@@ -59,18 +59,23 @@ const worstFirst = (all) =>
   all.toSorted((a, b) => severity(b) - severity(a) || isFailing(b) - isFailing(a) || b.lag_records - a.lag_records);
 
 /** Explains a failing stream. The commands are built here, because a message can quote a record. */
-function failure(subscription, row) {
+function failure(subscription, row, record) {
   const [name, offset] = [[fullName(subscription)], row.accepted_offset];
   if (!hasBadRecord(row)) return h("p", h("strong", row.cursor, row.retrying_seconds != null && `, for ${duration(row.retrying_seconds)}`, ": "), row.message);
   const reason = row.message.replace(/^[a-z ]*record at offset \d+: /, "").replace(/; [^;]*`pyramid sub [^]*$/, "");
   const isRejected = row.state === "HALTED_REJECTED";
+  // A control character could end the paste in a terminal.
+  const key = /\p{Cc}/u.test(record?.key) ? null : record?.key;
   return [
     h("p", isRejected ? "The application rejected " : "The application fails on ", link(`record ${offset} of ${row.cursor}`, "stream", { name: row.stream, record: offset }), ": ", h("strong", reason)),
     isRejected
       ? [h("p.muted", "Fix the cause and deliver it again, or continue without it:"), command("sub retry", name)]
       : h("p", "An outage of your database looks the same, and the pusher keeps retrying. Skip the record only if it is the cause:"),
     command("sub skip", name, { stream: row.stream, offset, reason: "TEXT" }),
+    key && [h("p.muted", "If more records of this key are bad, skip only those, up to the offset END:"),
+      command("sub skip", name, { stream: row.stream, offset, "to-offset": "END", key, reason: "TEXT" })],
     h("p.muted", "For a run of bad records, add ", h("code", "--to-offset"), " with the offset of the next good one.",
+      " Without ", h("code", "--key"), ", that skips the records of all keys.",
       isRejected && subscription.park_to && " Skipped records are not parked. At the parking limit, a retry parks as many again."),
   ];
 }
@@ -88,7 +93,7 @@ function advice(it) {
   }
   const texts = {
     NO_PUSHER: `No pusher is attached. ${it.namespace ? "Start the application." : "Start one, or pass --subscribe to `pyramid dev` again."}`,
-    DELIVERING: isLagging(it) && `The application is replaying, or is slower than the producers. To speed it up, ${recipe("A slow handler")}`,
+    DELIVERING: isLagging(it) && `The application is replaying, or is slower than the producers. To speed it up, add shards (docs/scaling.md), or ${recipe("A slow handler")}`,
   };
   return [loss, h("p", texts[it.state] || it.message), command("sub status", name)];
 }
@@ -259,15 +264,19 @@ function skipLine({ stream, stream_id, epoch, offset, to_offset, key, resume_at:
 }
 
 async function subscriptionCard(it, measureRate, signal) {
-  const failing = it.streams.filter(isFailing).slice(0, 3).map(async (row) => {
+  // One cause often halts all shards of a stream.
+  const isFirst = (row, index, all) => all.findIndex((other) => other.stream === row.stream && other.message === row.message) === index;
+  const failing = it.streams.filter(isFailing).filter(isFirst).slice(0, 3).map(async (row) => {
     if (!hasBadRecord(row)) return failure(it, row);
     const from = `${row.stream_id}:${row.epoch}:${row.accepted_offset}`;
     const { records, error } = await api("records", { stream: row.stream, from, limit: 1 }, signal);
-    const [cause, ...commands] = failure(it, row);
+    const [cause, ...commands] = failure(it, row, records?.[0]);
     return [cause, error ? h("p.muted", `The record cannot be shown: ${error}`) : records.map(recordBody), commands];
   });
+  // The record at which a shard lags probably has the hot key.
+  const nextRecord = (row) => (it.shards > 1 && row.lag_records > 0 ? row.accepted_offset : null);
   const row = (row) => [
-    link(row.cursor, "stream", { name: row.stream }), row.pod ?? "none", row.state && stateBadge(row), row.accepted_offset ?? "unknown",
+    link(row.cursor, "stream", { name: row.stream, record: nextRecord(row) }), row.pod ?? "none", row.state && stateBadge(row), row.accepted_offset ?? "unknown",
     row.accepted_offset == null ? "unknown" : rate(measureRate([it.name, row.pod, row.cursor, row.stream_id, row.epoch], row.accepted_offset)),
     number(row.lag_records), duration(row.lag_seconds),
   ];
