@@ -273,7 +273,7 @@ pub struct OnReject {
     /// Stream does not allow. Otherwise a rejected record halts its Stream.
     pub park_to: StreamRef,
     /// A rejected record halts its Stream if this many records were parked since the application
-    /// last accepted one.
+    /// last accepted one. Each shard counts, and halts, separately.
     #[serde(default = "default_max_in_a_row")]
     #[schemars(range(min = 1, max = PARKED_IN_A_ROW_MAX))]
     pub max_in_a_row: i32,

@@ -9,7 +9,7 @@ from unittest import mock
 
 import psycopg
 
-from harness import RECIPES, TestCase
+from harness import RECIPES, ROOT, TestCase
 
 SEAL = 9007199254740000
 # The waits only make the tests slow.
@@ -95,6 +95,19 @@ class Splits(Database):
         with self.transaction("LOCK invoices IN EXCLUSIVE MODE"):
             self.append_orders()
             self.wait_blocked(32)
+        self.assert_exact_and_in_order()
+
+    def test_replay_of_the_guide_is_exact_despite_an_open_push(self):
+        replay = (ROOT / "docs/scaling.md").read_text().split("```sql")[1].split("```")[0].replace("shop/", "")
+        self.start_python("-c", HANDLER)
+        self.until("the stream has a position", lambda: self.db.execute("SELECT to_regclass('invoices')").fetchone()[0] and self.offsets())
+        with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as db, ThreadPoolExecutor() as pool:
+            with self.transaction("LOCK invoices IN EXCLUSIVE MODE"):
+                self.append_orders()
+                self.wait_blocked(1)
+                replayed = pool.submit(db.execute, replay)
+                self.wait_blocked(2)
+            replayed.result()
         self.assert_exact_and_in_order()
 
     def check_old_handler(self, source):
