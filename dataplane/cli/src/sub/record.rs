@@ -109,7 +109,8 @@ pub(super) async fn count_key(
     key: &[u8],
 ) -> anyhow::Result<u64> {
     let start = Start::Offset(Offset::new(offsets.start));
-    let mut reader = open(target, stream, start, offsets.end - offsets.start).await?;
+    // A limit would leave out the last batch if that extends past the range.
+    let mut reader = open(target, stream, start, 0).await?;
     let deadline = Instant::now() + COUNT_TIMEOUT;
     let mut count = 0;
     while let Some(event) = timeout_at(deadline, reader.next()).await.context("read the range")? {

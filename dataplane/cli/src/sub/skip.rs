@@ -50,7 +50,7 @@ Examples:
   pyramid sub skip dev-orders --stream orders --offset 7 --reason 'unknown item'
   pyramid sub skip dev-orders --stream orders --offset 8 --reason 'ticket 4711' --yes
   pyramid sub skip dev-orders --stream orders --offset 9 --to-offset 99 --reason 'bad batch' --yes
-  pyramid sub skip dev-orders --stream orders --offset 99 --to-offset 1250 --key a --reason spam --yes
+  pyramid sub skip dev-orders --stream orders --offset 99 --to-offset 1250 --key a --reason bad --yes
 
 The command shows the record, or both ends and the size of a range, and asks for confirmation.
 The records stay in the stream, but no pusher of this subscription delivers or parks them, not even
