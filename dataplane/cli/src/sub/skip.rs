@@ -391,7 +391,7 @@ pub(super) async fn skip(
     let notices = [
         to_offset.map(|_| range_notice(&skip, skips)),
         // With another key, the reports may be those of another shard than the record's.
-        skip_warning(&reports, at.offset).filter(|_| mismatch.is_none()),
+        skip_warning(&reports, &skip).filter(|_| mismatch.is_none()),
         divergence_warning(&reports, &skip),
         shard_warning(&reports, &cursors, at.offset).filter(|_| is_sharded_range),
     ];
@@ -657,11 +657,12 @@ fn position_without_record(
     })
 }
 
-/// Returns a warning unless one of the reports on a stream shows a failure at `offset`.
-fn skip_warning(reports: &[StreamProgress], offset: u64) -> Option<String> {
+/// Returns a warning unless one of the reports on a stream shows a failure within the skip.
+fn skip_warning(reports: &[StreamProgress], skip: &Skip) -> Option<String> {
     let fails_there = |it: &StreamProgress| {
         let pushed = it.push_records.unwrap_or(0).max(1);
-        let distance = it.accepted_offset.and_then(|accepted| offset.checked_sub(accepted));
+        let accepted = it.accepted_offset.filter(|accepted| *accepted < skip.end());
+        let distance = accepted.map(|accepted| skip.at.offset.saturating_sub(accepted));
         ((it.is(PushState::HaltedRejected) || it.is(PushState::Paused)) && distance == Some(0))
             || (it.is(PushState::Retrying) && distance.is_some_and(|distance| distance < pushed))
     };
@@ -670,13 +671,16 @@ fn skip_warning(reports: &[StreamProgress], offset: u64) -> Option<String> {
     }
     let detail = match reports.iter().filter_map(|it| it.accepted_offset).min() {
         _ if reports.iter().any(has_unknown_position) => String::new(),
-        Some(accepted) if accepted > offset => {
+        Some(accepted) if accepted >= skip.end() => {
             format!("; the application is already at offset {accepted}, so only replays change")
         }
         Some(accepted) => format!("; the application is at offset {accepted}"),
         None => String::new(),
     };
-    Some(format!("warning: the subscription is not halted or retrying at offset {offset}{detail}"))
+    Some(format!(
+        "warning: the subscription is not halted or retrying at {}{detail}",
+        skip.offsets()
+    ))
 }
 
 /// Returns whether a Pod has vanished, or has not reported a position although it should have one.
@@ -762,14 +766,23 @@ mod tests {
     fn skip_warns_unless_delivery_fails_at_the_record() {
         let warned = |report: StreamProgress| -> Vec<u64> {
             let reports = [report];
-            (4..9).filter(|&offset| skip_warning(&reports, offset).is_some()).collect()
+            (4..9).filter(|&offset| skip_warning(&reports, &skip(offset)).is_some()).collect()
         };
         assert_eq!(warned(progress(PushState::HaltedRejected, 5)), [4, 6, 7, 8]);
         assert_eq!(warned(progress(PushState::Retrying, 5)), [4, 6, 7, 8]);
         let three = StreamProgress { push_records: Some(3), ..progress(PushState::Retrying, 5) };
         assert_eq!(warned(three), [4, 8]);
         assert_eq!(warned(progress(PushState::Pushing, 5)), [4, 5, 6, 7, 8]);
-        assert!(skip_warning(&[], 5).is_some());
+        assert!(skip_warning(&[], &skip(5)).is_some());
+    }
+
+    #[test]
+    fn range_needs_a_failure_anywhere_in_it() {
+        let range = Skip { to_offset: Some(9), ..skip(5) };
+        let warns = |at| skip_warning(&[progress(PushState::HaltedRejected, at)], &range).is_some();
+        assert_eq!([4, 5, 8, 9].map(warns), [true, false, false, true]);
+        let inside = skip_warning(&[progress(PushState::Pushing, 8)], &range).unwrap();
+        assert!(inside.ends_with("offsets 5 to 8; the application is at offset 8"), "{inside}");
     }
 
     #[test]
@@ -825,7 +838,7 @@ mod tests {
         let other = |state| StreamProgress { accepted_offset: None, ..progress(state, 0) };
         let reports = [progress(PushState::Waiting, 9), other(PushState::Unspecified)];
         assert!(divergence_warning(&reports, &skip(5)).unwrap().contains("is unknown"));
-        assert!(skip_warning(&reports, 5).unwrap().ends_with("retrying at offset 5"));
+        assert!(skip_warning(&reports, &skip(5)).unwrap().ends_with("retrying at offset 5"));
         let reports = [progress(PushState::Waiting, 9), other(PushState::Standby)];
         assert_eq!(divergence_warning(&reports, &skip(5)), None);
     }
