@@ -235,8 +235,8 @@ pub struct Skip {
     pub reason: String,
     /// If set, the entry names no record. Instead, an application that is halted at this entry's
     /// position, because the Stream does not contain it, continues at resumeAt. The command pyramid
-    /// sub move adds such an entry. Remove it once the Stream is delivered again, or it also moves
-    /// a database backup that is restored later.
+    /// sub move adds such an entry, and removes it once the Stream is delivered again. An entry that
+    /// stays also moves a database backup that is restored later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resume_at: Option<ResumeAt>,
 }

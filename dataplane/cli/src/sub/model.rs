@@ -95,6 +95,11 @@ pub(super) struct Summary {
 }
 
 impl Summary {
+    /// Returns whether a pusher is attached and may deliver.
+    pub(super) fn is_active(&self) -> bool {
+        !self.paused && self.pushers.is_some_and(|count| count > 0)
+    }
+
     /// Returns the most urgent state that applies.
     pub(super) fn state(&self) -> &'static str {
         let states = [
@@ -133,6 +138,25 @@ impl Subscription {
         skip.resume_at.is_some()
             && !may_omit_halts
             && !self.streams.iter().any(|it| it.stream == skip.stream && may_need(it))
+    }
+
+    /// Returns whether a move is left over and its stream is known to be delivered again.
+    pub(super) fn has_finished_move(&self, skip: &Skip) -> bool {
+        let Self { summary, streams, streams_omitted, .. } = self;
+        let mut rows =
+            streams.iter().filter(|it| it.stream == skip.stream && !it.is(PushState::Standby));
+        let is_complete = if *streams_omitted == 0 {
+            rows.clone().next().is_some()
+        } else {
+            // Only the totals cover the omitted rows.
+            !summary.has_stale_stream
+                && !summary.has_retrying_stream
+                && summary.lag_records.is_some()
+        };
+        summary.is_active()
+            && is_complete
+            && self.is_left_over(skip)
+            && rows.all(|it| it.state.is_some() && !it.is(PushState::Asking) && !it.is_halted())
     }
 }
 
@@ -505,6 +529,33 @@ pub(super) mod tests {
         assert!(!with(other.clone(), 1).is_left_over(&moved));
         assert!(!with(other.clone(), 0).is_left_over(&skip(4)));
         assert!(is_left_over(other));
+    }
+
+    #[test]
+    fn move_is_finished_only_if_delivery_is_known_to_continue() {
+        let moved = Skip { resume_at: Some(at(9)), ..skip(4) };
+        let is_finished = |change: fn(&mut Subscription), streams_omitted| {
+            let mut subscription = Subscription {
+                summary: Summary { pushers: Some(1), lag_records: Some(0), ..Summary::default() },
+                streams: vec![progress(PushState::Waiting, 9)],
+                streams_omitted,
+                ..Subscription::default()
+            };
+            change(&mut subscription);
+            subscription.has_finished_move(&moved)
+        };
+        assert!(is_finished(|_| {}, 0) && is_finished(|_| {}, 1));
+        assert!(!is_finished(|it| it.summary.paused = true, 0));
+        assert!(!is_finished(|it| it.summary.pushers = Some(0), 0));
+        assert!(!is_finished(|it| it.streams.clear(), 0));
+        assert!(!is_finished(|it| it.streams[0].state = None, 0));
+        assert!(!is_finished(|it| it.streams.push(progress(PushState::Asking, 9)), 0));
+        assert!(!is_finished(|it| it.streams.push(progress(PushState::Pushing, 4)), 0));
+        assert!(!is_finished(|it| it.streams.push(progress(PushState::HaltedRejected, 9)), 0));
+        assert!(is_finished(|it| it.summary.has_stale_stream = true, 0));
+        assert!(!is_finished(|it| it.summary.has_stale_stream = true, 1));
+        assert!(!is_finished(|it| it.summary.has_retrying_stream = true, 1));
+        assert!(!is_finished(|it| it.summary.lag_records = None, 1));
     }
 
     #[test]

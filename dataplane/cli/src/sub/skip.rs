@@ -3,6 +3,7 @@
 //! What a command is about to do goes to standard error, and its result to standard output.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use bytes::Bytes;
@@ -14,12 +15,19 @@ use serde_json::json;
 
 use super::client::SubscriptionClient;
 use super::manage::next_steps;
-use super::model::{Change, Skip, StreamProgress, Subscription, argument, is_new_skip, token};
+use super::model::{
+    Change, Skip, StreamProgress, Subscription, Summary, argument, is_new_skip, token,
+};
 use super::record::{self, RecordLookup, StreamRange};
 use super::status::STREAM_ROWS_MAX;
 use crate::backend::BackendArgs;
 use crate::output::{Output, confirm, escape_for_terminal, pluralize, print_notice};
 use crate::stream::offset::OffsetArg;
+
+/// How long `pyramid sub move` waits for delivery to continue before it leaves the move in place.
+const MOVE_WAIT_MAX: Duration = Duration::from_mins(1);
+
+const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The arguments that select a stream of a subscription.
 #[derive(Debug, clap::Args)]
@@ -96,8 +104,9 @@ A move accepts that the application's data no longer matches the stream. If that
 rebuild the data instead. The move applies only while an application is halted at exactly --from,
 or between --from and --through, and counts as one of the subscription's 100 skips.
 
-Remove it with `pyramid sub unskip` once the stream is delivered again. Otherwise it also moves a
-database backup that is restored later, although its data was not repaired.")]
+The command waits up to 60 s for delivery to continue, and then removes the move, which would also
+move a database backup that is restored later. A Pod that was away halts again; repeat the command.
+If delivery does not continue, the move stays, and the command prints how to remove it.")]
 pub(super) struct MoveArgs {
     #[command(flatten)]
     target: StreamArgs,
@@ -330,27 +339,45 @@ impl SubscribedStream {
         self.client.update(name, &Change::AddSkip(skip.clone())).await
     }
 
-    /// Prints the result of a skip or a move, and what happens next.
-    fn print(
-        &self,
-        done: &str,
-        skip: &Skip,
-        changed: bool,
-        output: &mut Output,
-    ) -> anyhow::Result<()> {
-        let summary = &self.subscription.summary;
-        let json = summary.name.to_json(&json!({ "changed": changed, "skip": skip.to_json() }));
-        let mut lines: Vec<_> = done.lines().map(str::to_owned).collect();
-        lines.push(next_steps(summary));
-        if skip.resume_at.is_some() {
-            lines.push(format!(
-                "The move would also apply to a database backup that is restored later. Once the \
-                 stream is delivered again, remove it with {}.",
-                skip.unskip_command(&summary.name)
-            ));
+    /// Removes a move once it has ended a halt. Returns whether it was removed.
+    async fn finish_move(&mut self, skip: &Skip) -> bool {
+        let Self { client, subscription, .. } = self;
+        // Without a halt that can be seen to end, a stale status would look like success.
+        if !subscription.summary.is_active()
+            || !subscription.streams.iter().any(StreamProgress::needs_move)
+        {
+            return false;
         }
-        output.print_all(lines, [json])
+        let name = &subscription.summary.name;
+        print_notice(&format!(
+            "The move is stored. Waiting up to {} s for delivery to continue; if you interrupt \
+             this, remove the move later with {}.",
+            MOVE_WAIT_MAX.as_secs(),
+            skip.unskip_command(name)
+        ));
+        if !wait_for_move(skip, async || Box::pin(client.get(name, STREAM_ROWS_MAX)).await).await {
+            return false;
+        }
+        let removed = client.update(name, &Change::RemoveSkip(skip.clone())).await;
+        if let Err(error) = &removed {
+            let cause = escape_for_terminal(&format!("{error:#}")).into_owned();
+            print_notice(&format!("warning: the move cannot be removed: {cause}"));
+        }
+        removed.is_ok()
     }
+}
+
+/// Polls the status until the move is finished. Returns `false` after [`MOVE_WAIT_MAX`].
+async fn wait_for_move(
+    skip: &Skip,
+    mut status: impl AsyncFnMut() -> anyhow::Result<Subscription>,
+) -> bool {
+    let poll = async {
+        while !status().await.is_ok_and(|it| it.has_finished_move(skip)) {
+            tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(MOVE_WAIT_MAX, poll).await.is_ok()
 }
 
 pub(super) async fn skip(
@@ -414,7 +441,9 @@ pub(super) async fn skip(
             "everything at {offsets} of stream {stream} is already skipped in subscription {name}"
         )
     };
-    target.print(&done, &skip, changed, output)
+    let text = format!("{done}\n{}", next_steps(&target.subscription.summary));
+    let json = name.to_json(&json!({ "changed": changed, "skip": skip.to_json() }));
+    output.print_all(text.lines(), [json])
 }
 
 pub(super) async fn move_position(
@@ -462,16 +491,31 @@ pub(super) async fn move_position(
     let positions = format!("{} to {to} in stream {stream}", skip.origin());
     let question = format!("Move subscription {name} {positions}?");
     let changed = target.add(&skip, &notices, (!yes).then_some(&question)).await?;
-    let done = if changed {
-        format!(
-            "subscription {name} has a new move {positions}\nAn application that is halted \
-             there gets a push without records, and then the records from offset {}.",
-            resume_at.offset
-        )
-    } else {
-        format!("subscription {name} already has the move {positions}")
-    };
-    target.print(&done, &skip, changed, output)
+    // A wider move may already cover this one.
+    let stored = target.subscription.skips.iter().find(|it| it.covers(&skip));
+    let stored = stored.unwrap_or(&skip).clone();
+    let removed = Box::pin(target.finish_move(&stored)).await;
+    let text = describe_move(&target.subscription.summary, &stored, &positions, removed);
+    let json = json!({ "changed": changed, "removed": removed, "skip": skip.to_json() });
+    output.print_all(text.lines(), [name.to_json(&json)])
+}
+
+/// Returns the result of a move, and what is left to do.
+fn describe_move(summary: &Summary, skip: &Skip, positions: &str, is_removed: bool) -> String {
+    let name = &summary.name;
+    if is_removed {
+        return format!(
+            "moved subscription {name} {positions}\nDelivery continues, so the move was removed. \
+             If a Pod that was away halts there, run this command again."
+        );
+    }
+    format!(
+        "subscription {name} has the move {positions}, but it is not known to be finished\n{}\nThe \
+         move would also apply to a database backup that is restored later. Once the stream is \
+         delivered again, remove it with {}.",
+        next_steps(summary),
+        skip.unskip_command(name)
+    )
 }
 
 pub(super) async fn unskip(
@@ -892,6 +936,24 @@ mod tests {
             |count: u64| range_notice(&range(98, 200), &(0..count).map(skip).collect::<Vec<_>>());
         assert!(notice(99).ends_with("at offsets 98 to 199."));
         assert!(notice(100).ends_with("restore them: 7:1:98 (offset 98), 7:1:99 (offset 99)"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_for_a_move_outlasts_errors_but_has_a_limit() {
+        let moved = Skip { resume_at: Some(at(9)), ..skip(4) };
+        let finished = Subscription {
+            summary: Summary { pushers: Some(1), ..Summary::default() },
+            streams: vec![progress(PushState::Waiting, 9)],
+            ..Subscription::default()
+        };
+        for (seconds, expected) in [(59, true), (61, false)] {
+            let start = tokio::time::Instant::now();
+            let status = async || -> anyhow::Result<Subscription> {
+                ensure!(start.elapsed().as_secs() >= seconds, "the Writer is unavailable");
+                Ok(finished.clone())
+            };
+            assert_eq!(wait_for_move(&moved, status).await, expected);
+        }
     }
 
     #[test]

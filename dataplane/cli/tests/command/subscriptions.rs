@@ -271,7 +271,12 @@ fn pause_survives_a_restart_and_a_trim_needs_a_move() {
     let moved = sub(&dev, &format!("{} --reason test --yes", move_to(3)));
     assert_eq!(moved.code, Some(0));
     assert_eq!(application.values_at(4), ["tea", "milk"]);
+    assert!(moved.stdout.contains("so the move was removed"), "{moved:?}");
+    assert_eq!(status(&dev)["skips"], json!([]));
 
+    // Without a halt, the move stays.
+    let moved = sub(&dev, &format!("{} --reason test --yes", move_to(3)));
+    assert_eq!(moved.code, Some(0));
     let unskip = format!("unskip dev-orders --stream orders --offset {}", at(1));
     assert!(moved.stdout.ends_with(&format!("with `pyramid sub {unskip}`.\n")), "{moved:?}");
     wait_until("the move is left over", || {
