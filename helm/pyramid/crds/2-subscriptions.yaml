@@ -152,7 +152,7 @@ spec:
                     default: 10
                     description: >-
                       A rejected record halts its Stream if this many records were parked since the
-                      application last accepted one.
+                      application last accepted one. Each shard counts, and halts, separately.
                     format: int32
                     maximum: 1000
                     minimum: 1
@@ -306,7 +306,9 @@ spec:
                       description: >-
                         If set, the entry names no record. Instead, an application that is halted at
                         this entry's position, because the Stream does not contain it, continues at
-                        resumeAt. The command pyramid sub move adds such an entry.
+                        resumeAt. The command pyramid sub move adds such an entry, and removes it once the
+                        Stream is delivered again. An entry that stays also moves a database backup that is
+                        restored later.
                       properties:
                         epoch:
                           description: The current epoch of the stream.
