@@ -2,17 +2,19 @@
 //!
 //! A read belongs to no shard. It is a task at a position of the stream, which continues while a
 //! shard at that position asks for records. Each batch is offered to every shard that needs it
-//! next, and a shard whose buffer is full stays behind. Three rules keep the number of reads small:
+//! next, and a shard whose buffer is full stays behind. Four rules keep the number of reads small:
 //!
 //! - A read is only started for a shard that asks for records where there is none.
 //! - A read ends when no shard is left at its position, because another read has served them.
 //! - If two reads meet, one of them ends.
+//! - A read of history waits for a limited time before it leaves a full shard behind.
 //!
 //! `docs/decisions/0038-shards-share-their-reads.md` gives the reasons and the costs.
 
 mod inbox;
 #[cfg(test)]
 mod tests;
+mod wait;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -28,6 +30,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use self::inbox::{Demand, HashedBatch, Inbox, Limits};
+use self::wait::{ALLOWANCE, Wait};
 use crate::stream_read::{BufferedBatch, ReadStatus, ReadTarget};
 
 /// The time for which a new shard waits for others before it starts a read. Shards find their
@@ -67,7 +70,8 @@ impl SharedReads {
         *known = Arc::downgrade(&group);
         let (signals, now) = (Arc::new(ShardSignals::default()), Instant::now());
         let inbox = Inbox::new(shard, position);
-        let state = ShardState { inbox, error: None, signals: Arc::clone(&signals) };
+        let state =
+            ShardState { inbox, allowance: ALLOWANCE, error: None, signals: Arc::clone(&signals) };
         let id = group.lock().add_shard(state);
         ShardReader { group, id, signals, joined_at: now, collected_at: now }
     }
@@ -118,15 +122,19 @@ impl ShardReader {
         self.collected_at = Instant::now();
         let mut group = self.group.lock();
         let limits = group.limits();
-        let shard = group.shards.get_mut(&self.id).expect("only its reader removes a shard");
-        shard.inbox.consume(consumed, limits);
+        let ReadGroup { shards, reads, .. } = &mut *group;
+        let shard = shards.get_mut(&self.id).expect("only its reader removes a shard");
+        let has_consumed = shard.inbox.consume(consumed, limits);
         let (batches, scanned) = (std::mem::take(&mut shard.inbox.batches), shard.inbox.scanned);
         let (error, needs_read) = (shard.error.clone(), shard.needs_read_at(scanned));
         let mut status = ReadStatus { error, ..ReadStatus::default() };
-        let read = group.reads.values().find(|read| read.position == scanned);
+        let read = reads.values_mut().find(|read| read.position == scanned);
         if let Some(read) = read.filter(|_| status.error.is_none()) {
             status = read.status.clone();
-            if needs_read {
+            if let Some(wait) = read.wait.as_mut().filter(|_| has_consumed) {
+                wait.charge(&mut shard.allowance, self.collected_at);
+            }
+            if needs_read || has_consumed {
                 read.demand.notify_one();
             }
         } else if needs_read {
@@ -157,6 +165,8 @@ struct ReadGroup {
 
 struct ShardState {
     inbox: Inbox,
+    /// The time that waiting reads can still charge to the shard.
+    allowance: Duration,
     /// The error of a read at the shard's position. The shard takes nothing after it.
     error: Option<read::Error>,
     signals: Arc<ShardSignals>,
@@ -166,7 +176,11 @@ struct ReadState {
     /// The position of the next batch that the read offers.
     position: Position,
     status: ReadStatus,
-    /// Signals that a shard at that position may need records.
+    /// Whether the read has ever been live. The status forgets that with each new call.
+    has_caught_up: bool,
+    /// Set while the read waits for full shards.
+    wait: Option<Wait>,
+    /// Signals that a shard at that position may need records, or have room for them.
     demand: Arc<Notify>,
     // Dropping the task closes the read.
     _task: JoinSet<Option<()>>,
@@ -204,7 +218,10 @@ impl ReadGroup {
         let read = ReadTask { group, id, target, count, demand: Arc::clone(&demand) };
         task.spawn(read.run(position, joined_at));
         let status = ReadStatus::default();
-        self.reads.insert(id, ReadState { position, status, demand, _task: task });
+        self.reads.insert(
+            id,
+            ReadState { position, status, has_caught_up: false, wait: None, demand, _task: task },
+        );
     }
 
     /// Returns whether a shard needs the next batch of a read, or `None` if the read has ended.
@@ -213,12 +230,29 @@ impl ReadGroup {
         Some(self.shards.values().any(|shard| shard.needs_read_at(position)))
     }
 
+    /// Starts or continues the wait of a read for the full shards at its position. Returns when to
+    /// check again, or `None` if the wait is over. A read does not wait once it has caught up, or
+    /// while another one needs its chunk or its memory.
+    fn update_wait(&mut self, id: u64, now: Instant) -> Option<Instant> {
+        let read = self.reads.get_mut(&id)?;
+        let (position, wait) = (read.position, read.wait.take().unwrap_or(Wait::new(now)));
+        if read.has_caught_up || self.target.budget.is_contended() {
+            return None;
+        }
+        let shards = self.shards.values_mut();
+        let full = shards.filter(|it| it.is_at(position) && it.inbox.demand == Demand::Full);
+        let until = full.filter_map(|it| wait.deadline(&mut it.allowance, now)).min()?;
+        read.wait = Some(wait);
+        Some(until)
+    }
+
     /// Applies the next item of a read, and returns its batches. An error or a new epoch only
     /// applies to the shards at the read's position, because the Writer has judged no other.
     fn apply(&mut self, id: u64, item: Option<Result<ReadEvent, read::Error>>) -> Option<Batches> {
         let read = self.reads.get_mut(&id)?;
         let before = read.position;
         let batches = read.status.apply(item, &mut read.position.epoch, &self.target.metrics);
+        read.has_caught_up |= read.status.is_live;
         if batches.is_none() {
             for shard in self.shards.values_mut().filter(|shard| shard.is_at(before)) {
                 (shard.inbox.scanned, shard.error) = (read.position, read.status.error.clone());
@@ -235,12 +269,15 @@ impl ReadGroup {
         let Some(read) = self.reads.get_mut(&id) else { return };
         let start = read.position;
         read.position.offset = hashed.next_offset();
-        for ShardState { inbox, error, signals } in self.shards.values_mut() {
+        for ShardState { inbox, allowance, error, signals } in self.shards.values_mut() {
             if error.is_some() || !hashed.contains(start, inbox.scanned) {
                 continue;
             }
             if inbox.demand != Demand::Full {
                 inbox.take(hashed, permit, limits);
+                if read.status.is_live {
+                    *allowance = ALLOWANCE;
+                }
             }
             let has_records = !inbox.batches.is_empty();
             let signal = if has_records { &signals.records } else { &signals.progress };
@@ -259,7 +296,10 @@ impl ReadGroup {
             // A read that is not live may not have started yet, or may be unable to continue.
             let surplus = if read.status.is_live { id } else { other };
             read.demand.notify_one();
-            reads.remove(&surplus);
+            let has_caught_up = reads.remove(&surplus).is_some_and(|read| read.has_caught_up);
+            if let Some(read) = reads.get_mut(&id) {
+                read.has_caught_up |= has_caught_up;
+            }
         }
         reads.retain(|other, read| {
             let is_affected = *other == id || has_passed(read.position);
@@ -293,6 +333,7 @@ impl ReadTask {
             permit.detach();
             for batch in batches {
                 self.wait_until_needed().await?;
+                self.wait_for_full_shards().await;
                 match HashedBatch::new(batch, self.count) {
                     Ok(hashed) => self.group.lock().offer(self.id, &hashed, &mut permit),
                     Err(error) => {
@@ -316,6 +357,23 @@ impl ReadTask {
             let group = self.group.lock();
             if group.shards.values().all(|shard| shard.inbox.scanned.offset >= start.offset) {
                 return;
+            }
+        }
+    }
+
+    /// Gives the shards that would miss the next batch some time to make room for it.
+    async fn wait_for_full_shards(&self) {
+        let budget = &self.target.budget;
+        loop {
+            let Some(until) = self.group.lock().update_wait(self.id, Instant::now()) else {
+                return;
+            };
+            tokio::select! {
+                biased;
+                () = self.demand.notified() => {}
+                () = sleep_until(until) => {}
+                () = budget.wait_for_chunk_contention() => {}
+                () = budget.wait_for_memory_contention() => {}
             }
         }
     }

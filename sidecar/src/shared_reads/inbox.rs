@@ -99,7 +99,7 @@ pub(super) enum Demand {
     Refill,
     /// The shard takes records that are read for others.
     Accept,
-    /// Reads pass the shard by.
+    /// The shard takes no records.
     Full,
 }
 
@@ -184,12 +184,14 @@ impl Inbox {
         self.update_demand(limits);
     }
 
-    /// Notes that the shard has dropped its records before `offset`.
-    pub(super) fn consume(&mut self, offset: Offset, limits: Limits) {
+    /// Notes that the shard has dropped its records before `offset`. Returns whether that made room.
+    pub(super) fn consume(&mut self, offset: Offset, limits: Limits) -> bool {
+        let before = self.unconsumed.len();
         while self.unconsumed.front().is_some_and(|(end, _)| *end <= offset) {
             self.unconsumed.pop_front();
         }
         self.update_demand(limits);
+        self.unconsumed.len() < before
     }
 
     fn update_demand(&mut self, limits: Limits) {

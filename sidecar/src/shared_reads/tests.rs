@@ -10,8 +10,10 @@ use pyramid_client::{ByteBudget, Client, connection, read};
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Cursor, KeyHash, Offset, Position, Records, Shard, StreamId};
 use pyramid_runtime::SeededEntropy;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::wait::ALLOWANCE;
 use super::{JOIN_WAIT, PROGRESS_INTERVAL, SharedReads};
 use crate::metrics::Metrics;
 use crate::source::{ReadContext, StreamSource};
@@ -198,6 +200,70 @@ async fn shards_of_similar_speed_drain_a_backlog_together() {
     }))
     .await;
     assert_eq!(fixture.writer.inspect(|state| (state.reads, state.locations)), (1, 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn shards_behind_an_unfair_lock_share_a_backlog() {
+    let fixture = Fixture::start(64).await;
+    let shards: Vec<u32> = (0..64).collect();
+    for _ in 0..8 {
+        fixture.append("a", 8, &shards, 8000);
+        fixture.writer.ship("a").await;
+    }
+    let lock = &Semaphore::new(1);
+    join_all(shards.iter().map(|&index| {
+        let mut source = fixture.open("a", index, 0);
+        async move {
+            let mut records = 0;
+            while records < 64 {
+                read_until(&mut source, |source| !source.is_empty()).await;
+                let load = source.next_push(usize::MAX, u64::MAX).unwrap();
+                // As in SQLite, waiters poll, so the last holder usually gets the lock again.
+                while lock.available_permits() == 0 {
+                    sleep(Duration::from_millis(100 + u64::from(index))).await;
+                }
+                let permit = lock.try_acquire().unwrap();
+                sleep(Duration::from_millis(10)).await;
+                drop(permit);
+                records += load.records;
+                assert_eq!(source.advance(load.next), Ok(true));
+            }
+        }
+    }))
+    .await;
+    let chunks_read = fixture.writer.inspect(|state| state.locations);
+    assert!(chunks_read <= 2 * 8, "{chunks_read}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_or_hung_shard_delays_history_by_its_allowance() {
+    for pace in [Duration::from_millis(100), Duration::from_secs(1000)] {
+        let fixture = Fixture::start(2).await;
+        fixture.append("a", 80, &[0], LARGE_RECORD_BYTES);
+        fixture.append("a", 1, &[1], 1);
+        let (mut slow, mut other) = (fixture.open("a", 0, 0), fixture.open("a", 1, 0));
+        let started = Instant::now();
+        tokio::select! {
+            biased;
+            offsets = drain(&mut other, 81) => assert_eq!(offsets, [80]),
+            _ = drain_at(&mut slow, 81, pace) => panic!("the slow shard has finished first"),
+        }
+        let elapsed = started.elapsed();
+        assert!((ALLOWANCE..ALLOWANCE + 3 * JOIN_WAIT).contains(&elapsed), "{elapsed:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn live_read_waits_for_no_shard() {
+    let fixture = Fixture::start(2).await;
+    let (_stalled, mut other) = (fixture.open("a", 0, 0), fixture.open("a", 1, 0));
+    sleep(3 * JOIN_WAIT).await;
+    for end in (2..=96).step_by(2) {
+        let started = Instant::now();
+        fixture.append("a", 1, &[0, 1], LARGE_RECORD_BYTES);
+        assert_eq!(drain(&mut other, end).await, [end - 1]);
+        assert!(started.elapsed() < JOIN_WAIT, "{:?} at {end}", started.elapsed());
+    }
 }
 
 #[tokio::test(start_paused = true)]
