@@ -15,7 +15,9 @@ use pyramid_e2e::history::{HistoryRecorder, Invocation, OperationResult};
 use pyramid_protocol::limits::PROBE_OFFSET;
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
-use pyramid_protocol::pb::v1::{Accepted, NotReady, PushRequest, PushResponse, WrongOffset};
+use pyramid_protocol::pb::v1::{
+    Accepted, NotReady, PushRequest, PushResponse, Rejected, WrongOffset,
+};
 use pyramid_runtime::net::{incoming, server};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -59,6 +61,8 @@ pub(super) enum ApplicationDefect {
     Slow(Duration),
     /// Processing fails at this offset in every stream.
     PoisonRecord(u64),
+    /// The record at this offset is rejected in every stream.
+    RejectedRecord(u64),
 }
 
 impl ApplicationDefect {
@@ -67,7 +71,7 @@ impl ApplicationDefect {
             Self::Slow(per_record) => {
                 per_record.saturating_mul(u32::try_from(records).unwrap_or(u32::MAX))
             }
-            Self::None | Self::PoisonRecord(_) => Duration::ZERO,
+            Self::None | Self::PoisonRecord(_) | Self::RejectedRecord(_) => Duration::ZERO,
         }
     }
 
@@ -151,7 +155,9 @@ impl SimApplication {
     /// Returns the offset that the application can reach in a stream that ends at `end`.
     pub(super) fn reachable_offset(&self, end: u64) -> u64 {
         match *self.defect.borrow() {
-            ApplicationDefect::PoisonRecord(offset) => end.min(offset),
+            ApplicationDefect::PoisonRecord(offset) | ApplicationDefect::RejectedRecord(offset) => {
+                end.min(offset)
+            }
             ApplicationDefect::None | ApplicationDefect::Slow(_) => end,
         }
     }
@@ -238,6 +244,14 @@ impl SimConsumerService {
         if let PushHandling::Defer = handling {
             self.recorder.fail(APPLICATION_NAME, op, "not ready");
             return Ok(PushResult::NotReady(NotReady { retry_after_ms: RETRY_AFTER_MS }));
+        }
+        let defect = *self.defect.borrow();
+        if let ApplicationDefect::RejectedRecord(offset) = defect
+            && push.records.iter().any(|(at, _)| *at == offset)
+            && self.database.stored(&push.cursor) == push.base
+        {
+            self.recorder.fail(APPLICATION_NAME, op, "rejected");
+            return Ok(PushResult::Rejected(Rejected { offset, reason: "invalid".to_owned() }));
         }
         if let Some(handler) = &self.handler
             && !push.records.is_empty()

@@ -3,7 +3,8 @@
 //! Two pods share one database. In Broadcast they compete for every shard, so that each is outdated
 //! all the time. Requests are lost, late and doubled, processes die, a pusher is cut off from the
 //! Writer, and the database is restored to any earlier state. Each run also has two [`Disaster`]s.
-//! The [`checker`] runs after every commit, and in the end every record must be applied.
+//! Each raise comes with skips. The [`checker`] runs after every commit, and in the end every record
+//! must be applied or skipped, also in a replay of the whole stream.
 //!
 //! The administrator follows the runbook: no late request arrives between the undo and the move, and
 //! a backup from before a recovery is restored only while no request is on its way.
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use parking_lot::Mutex;
-use pyramid_e2e::history::{HistoryLine, HistoryRecorder};
+use pyramid_e2e::history::{HistoryLine, HistoryRecorder, RECORD_KEYS};
 use pyramid_protocol::PositionToken;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::{
@@ -31,7 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::checker::ShardChecker;
 use super::admin::{self, ORDERS, POLL_INTERVAL};
-use super::application::SimApplication;
+use super::application::{ApplicationDefect, SimApplication};
 use super::database::{SimDatabase, Tables, Transaction, is_seal};
 use super::machine::{CrashKind, SimMachine};
 use super::network::{Host, SimNetwork};
@@ -48,6 +49,9 @@ const APPEND_RECORDS_MAX: u64 = 12;
 /// The number of ticks after each fault, and of faults between two changes.
 const TICKS_PER_FAULT: usize = 3;
 const FAULTS_PER_PHASE: usize = 4;
+
+/// The number of future offsets within which the skips of a raise end. A phase appends more.
+const SKIP_REACH: u64 = 36;
 
 /// The time in which slow responses arrive, and each idle pusher checks its positions.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
@@ -79,10 +83,14 @@ pub(crate) enum ShardEvent {
     FencedPush,
     /// The database had more shards than the recovered Writer.
     LostRaise,
+    /// A skip of this kind has covered a record that was appended after every pusher had the skip.
+    SkippedRecord,
+    SkippedRange,
+    SkippedKey,
 }
 
 impl ShardEvent {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 12] = [
         Self::Split,
         Self::RestoredSplit,
         Self::LatePush,
@@ -92,6 +100,9 @@ impl ShardEvent {
         Self::Move,
         Self::FencedPush,
         Self::LostRaise,
+        Self::SkippedRecord,
+        Self::SkippedRange,
+        Self::SkippedKey,
     ];
 }
 
@@ -147,6 +158,9 @@ struct ShardSimulation {
     shards: u32,
     /// The generation of the subscription.
     generation: u64,
+    /// The skips of all epochs, without moves.
+    skips: Vec<Skip>,
+    stream_id: u64,
     epoch: u32,
     next_number: u64,
     /// The requests of this epoch that may still arrive, any number of times.
@@ -187,7 +201,7 @@ impl ShardSimulation {
         let mode =
             if seed.is_multiple_of(2) { DeliveryMode::Exclusive } else { DeliveryMode::Broadcast };
         admin::bootstrap_with(&network, mode, &[ORDERS], &[]).await?;
-        let epoch = admin::stream_info(&network, ORDERS).await?.epoch;
+        let stream = admin::stream_info(&network, ORDERS).await?;
 
         let mut application = SimApplication::new(recorder, &network, rng.random());
         let (database, checker) =
@@ -209,7 +223,9 @@ impl ShardSimulation {
             mode,
             shards: 1,
             generation: 1,
-            epoch,
+            skips: Vec::new(),
+            stream_id: stream.stream_id,
+            epoch: stream.epoch,
             next_number: 0,
             late: Vec::new(),
             backups: Vec::new(),
@@ -223,8 +239,7 @@ impl ShardSimulation {
         self.append(APPEND_RECORDS_MAX).await?;
         self.settle().await?;
         self.inject_faults().await?;
-        self.cut_off(0);
-        self.raise(2).await?;
+        Box::pin(self.raise_at_rejection(2, Some(0))).await?;
         self.inject_faults().await?;
         // `None` is a raise without a disaster.
         let (other, factor) =
@@ -235,10 +250,25 @@ impl ShardSimulation {
             if let Some(disaster) = change {
                 Box::pin(self.outlast(disaster)).await.with_context(|| format!("{disaster:?}"))?;
             } else {
-                self.raise(factor).await?;
+                Box::pin(self.raise_at_rejection(factor, None)).await?;
             }
             self.inject_faults().await?;
         }
+        self.settle().await?;
+        let binding = self.checker.lock().binding_skips();
+        for kind in binding {
+            self.count(kind, true);
+        }
+        Box::pin(self.replay()).await
+    }
+
+    /// Replays the stream into an empty database, which must get no record that any skip covers.
+    async fn replay(&mut self) -> anyhow::Result<()> {
+        while !self.has_raise_arrived().await? {
+            self.advance(TICK).await?;
+        }
+        self.database.restore(Tables::default());
+        self.checker.lock().forbid_covered();
         self.settle().await
     }
 
@@ -272,6 +302,10 @@ impl ShardSimulation {
 
     /// Appends this many records. No fault starts during an append, so each has a known outcome.
     async fn append(&mut self, count: u64) -> anyhow::Result<()> {
+        let is_unconfirmed = self.checker.lock().has_unconfirmed_skips();
+        if is_unconfirmed && self.has_raise_arrived().await? {
+            self.checker.lock().confirm_skips();
+        }
         // The gap varies the order of the keys.
         let first = self.next_number + self.rng.random_range(0..8_u64);
         self.next_number = first + count;
@@ -285,17 +319,73 @@ impl ShardSimulation {
         }
     }
 
-    /// Declares the subscription with its current number of shards.
-    async fn declare(&mut self, skips: Vec<Skip>) -> anyhow::Result<()> {
+    /// Declares the subscription with its current shards and skips, and with these moves.
+    async fn declare(&mut self, moves: Vec<Skip>) -> anyhow::Result<()> {
+        let mut skips = [moves, self.skips.clone()].concat();
+        // A move replaces a skip at its position, whose records are lost.
+        skips.sort_by_key(Skip::sort_key);
+        skips.dedup_by_key(|skip| skip.sort_key());
         self.generation += 1;
         let plain = admin::subscription(self.mode, &[ORDERS], self.generation);
         admin::declare(&self.network, PutSubscription { shards: self.shards, skips, ..plain }).await
     }
 
+    /// Adds a skip to the next declaration, unless there is one at this position with this key.
+    fn add_skip(&mut self, offset: u64, to_offset: u64, key: &'static str) {
+        let at = Some(Position { stream_id: self.stream_id, epoch: self.epoch, offset });
+        let (stream, key) = (ORDERS.to_owned(), key.into());
+        let skip = Skip { stream, at, to_offset, key, ..Skip::default() };
+        if self.skips.iter().all(|other| other.sort_key() != skip.sort_key()) {
+            self.checker.lock().add_skip(skip.clone());
+            self.skips.push(skip);
+        }
+    }
+
+    /// Raises the number of shards, and skips records around the end of the stream and after it.
     async fn raise(&mut self, factor: u32) -> anyhow::Result<()> {
         self.shards *= factor;
         tracing::info!(shards = self.shards, "raising the number of shards");
+        let end = self.checker.lock().next_offset();
+        let (reach, length) = (end + SKIP_REACH, self.rng.random_range(2..=6_u64));
+        self.add_skip(end - length, end + length, "");
+        self.add_skip(reach - 2 * length, 0, "");
+        self.add_skip(reach - length, reach, "");
+        for _ in 0..3 {
+            // The first key is empty, which would skip all keys.
+            let key = RECORD_KEYS[self.rng.random_range(1..RECORD_KEYS.len())];
+            self.add_skip(end - APPEND_RECORDS_MAX, reach, key);
+        }
         self.declare(Vec::new()).await
+    }
+
+    /// Raises the number while a rejected record halts its shard, and skips it during the splits.
+    async fn raise_at_rejection(
+        &mut self,
+        factor: u32,
+        cut_off: Option<usize>,
+    ) -> anyhow::Result<()> {
+        self.append(APPEND_RECORDS_MAX).await?;
+        let end = self.checker.lock().next_offset();
+        let offset = end + self.rng.random_range(0..APPEND_RECORDS_MAX);
+        self.application.set_defect(ApplicationDefect::RejectedRecord(offset));
+        self.append(APPEND_RECORDS_MAX).await?;
+        let is_halted = |report: &StreamReport| report.state() == PushState::HaltedRejected;
+        self.wait_for_report("the rejection halts", |it| is_halted(it).then_some(())).await?;
+        if let Some(pod) = cut_off {
+            self.cut_off(pod);
+        }
+        self.raise(factor).await?;
+        let time = POLL_INTERVAL.mul_f64(self.rng.random_range(0.0..1.0));
+        self.advance(time).await?;
+        self.add_skip(offset, 0, "");
+        self.declare(Vec::new()).await
+    }
+
+    /// Returns whether every pusher runs the current shards, and so has the skips of their raise.
+    async fn has_raise_arrived(&self) -> anyhow::Result<bool> {
+        let mut reports = Box::pin(self.reports()).await?;
+        reports.retain(|report| report.shard.is_some_and(|shard| shard.count == self.shards));
+        Ok(reports.len() == PODS_MAX * self.shards as usize)
     }
 
     /// Ends all faults, and waits until the database has all records and all shards, in this epoch.

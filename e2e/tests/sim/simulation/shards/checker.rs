@@ -1,26 +1,29 @@
 //! The invariants of a database with shards, which hold after every commit.
 //!
 //! - Each key has exactly one position that is not sealed, and it is after the key's last record.
-//! - The records of each key are a prefix of its records in the log of some epoch.
+//! - The records of each key are a prefix of its records in the log of some epoch, with gaps
+//!   only where a skip covers the record.
+//! - No record is applied if every pusher had its skip before it could read the record.
 //! - No record is applied in a new epoch while a position is past the safe offset of an older one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use anyhow::{bail, ensure};
 use pyramid_e2e::history::{RECORD_KEYS, record_key};
 use pyramid_protocol::limits::SHARDS_MAX;
-use pyramid_protocol::pb::v1::Position;
+use pyramid_protocol::pb::v1::{Position, Skip};
 use pyramid_protocol::shard::cursor_name;
 use pyramid_protocol::{KeyHash, ShardCount};
 
+use super::ShardEvent;
 use crate::simulation::admin::ORDERS;
 use crate::simulation::database::{Tables, is_seal};
 
 /// The record numbers of each key, in the order of the log.
 type LogByKey = BTreeMap<&'static str, Vec<u64>>;
 
-/// Knows what was appended to [`ORDERS`], and what each recovery has lost.
+/// Knows what was appended to [`ORDERS`], what is skipped, and what each recovery has lost.
 pub(super) struct ShardChecker {
     /// The cursors that may have each key, one for each number of shards.
     cursors: BTreeMap<&'static str, Vec<String>>,
@@ -31,6 +34,13 @@ pub(super) struct ShardChecker {
     earlier: Vec<LogByKey>,
     /// The safe offset of each earlier epoch.
     safe_offsets: BTreeMap<u32, u64>,
+    /// The skips of the current epoch. Every pusher has the first `known_skips` of them.
+    skips: Vec<Skip>,
+    known_skips: usize,
+    /// The numbers of the records that may be left out, each with the kind of its first skip.
+    covered: BTreeMap<u64, ShardEvent>,
+    /// The numbers of the records that must be left out.
+    forbidden: BTreeSet<u64>,
 }
 
 impl ShardChecker {
@@ -42,14 +52,66 @@ impl ShardChecker {
             (key, names.collect::<Vec<_>>())
         };
         let (log, current, earlier, safe_offsets) = Default::default();
+        let (skips, known_skips, covered, forbidden) = Default::default();
         let cursors = RECORD_KEYS.into_iter().map(cursors_of).collect();
-        Self { cursors, log, current, earlier, safe_offsets }
+        Self {
+            cursors,
+            log,
+            current,
+            earlier,
+            safe_offsets,
+            skips,
+            known_skips,
+            covered,
+            forbidden,
+        }
     }
 
     /// Adds records to the log, and returns its next offset.
     pub(super) fn append(&mut self, numbers: Range<u64>) -> u64 {
-        numbers.for_each(|number| self.push(number));
+        for number in numbers {
+            let offset = self.next_offset();
+            if let Some(index) = self.skips.iter().position(|skip| covers(skip, offset, number)) {
+                self.covered.insert(number, kind_of(&self.skips[index]));
+                self.forbidden.extend((index < self.known_skips).then_some(number));
+            }
+            self.push(number);
+        }
+        self.next_offset()
+    }
+
+    pub(super) fn next_offset(&self) -> u64 {
         self.log.len() as u64
+    }
+
+    /// Adds a skip of the current epoch. A pusher that lacks it may still apply its records.
+    pub(super) fn add_skip(&mut self, skip: Skip) {
+        for (offset, &number) in (0..).zip(&self.log) {
+            if covers(&skip, offset, number) {
+                self.covered.entry(number).or_insert(kind_of(&skip));
+            }
+        }
+        self.skips.push(skip);
+    }
+
+    pub(super) fn has_unconfirmed_skips(&self) -> bool {
+        self.known_skips < self.skips.len()
+    }
+
+    /// Notes that every pusher has the skips, so that they are binding for later appends.
+    pub(super) fn confirm_skips(&mut self) {
+        self.known_skips = self.skips.len();
+    }
+
+    /// Makes every skip binding, for a replay into an empty database.
+    pub(super) fn forbid_covered(&mut self) {
+        self.forbidden.extend(self.covered.keys());
+    }
+
+    /// Returns the kind of skip of each record of the current log that must be left out.
+    pub(super) fn binding_skips(&self) -> Vec<ShardEvent> {
+        let forbidden = self.log.iter().filter(|number| self.forbidden.contains(*number));
+        forbidden.map(|number| self.covered[number]).collect()
     }
 
     fn push(&mut self, number: u64) {
@@ -61,6 +123,8 @@ impl ShardChecker {
     pub(super) fn end_epoch(&mut self, epoch: u32, safe_offset: u64) {
         self.safe_offsets.values_mut().for_each(|safe| *safe = safe_offset.min(*safe));
         self.safe_offsets.insert(epoch, safe_offset);
+        // No skip covers a record that replaces a lost one.
+        (self.skips, self.known_skips) = (Vec::new(), 0);
         self.earlier.push(std::mem::take(&mut self.current));
         let survivors = (0..safe_offset).zip(std::mem::take(&mut self.log));
         survivors.for_each(|(_, number)| self.push(number));
@@ -74,9 +138,28 @@ impl ShardChecker {
         tables.open_positions().filter(is_past).collect()
     }
 
-    /// Returns whether the tables have exactly the current log.
+    /// Returns whether the tables have the current log, and have passed its skipped records.
     pub(super) fn is_complete(&self, tables: &Tables) -> bool {
-        RECORD_KEYS.into_iter().all(|key| applied(tables, key) == logged(&self.current, key))
+        let has_records = |key: &str| {
+            self.remaining(logged(&self.current, key), applied(tables, key))
+                .is_some_and(|rest| rest.iter().all(|number| self.covered.contains_key(number)))
+        };
+        let is_passed = |(offset, number): (u64, &u64)| {
+            let cursors = self.cursors[record_key(*number)].iter();
+            let mut stored = cursors.filter_map(|cursor| tables.positions.get(cursor));
+            stored.any(|position| !is_seal(*position) && offset < position.offset)
+        };
+        let mut skipped = (0_u64..).zip(&self.log).filter(|(_, it)| self.covered.contains_key(*it));
+        RECORD_KEYS.into_iter().all(has_records) && skipped.all(is_passed)
+    }
+
+    /// Returns the part of `log` after `numbers`, if they are a prefix of it apart from skips.
+    fn remaining<'a>(&self, mut log: &'a [u64], numbers: &[u64]) -> Option<&'a [u64]> {
+        for number in numbers {
+            let next = log.iter().position(|it| it == number || !self.covered.contains_key(it))?;
+            log = log[next..].strip_prefix(&[*number])?;
+        }
+        Some(log)
     }
 
     pub(super) fn check(&self, tables: &Tables) -> anyhow::Result<()> {
@@ -90,17 +173,36 @@ impl ShardChecker {
                 "key {key:?} has a record at {last:?}, but the position {position:?}"
             );
             let numbers = applied(tables, key);
-            let mut logs = self.earlier.iter().chain([&self.current]);
+            let mut logs = std::iter::once(&self.current).chain(&self.earlier);
             ensure!(
-                logs.any(|log| logged(log, key).starts_with(numbers)),
+                logs.any(|log| self.remaining(logged(log, key), numbers).is_some()),
                 "key {key:?} has the records {numbers:?} instead of {:?}",
                 logged(&self.current, key)
             );
+        }
+        for number in &self.forbidden {
+            let is_applied = applied(tables, record_key(*number)).contains(number);
+            ensure!(!is_applied, "the skipped record {number} is applied");
         }
         let mut past = self.unsafe_positions(tables);
         past.retain(|position| position.epoch < tables.applied_epoch);
         ensure!(past.is_empty(), "a record of a new epoch is applied beside {past:?}");
         Ok(())
+    }
+}
+
+fn covers(skip: &Skip, offset: u64, number: u64) -> bool {
+    skip.at.is_some_and(|at| (at.offset..skip.end_offset()).contains(&offset))
+        && (skip.key.is_empty() || skip.key == record_key(number).as_bytes())
+}
+
+fn kind_of(skip: &Skip) -> ShardEvent {
+    if !skip.key.is_empty() {
+        ShardEvent::SkippedKey
+    } else if skip.to_offset == 0 {
+        ShardEvent::SkippedRecord
+    } else {
+        ShardEvent::SkippedRange
     }
 }
 
@@ -133,8 +235,18 @@ mod tests {
     /// Checks a database with these positions and record numbers. The log had the records 0 to 39,
     /// and has lost those from 30 on. Epoch 1 continues with 52, which also has the key `a`.
     fn check(positions: &[(&str, Position)], numbers: &[u64], epoch: u32) -> Result<(), String> {
-        let (mut checker, mut tables) = (ShardChecker::new(), Tables::default());
-        checker.append(0..40);
+        check_after(ShardChecker::new(), positions, numbers, epoch)
+    }
+
+    /// Works like [`check`], with a checker that may have skips and the first of those records.
+    fn check_after(
+        mut checker: ShardChecker,
+        positions: &[(&str, Position)],
+        numbers: &[u64],
+        epoch: u32,
+    ) -> Result<(), String> {
+        let mut tables = Tables::default();
+        checker.append(checker.next_offset()..40);
         checker.end_epoch(0, 30);
         checker.append(52..53);
         let offset_of = |number: u64| if number == 52 { 30 } else { number };
@@ -174,6 +286,24 @@ mod tests {
         let wrong: [&[u64]; 4] = [&[18], &[1, 1], &[18, 1], &[1, 18, 35, 52]];
         for numbers in wrong {
             assert!(check(&positions, numbers, 1).unwrap_err().contains("instead of"));
+        }
+    }
+
+    #[test]
+    fn skip_allows_a_gap_and_demands_it_once_confirmed() {
+        let check = |numbers: &[u64]| {
+            let mut checker = ShardChecker::new();
+            checker.append(0..10);
+            let (at_start, key) = (Some(at(0, 0)), "a".into());
+            checker.add_skip(Skip { at: at_start, to_offset: 40, key, ..Skip::default() });
+            checker.confirm_skips();
+            check_after(checker, &[(ORDERS, at(1, 40))], numbers, 1)
+        };
+        assert_eq!([check(&[1, 52]), check(&[52])], [Ok(()), Ok(())]);
+        assert!(check(&[1, 18]).unwrap_err().contains("skipped record 18"));
+        // Record 19 follows record 2, whose key is not skipped.
+        for numbers in [&[19][..], &[1, 1], &[52, 1]] {
+            assert!(check(numbers).unwrap_err().contains("instead of"));
         }
     }
 
