@@ -100,7 +100,7 @@ pub(crate) async fn kubectl_explains_kinds_and_fields(cluster: &Cluster) -> anyh
         ("stream.spec.deletionPolicy", "ENUM: Retain Delete"),
         ("stream.spec.appenders.serviceAccount", r#"or "*" for all service accounts"#),
         ("subscription", "Add its name to the pyramid.dev/subscriptions annotation"),
-        ("subscription.spec.delivery.mode", "Exclusive delivers each Stream to one Pod"),
+        ("subscription.spec.delivery.mode", "or each of its shards, to one Pod"),
         ("subscription.status.lagRecords", "<integer>"),
         ("writer.spec.storage.size", "It can be increased if the StorageClass allows expansion"),
     ] {
