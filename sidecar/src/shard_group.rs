@@ -170,7 +170,7 @@ impl GroupClient {
     }
 
     /// Returns whether the position of the whole stream is still a seal.
-    pub(crate) async fn is_sealed(self) -> Result<bool, String> {
+    pub(crate) async fn finds_seal(self) -> Result<bool, String> {
         let reply = self.query(Shard::WHOLE, self.stream_id()?).await?;
         Ok(matches!(reply, Reply::Stored(Some(root)) if ShardCount::of_seal(root).is_some()))
     }

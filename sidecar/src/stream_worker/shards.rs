@@ -60,7 +60,7 @@ impl StreamWorker {
         if !is_first || self.needs_check != Some(CheckCause::Periodic) {
             return Ok(());
         }
-        let request = Box::pin(self.group_client().is_sealed());
+        let request = Box::pin(self.group_client().finds_seal());
         // The position check that follows reports any failure.
         if self.run_request(request).await? == Some(Ok(false)) {
             self.log_mismatch(None);

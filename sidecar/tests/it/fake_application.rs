@@ -77,7 +77,7 @@ pub(crate) enum HandlerMistake {
     /// It stores `next` under `cursor`.
     IgnoresPositions,
     /// It stores only the entry of `positions` under `cursor`.
-    IgnoresChildren,
+    NeverInserts,
 }
 
 #[derive(Clone, Debug)]
@@ -227,7 +227,7 @@ impl ApplicationState {
         if next == request.next && self.mistake.is_none() {
             self.database.positions.extend(request.positions.clone());
             self.splits += usize::from(request.positions.len() > 1);
-        } else if self.mistake == Some(HandlerMistake::IgnoresChildren) {
+        } else if self.mistake == Some(HandlerMistake::NeverInserts) {
             self.database.positions.insert(cursor.clone(), request.positions[cursor]);
         } else {
             self.database.positions.insert(cursor.clone(), next.unwrap());

@@ -533,7 +533,7 @@ async fn gate_needs_all_shards_at_each_start_after_a_recovery() {
 async fn partial_split_names_the_position_to_insert() {
     let (writer, application) = start(4, 2).await;
     store_position(&application, position(&writer, 1, 3));
-    application.change(|state| state.mistake = Some(HandlerMistake::IgnoresChildren));
+    application.change(|state| state.mistake = Some(HandlerMistake::NeverInserts));
     let _pusher = TestPusher::start(&writer, &application).await;
     for cursor in SHARDS {
         wait_for_halt(&writer, cursor, PushState::HaltedShards, "insert the position 3 (").await;
