@@ -97,12 +97,14 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     // A deleted Stream keeps its records, and a recreated Stream reports that it has adopted them.
     let writer = system.uid(DEFAULT_WRITER).await?;
     shop.wait_condition(REFUNDS_STREAM, "Programmed", "True/Programmed", "in Writer").await?;
-    // The order matters: a Subscription is removed from the Writer once its last Stream is gone.
-    shop.kubectl(&["delete", REFUNDS_SUBSCRIPTION, REFUNDS_STREAM]).await?;
-    let closed = "Closed stream wiring/refunds because its Stream was deleted";
-    system.wait_event(&writer, "StreamClosed", closed).await?;
+    // A Subscription also leaves the Writer, without this event, once its last Stream is gone. The
+    // operator has one watch per kind and may see two deletions in either order, so the second waits.
+    shop.kubectl(&["delete", REFUNDS_SUBSCRIPTION]).await?;
     let removed = "Removed subscription wiring/refunded because its Subscription was deleted";
     system.wait_event(&writer, "SubscriptionRemoved", removed).await?;
+    shop.kubectl(&["delete", REFUNDS_STREAM]).await?;
+    let closed = "Closed stream wiring/refunds because its Stream was deleted";
+    system.wait_event(&writer, "StreamClosed", closed).await?;
     shop.apply(&stream("refunds", "")).await?;
     let kept = "adopted the records of a previous Stream";
     shop.wait_condition(REFUNDS_STREAM, "Programmed", "True/Reattached", kept).await?;
