@@ -72,6 +72,7 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
         if heading == "Check the result" {
             let start = installed.context("the page has no Install section before the check")?;
             wait_for_orders(&shop, start).await?;
+            shop.wait_producer().await?;
         }
         if heading == "Remove" {
             let counts = "jsonpath={.items[*].status.containerStatuses[*].restartCount}";

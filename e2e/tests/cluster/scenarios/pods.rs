@@ -36,6 +36,7 @@ pub(crate) async fn restricted_pods_run_and_jobs_complete(cluster: &Cluster) -> 
     shop.kubectl(&["create", "job", "tonight", "--from=cronjob/nightly"]).await?;
     shop.wait(&["--for=condition=Complete", "job/tonight"]).await?;
     shop.wait_more_orders(20).await?;
+    shop.wait_producer().await?;
     // Each of the two Jobs adds exactly two records to those of the producer.
     shop.finish_with_others(4).await?;
     shop.delete().await

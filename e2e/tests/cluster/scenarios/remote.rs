@@ -103,10 +103,13 @@ pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::R
     let known = bootstrap(&shop).await?;
     let far = &known["writers"]["elsewhere/far"];
     let is_correct = known["subscriptions"]["orders-projector"]["writer"] == "elsewhere/far"
-        && known["streams"]["elsewhere/*"] == "elsewhere/far"
         && far["replicas"]
             == json!(["far-writer-0.far-writer-peers.elsewhere.svc.cluster.local:7400"]);
     ensure!(is_correct, "unexpected bootstrap configuration: {known}");
+    // `Ready` covers only the Subscription's entry. The Stream's entry may follow in a later write.
+    let is_listed =
+        async || Ok(bootstrap(&shop).await?["streams"]["elsewhere/*"] == "elsewhere/far");
+    cluster.wait_for("the bootstrap configuration lists the Stream", DEADLINE, is_listed).await?;
     shop.apply_examples(&["consumer"]).await?;
     run_append_job(&home, "orders-append").await?;
     shop.wait_orders(2).await?;

@@ -53,6 +53,11 @@ impl<'a> Shop<'a> {
     /// Creates an empty namespace.
     pub(crate) async fn new(cluster: &'a Cluster, namespace: &'static str) -> anyhow::Result<Self> {
         cluster.kubectl(&["create", "namespace", namespace]).await?;
+        // A controller creates this account. The API server waits only one or two seconds for it
+        // before it rejects a Pod, even in a dry run.
+        let get = ["get", "serviceaccount", "default", "--namespace", namespace];
+        let exists = async || cluster.kubectl(&get).await.map(|_| true);
+        cluster.wait_for("the default service account exists", DEADLINE, exists).await?;
         Ok(Self { cluster, namespace })
     }
 
@@ -104,9 +109,14 @@ impl<'a> Shop<'a> {
         shop.apply(consumer).await?;
         shop.apply(producer).await?;
         shop.wait_orders(20).await?;
-        // Records can arrive before the kubelet reports the producer as running and serves its log.
-        shop.kubectl(&["rollout", "status", PRODUCER_DEPLOYMENT, TIMEOUT_FLAG]).await?;
+        shop.wait_producer().await?;
         Ok(shop)
+    }
+
+    /// Waits until the producer's log can be read. Records can arrive before the kubelet reports
+    /// the producer as running and serves its log.
+    pub(crate) async fn wait_producer(&self) -> anyhow::Result<()> {
+        self.kubectl(&["rollout", "status", PRODUCER_DEPLOYMENT, TIMEOUT_FLAG]).await.map(drop)
     }
 
     /// Runs `kubectl` in this namespace.
