@@ -34,6 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".pyramid.v1.PushRequest")
+        .btree_map(".pyramid.v1.CursorUpdate")
         .skip_debug(SECRET)
         .compile_fds(opaque)?;
 

@@ -695,6 +695,10 @@ impl AdminError {
             | Reason::OutOfOrder
             | Reason::UnknownProducer
             | Reason::Recovered
+            | Reason::KeyChanged
+            | Reason::WrongCursor
+            | Reason::TooManyCursors
+            | Reason::CursorsLost
             | Reason::SessionBroken
             | Reason::Damaged
             | Reason::Internal => Self::Internal { message },

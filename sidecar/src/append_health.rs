@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pyramid_client::append::{AppendObserver, AppendResult};
 use pyramid_protocol::limits::STREAM_NAME_BYTES_MAX;
-use pyramid_protocol::pb::v1::{Reason, Refusal};
+use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::text::truncate;
 use tokio::time::Instant;
 
@@ -53,12 +53,14 @@ struct AppendProblem {
     since: Instant,
     /// The last error, if there was one.
     cause: Option<String>,
+    /// Whether the Writer was asked to write, and not only to check a cursor.
+    is_write: bool,
 }
 
 impl AppendProblem {
-    fn new(stream: &str) -> Self {
+    fn new(stream: &str, is_write: bool) -> Self {
         let stream = truncate(stream, STREAM_NAME_BYTES_MAX).to_owned();
-        Self { stream, since: Instant::now(), cause: None }
+        Self { stream, since: Instant::now(), cause: None, is_write }
     }
 
     fn set_cause(&mut self, refusal: &Refusal) {
@@ -75,18 +77,23 @@ impl AppendProblem {
 }
 
 impl AppendHealth {
-    /// Starts tracking an append to the stream with this qualified name.
-    pub(crate) fn track(&self, stream: &str) -> Box<dyn AppendObserver> {
+    /// Starts tracking an append with a qualified stream name.
+    pub(crate) fn track(&self, request: &pb::AppendRequest) -> Box<dyn AppendObserver> {
+        let is_check = request.cursor.as_ref().is_some_and(pb::CursorUpdate::is_check);
+        self.start(AppendProblem::new(&request.stream, !is_check))
+    }
+
+    fn start(&self, append: AppendProblem) -> Box<dyn AppendObserver> {
         let mut appends = self.appends.lock();
         let id = appends.next_id;
         appends.next_id += 1;
-        appends.waiting.insert(id, AppendProblem::new(stream));
+        appends.waiting.insert(id, append);
         Box::new(TrackedAppend { health: self.clone(), id })
     }
 
     /// Records an append that the pusher has refused itself. `stream` is empty if it is unknown.
     pub(crate) fn record_refusal(&self, stream: &str, refusal: &Refusal) {
-        self.track(stream).on_result(&Err(refusal.clone()));
+        self.start(AppendProblem::new(stream, false)).on_result(&Err(refusal.clone()));
     }
 
     /// Returns the reason why appends are failing, if they are.
@@ -151,11 +158,12 @@ impl AppendObserver for TrackedAppend {
                 self.health.record_failure(append);
             }
             Ok(_) | Err(_) => {
-                self.health
-                    .appends
-                    .lock()
-                    .failed
-                    .retain(|it| !it.stream.is_empty() && it.stream != append.stream);
+                // The checks of a relay keep working while its output refuses all records.
+                let is_resolved = |it: &AppendProblem| {
+                    (it.stream.is_empty() || it.stream == append.stream)
+                        && (append.is_write || !it.is_write)
+                };
+                self.health.appends.lock().failed.retain(|it| !is_resolved(it));
             }
         }
     }
@@ -169,11 +177,14 @@ impl Drop for TrackedAppend {
     }
 }
 
-/// Returns whether a working Writer has refused the application's own condition or producer.
+/// Returns whether a working Writer has refused the application's own condition, cursor or producer.
 fn is_conflict(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::WrongOffset
+            | Reason::KeyChanged
+            | Reason::BeyondNext
+            | Reason::WrongCursor
             | Reason::StreamRecreated
             | Reason::EpochChanged
             | Reason::Fenced
@@ -185,7 +196,7 @@ fn is_conflict(reason: Reason) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::pb::v1 as pb;
+    use pyramid_client::fake_writer::request;
     use tokio::time::advance;
 
     use super::*;
@@ -197,13 +208,17 @@ mod tests {
     }
 
     fn succeed(health: &AppendHealth, stream: &str) {
-        health.track(stream).on_result(&Ok(pb::Appended::default()));
+        health.track(&request(stream, "x")).on_result(&Ok(pb::Appended::default()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn failure_lasts_until_its_stream_works_or_it_expires() {
         let health = AppendHealth::default();
         refuse(&health, "a", Reason::WrongOffset);
+        assert_eq!(health.error(), None);
+        refuse(&health, "a", Reason::KeyChanged);
+        assert_eq!(health.error(), None);
+        refuse(&health, "a", Reason::WrongCursor);
         refuse(&health, "a", Reason::Invalid);
         assert_eq!(health.error(), None);
         refuse(&health, "a", Reason::Denied);
@@ -221,9 +236,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn check_of_a_cursor_does_not_hide_a_failed_write() {
+        let cursor = Some(pb::CursorUpdate::default());
+        let check = pb::AppendRequest { stream: "a".to_owned(), cursor, ..Default::default() };
+        for (failed, remains) in [(check.clone(), false), (request("a", "x"), true)] {
+            let health = AppendHealth::default();
+            health.track(&failed).on_result(&Err(Refusal::new(Reason::Closed, "cause")));
+            health.track(&check).on_result(&Ok(pb::Appended::default()));
+            assert_eq!(health.error().is_some(), remains);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn waiting_append_is_failing_after_ten_seconds() {
         let health = AppendHealth::default();
-        let append = health.track("a");
+        let append = health.track(&request("a", "x"));
         advance(WAIT_MAX - TICK).await;
         assert_eq!(health.error(), None);
         advance(TICK).await;
@@ -240,7 +267,7 @@ mod tests {
     async fn append_that_is_abandoned_late_has_failed() {
         let health = AppendHealth::default();
         for (wait, has_failed) in [(ABANDONED_WAIT_MIN - TICK, false), (ABANDONED_WAIT_MIN, true)] {
-            let append = health.track("a");
+            let append = health.track(&request("a", "x"));
             advance(wait).await;
             drop(append);
             assert_eq!(health.error().is_some(), has_failed);

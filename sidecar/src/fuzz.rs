@@ -8,11 +8,11 @@ use bytes::{Buf, Bytes};
 use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{Accepted, NotReady, Position, Rejected, WrongOffset};
-use pyramid_protocol::{Offset, records};
+use pyramid_protocol::{Offset, Records, records};
 
 use crate::application::http::interpret;
 use crate::halt_message::{HaltContext, MESSAGE_BYTES_MAX, halt_message};
-use crate::local::http::{append_options, body};
+use crate::local::http::{append_options, body, push};
 use crate::negotiation::{HaltReason, PushAction, PushSummary, next_step};
 use crate::status::SubscribedStream;
 
@@ -20,8 +20,12 @@ use crate::status::SubscribedStream;
 pub type FuzzTarget = fn(&[u8]);
 
 /// The targets of this crate, named after their corpus directories.
-pub const TARGETS: [(&str, FuzzTarget); 3] =
-    [("http_append", http_append), ("http_response", http_response), ("push_result", push_result)];
+pub const TARGETS: [(&str, FuzzTarget); 4] = [
+    ("http_append", http_append),
+    ("http_push", http_push),
+    ("http_response", http_response),
+    ("push_result", push_result),
+];
 
 /// Checks that any headers and body either are refused, or become records that survive their JSON
 /// form. The input is lines of `name:value`, an empty line, and the body.
@@ -42,6 +46,20 @@ fn http_append(bytes: &[u8]) {
         let json = serde_json::to_vec(&JsonRecord::new(None, Offset::START, 0, &record));
         assert_eq!(JsonRecord::parse(&json.expect("records serialize")).ok(), Some(record));
     }
+}
+
+/// Checks that any body of a relayed push either is refused, or becomes a valid append that stores
+/// the position that it acknowledges. A split stores that position for the shards.
+fn http_push(bytes: &[u8]) {
+    let Ok(push::PushAppend { request, accepted }) = push::parse(bytes) else { return };
+    let update = request.cursor.expect("a push has a cursor");
+    assert!(update.validate(!request.records.is_empty()).is_ok());
+    if update.others.is_empty() {
+        assert_eq!(update.next, accepted.to_string());
+    } else {
+        assert!(request.records.is_empty() && update.base == accepted.to_string());
+    }
+    assert!(request.records.is_empty() || Records::check(request.records).is_ok());
 }
 
 /// Checks that only 200 with a valid position acknowledges a push. The input is three digits of

@@ -351,7 +351,7 @@ impl AppendSessions {
             let client = upstream.client.clone();
             Arc::new(AppendSession::new(client, append::Options::default()))
         });
-        let observer = self.service.board.appends().track(&request.stream);
+        let observer = self.service.board.appends().track(&request);
         let pending = session.append_observed(request, observer).await;
         Ok(PendingAppend::Sent { pending, _session: Arc::clone(session) })
     }
@@ -451,6 +451,20 @@ impl Writer for LocalService {
         &self,
         _request: Request<pb::RemoveProducersRequest>,
     ) -> Result<Response<pb::RemoveProducersResponse>, Status> {
+        Err(unsupported_call())
+    }
+
+    async fn list_cursors(
+        &self,
+        _request: Request<pb::ListCursorsRequest>,
+    ) -> Result<Response<pb::ListCursorsResponse>, Status> {
+        Err(unsupported_call())
+    }
+
+    async fn change_cursors(
+        &self,
+        _request: Request<pb::ChangeCursorsRequest>,
+    ) -> Result<Response<pb::ChangeCursorsResponse>, Status> {
         Err(unsupported_call())
     }
 

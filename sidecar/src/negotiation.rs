@@ -391,6 +391,10 @@ pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Refu
         | Reason::OutOfOrder
         | Reason::UnknownProducer
         | Reason::Recovered
+        | Reason::KeyChanged
+        | Reason::WrongCursor
+        | Reason::TooManyCursors
+        | Reason::CursorsLost
         | Reason::TooManyProducers
         | Reason::SessionBroken
         | Reason::ResourceExhausted

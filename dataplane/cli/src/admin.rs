@@ -319,6 +319,44 @@ impl AdminConnection {
         Ok(removed.await?.map_err(status_error)?.into_inner().removed)
     }
 
+    /// Returns all cursors of a stream, ordered by name.
+    pub(crate) async fn list_cursors(
+        &mut self,
+        stream: &StreamName,
+    ) -> anyhow::Result<Vec<pb::Cursor>> {
+        let mut cursors: Vec<pb::Cursor> = Vec::new();
+        loop {
+            let after = cursors.last().map_or_else(String::new, |last| last.name.clone());
+            let request = pb::ListCursorsRequest { stream: stream.to_string(), after };
+            let page = self.call(request, |mut rpc, it| async move { rpc.list_cursors(it).await });
+            let page = page.await?.map_err(status_error)?.into_inner();
+            let is_last = !page.has_more || page.cursors.is_empty();
+            cursors.extend(page.cursors);
+            if is_last {
+                return Ok(cursors);
+            }
+        }
+    }
+
+    /// Changes cursors of a stream, and returns the number that were set or removed.
+    pub(crate) async fn change_cursors(
+        &mut self,
+        request: pb::ChangeCursorsRequest,
+    ) -> anyhow::Result<u64> {
+        let (cluster_id, request) = (self.cluster_id.clone(), Some(request));
+        let request = pb::AdminChangeCursorsRequest { cluster_id, request };
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            let result = self.rpc.change_cursors(request.clone()).await;
+            // Repeating a change that took effect would move back a cursor that has advanced since.
+            let refusal = result.as_ref().err().map(Refusal::from_status);
+            let refusal = refusal.filter(|it| it.effect() == pb::Effect::NoEffect);
+            if !self.should_retry(refusal.as_ref(), deadline).await? {
+                return Ok(result.map_err(status_error)?.into_inner().changed);
+            }
+        }
+    }
+
     /// Deletes a stream and returns the number of its objects that remain in the object store.
     pub(crate) async fn delete_stream(
         &mut self,

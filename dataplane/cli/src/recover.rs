@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset};
 use pyramid_runtime::{Clock, SystemClock, create_directory};
 use pyramid_storage::object_store::{Error as StoreError, Occasion, ProbeError};
@@ -29,6 +30,7 @@ use crate::output::{
     shell_quote,
 };
 use crate::signals::{InterruptedError, ShutdownSignal};
+use crate::stream::cursor;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -39,8 +41,8 @@ Examples:
     --data-dir recovered
 
 Restores the Writer as it was at its newest complete point, usually seconds before it was lost, with
-all records, trims, deletions, permissions, subscriptions and producers. If an application has
-already consumed later records, its stream halts and reports the first lost offset. After the
+all records, trims, deletions, permissions, subscriptions, producers and cursors. If an application
+has already consumed later records, its stream halts and reports the first lost offset. After the
 recovery, start `pyramid dev` with the same data directory. The recovered Writer has one replica,
 even if the lost Writer had several.
 
@@ -78,8 +80,8 @@ pub(crate) struct Args {
     allow_loss: bool,
 
     /// Last resort: ignore the snapshots and the archive, and rebuild the streams from their chunks.
-    /// Permissions, subscriptions, producers, retention limits and unshipped records are lost, and
-    /// records may return that were trimmed, deleted, or left out by an earlier recovery.
+    /// Permissions, subscriptions, producers, cursors, retention limits and unshipped records are
+    /// lost, and records may return that were trimmed, deleted, or left out by an earlier recovery.
     #[arg(long)]
     from_chunks: bool,
 
@@ -94,6 +96,12 @@ pub(crate) struct Args {
     /// `pyramid stream read`. Only reads, so it is safe while the Writer is running.
     #[arg(long, value_name = "STREAM", conflicts_with_all = ["dry_run", "take_over"])]
     export: Option<String>,
+
+    /// Write the cursors that match the exported records to this file, for `pyramid stream cursor
+    /// set --file`.
+    #[arg(long, value_name = "FILE", requires = "export",
+        conflicts_with_all = ["dry_run", "take_over"])]
+    export_cursors: Option<PathBuf>,
 
     /// Show what would be recovered without making changes. Safe to use while the Writer is
     /// running.
@@ -122,7 +130,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
         ..Options::default()
     };
     if let Some(stream) = &args.export {
-        return export(&bucket, options, stream, output).await.map(|()| 0);
+        let cursors_file = args.export_cursors.as_deref();
+        return export(&bucket, options, stream, cursors_file, output).await.map(|()| 0);
     }
     if args.dry_run {
         let recovery = with_progress(|progress| bucket.plan(options, progress)).await?;
@@ -162,6 +171,7 @@ async fn export(
     bucket: &Bucket,
     options: Options,
     name: &str,
+    cursors_file: Option<&Path>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let recovery = with_progress(|progress| async move {
@@ -204,6 +214,41 @@ async fn export(
         let (first, next) = (stream.first_offset, stream.next_offset);
         print_notice(&format!(
             "exported offsets {first} to {next} (exclusive) of {name}, as of {time}"
+        ));
+        if let Some(state) = recovery.state().stream(stream.stream_id) {
+            let cursors = state.cursors.after("").map(|(name, it)| pb::Cursor {
+                name: name.to_owned(),
+                value: it.value.clone(),
+                owner: it.owner.clone(),
+                time_ms: it.time_ms,
+            });
+            let cursors: Vec<_> = cursors.collect();
+            export_cursors(name, &cursors, state.cursors.has_lost(), cursors_file)?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the cursors to the file. Without one, it warns that they are left out.
+fn export_cursors(
+    name: &str,
+    cursors: &[pb::Cursor],
+    has_lost_cursors: bool,
+    file: Option<&Path>,
+) -> anyhow::Result<()> {
+    if has_lost_cursors {
+        print_notice(&format!("{name} had lost cursors, which you must set in a copy by hand"));
+    }
+    let count = pluralize(u64::try_from(cursors.len()).unwrap_or(u64::MAX), "cursor");
+    if let Some(file) = file {
+        let lines: String =
+            cursors.iter().map(|it| cursor::to_json(it).to_string() + "\n").collect();
+        fs::write(file, lines).with_context(|| format!("write {}", file.display()))?;
+        print_notice(&format!("exported {count} to {}", file.display()));
+    } else if !cursors.is_empty() {
+        print_notice(&format!(
+            "{name} has {count}, without which its producers would append everything to a copy \
+             again; export them with --export-cursors FILE"
         ));
     }
     Ok(())
@@ -373,6 +418,9 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
                  limits, and there are no subscriptions."
             .to_owned(),
     });
+    if report.index.is_none() {
+        lines.push(format!("Cursors are lost too, so {}.", cursor::LOST_ADVICE));
+    }
     if report.unchecked_chunks > 0 {
         let count = pluralize(report.unchecked_chunks, "chunk");
         lines.push(format!(

@@ -1,7 +1,9 @@
 //! `pyramid stream`: manages streams, and appends and reads records.
 
 mod append;
+mod conditional;
 pub(crate) mod control;
+pub(crate) mod cursor;
 pub(crate) mod input;
 mod key;
 mod loss;
@@ -69,6 +71,9 @@ enum Command {
     Grant(permissions::GrantArgs),
     /// Revoke permissions on a stream.
     Revoke(permissions::RevokeArgs),
+    /// List, set and remove the cursors of a stream.
+    #[command(subcommand)]
+    Cursor(cursor::Command),
     /// Remove a producer name, or all of them, to free the Writer's memory.
     RmProducer(producer::RemoveArgs),
     /// Remove a stream and its records.
@@ -91,6 +96,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Permissions(args) => permissions::show(args, backend, output).await,
         Command::Grant(args) => permissions::grant(args, backend, output).await,
         Command::Revoke(args) => permissions::revoke(args, backend, output).await,
+        Command::Cursor(command) => Box::pin(cursor::run(command, backend, output)).await,
         Command::RmProducer(args) => producer::remove(args, backend, output).await,
         Command::Rm(args) => control::remove(args, backend, output).await,
     }

@@ -11,6 +11,8 @@
 //! - If the connection is lost, an append without a producer may have been written. It fails with
 //!   the effect `UNKNOWN` and is never resent. An append counts as in flight as soon as the
 //!   connection has taken it, because an abandoned connection may still deliver it.
+//! - This includes an append with a cursor or a condition. The caller may resend it in a new session,
+//!   where a refusal can mean that the first attempt was written.
 //!
 //! Connection age limits do not interrupt appends; see [`Options::call_age`].
 //!
@@ -133,7 +135,7 @@ impl AppendSession {
     ///
     /// If the future is dropped before it completes, nothing was sent.
     pub async fn append(&self, request: pb::AppendRequest) -> PendingAppend {
-        self.reserve(request.records.len()).await.append(request)
+        self.reserve(request.payload_len()).await.append(request)
     }
 
     /// Works like [`AppendSession::append`], and reports the course of the append to `observer`.
@@ -142,13 +144,13 @@ impl AppendSession {
         request: pb::AppendRequest,
         observer: Box<dyn AppendObserver>,
     ) -> PendingAppend {
-        let reservation = self.reserve(request.records.len()).await;
+        let reservation = self.reserve(request.payload_len()).await;
         AppendReservation { observer: Some(observer), ..reservation }.append(request)
     }
 
-    /// Reserves capacity for an append of `records_len` bytes. This method is cancel safe.
-    pub(crate) async fn reserve(&self, records_len: usize) -> AppendReservation<'_> {
-        let bytes = u32::try_from(records_len.min(APPEND_BYTES_MAX)).unwrap_or(u32::MAX);
+    /// Reserves capacity for an append of `payload_len` bytes. This method is cancel safe.
+    pub(crate) async fn reserve(&self, payload_len: usize) -> AppendReservation<'_> {
+        let bytes = u32::try_from(payload_len.min(APPEND_BYTES_MAX)).unwrap_or(u32::MAX);
         let bytes = bytes.clamp(1, self.options.in_flight_bytes_max);
         let slot = Arc::clone(&self.slots).acquire_owned().await;
         let bytes = Arc::clone(&self.bytes).acquire_many_owned(bytes).await;

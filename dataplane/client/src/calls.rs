@@ -73,6 +73,44 @@ impl Client {
             .await
     }
 
+    /// Lists all cursors of a stream, ordered by name. A long list takes several
+    /// calls, between which cursors may move.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses a call or does not respond in time.
+    pub async fn list_cursors(&self, stream: &str) -> Result<Vec<pb::Cursor>, Error> {
+        let mut request =
+            pb::ListCursorsRequest { stream: stream.to_owned(), after: String::new() };
+        let mut cursors = Vec::new();
+        loop {
+            let page = self
+                .call(request.clone(), |mut grpc, it| async move { grpc.list_cursors(it).await })
+                .await?;
+            let last = page.cursors.last().filter(|_| page.has_more).map(|it| it.name.clone());
+            cursors.extend(page.cursors);
+            let Some(after) = last else { return Ok(cursors) };
+            request.after = after;
+        }
+    }
+
+    /// Sets or removes cursors of a stream. Requires the `manage` permission.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses the call or does not respond in time. A change whose effect is
+    /// unknown is not resent, because that would move back a cursor that has advanced since.
+    pub async fn change_cursors(
+        &self,
+        request: pb::ChangeCursorsRequest,
+    ) -> Result<pb::ChangeCursorsResponse, Error> {
+        // Find the leader first, because a failed connection leaves the effect of a call unknown.
+        let stream = request.stream.clone();
+        self.get_stream(pb::GetStreamRequest { stream, min_next_offset: None }).await?;
+        self.call_with(false, request, |mut grpc, it| async move { grpc.change_cursors(it).await })
+            .await
+    }
+
     /// Accepts the known losses of a stream. Requires the `manage` permission.
     ///
     /// # Errors
@@ -100,6 +138,20 @@ impl Client {
         F: Fn(WriterClient<Channel>, R) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
+        self.call_with(true, request, attempt).await
+    }
+
+    /// Works like [`Client::call`], but retries after an unknown effect only if `is_idempotent`.
+    async fn call_with<R: Clone, T, F, Fut>(
+        &self,
+        is_idempotent: bool,
+        request: R,
+        attempt: F,
+    ) -> Result<T, Error>
+    where
+        F: Fn(WriterClient<Channel>, R) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
         let deadline = Instant::now() + self.call_timeout();
         let mut retry = Retry::default();
         loop {
@@ -117,6 +169,7 @@ impl Client {
                 }
             };
             let delay = retry.record_failure(&writer, &refusal);
+            let refusal = refusal.for_append(is_idempotent);
             if !refusal.retry {
                 return Err(Error::Refused(Box::new(refusal)));
             }

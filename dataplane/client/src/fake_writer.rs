@@ -131,6 +131,8 @@ pub struct FakeWriterState {
     pub members: Vec<String>,
     /// The refusals for the next appends.
     pub refuse_appends: VecDeque<Refusal>,
+    /// The `unchanged_since` of the latest append. It is not enforced.
+    pub unchanged_since: Option<pb::Position>,
     /// The refusals for the next `Append` calls, sent after the client's first request.
     pub refuse_sessions: VecDeque<Refusal>,
     /// Breaks all connections after this many appends are written, before the last response is
@@ -177,6 +179,8 @@ pub struct FakeStream {
     pub lost: Range<u64>,
     pub producers: HashMap<u64, FakeProducer>,
     pub has_forgotten_producers: bool,
+    /// The values of the cursors, by name.
+    pub cursors: BTreeMap<String, String>,
     digest: [u8; chunk::DIGEST_LEN],
     key: StreamKey,
 }
@@ -318,6 +322,7 @@ impl FakeWriter {
                 lost: 0..0,
                 producers: HashMap::new(),
                 has_forgotten_producers: false,
+                cursors: BTreeMap::new(),
                 digest: chunk::DIGEST_START,
                 key,
             };

@@ -108,6 +108,8 @@ impl Producer {
             epoch: 0,
             producer: Some(pb::Producer { id: self.id, epoch: self.epoch, sequence }),
             records_crc32c: Some(records.crc32c()),
+            unchanged_since: None,
+            cursor: None,
         })
     }
 }

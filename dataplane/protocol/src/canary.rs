@@ -84,6 +84,12 @@ pub enum Canary {
     SplitsWithoutSeal = 33,
     /// A new shard starts at offset 0 instead of its parent's position.
     ShardStartsAtZero = 34,
+    /// A new table of recent keys starts at offset 0 instead of the end of its stream.
+    KeyTableStartsAtZero = 35,
+    /// A condition ignores the keys of the appends in flight.
+    IgnoresKeysInFlight = 36,
+    /// The archive leaves out the cursor of an append whose records it omits.
+    ArchivesWithoutCursor = 37,
 }
 
 impl Canary {

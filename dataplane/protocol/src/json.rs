@@ -176,7 +176,12 @@ impl JsonRecord {
         serde_json::from_slice::<Self>(json)?.into_record()
     }
 
-    fn into_record(self) -> Result<pb::Record, Error> {
+    /// Returns the key, the value and the headers. Their limits are not checked.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Key`], [`Error::Value`] or [`Error::Base64`].
+    pub fn into_record(self) -> Result<pb::Record, Error> {
         let header = |JsonHeader { name, value, value_base64 }| {
             Ok(pb::Header { name, value: decode_value(value, value_base64)? })
         };

@@ -34,6 +34,7 @@ pub mod batch;
 pub mod bootstrap;
 mod canary;
 pub mod checksum;
+pub mod cursor;
 mod exit_code;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;

@@ -98,6 +98,25 @@ pub const PRODUCER_TOMBSTONES_MAX: usize = PRODUCERS_PER_STREAM_MAX;
 /// The running time after which an idle producer may be evicted.
 pub const PRODUCER_IDLE_MS: u64 = 24 * 60 * 60 * 1000;
 
+/// The maximum number of different keys in an append with `unchanged_since`.
+pub const CONDITION_KEYS_MAX: usize = 16;
+
+/// The maximum number of cursors per stream. The largest subscription fits, with its seals.
+pub const CURSORS_PER_STREAM_MAX: usize = 2 * SUBSCRIPTION_STREAMS_MAX;
+
+/// The maximum length of a cursor's name, in bytes of UTF-8. The names of a subscription, a stream and
+/// a shard fit together.
+pub const CURSOR_NAME_BYTES_MAX: usize = 1024;
+
+/// The maximum length of a cursor's value, in bytes of UTF-8.
+pub const CURSOR_VALUE_BYTES_MAX: usize = 128;
+
+/// The maximum number of `others` in a cursor update, which is that of the largest split.
+pub const CURSOR_OTHERS_MAX: usize = SHARDS_MAX as usize;
+
+/// The maximum number of cursors in a response of `ListCursors`.
+pub const CURSORS_PER_PAGE_MAX: usize = 256;
+
 /// The largest stream or producer id. Every language can represent it exactly.
 pub const ID_MAX: u64 = (1 << 53) - 1;
 

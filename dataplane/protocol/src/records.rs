@@ -174,6 +174,12 @@ impl Records {
         self.count
     }
 
+    /// Returns the key of each record, which is empty if it has none. The keys are parsed on demand.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        let mut rest: &[u8] = &self.bytes;
+        std::iter::from_fn(move || take_key(&mut rest))
+    }
+
     /// Returns the CRC-32C of [`Records::bytes`].
     #[must_use]
     pub fn crc32c(&self) -> u32 {

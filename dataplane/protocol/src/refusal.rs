@@ -134,6 +134,10 @@ pub fn may_succeed_later(reason: Reason) -> bool {
         | Reason::UnknownProducer
         | Reason::Recovered
         | Reason::TooManyProducers
+        | Reason::KeyChanged
+        | Reason::WrongCursor
+        | Reason::TooManyCursors
+        | Reason::CursorsLost
         | Reason::Trimmed
         | Reason::BeyondNext
         | Reason::AlreadyExists
@@ -152,7 +156,11 @@ fn code(reason: Reason) -> Code {
     match reason {
         Reason::Invalid => Code::InvalidArgument,
         Reason::NotFound | Reason::UnknownProducer => Code::NotFound,
-        Reason::Closed | Reason::Foreign | Reason::TooManyProducers => Code::FailedPrecondition,
+        Reason::Closed
+        | Reason::Foreign
+        | Reason::TooManyProducers
+        | Reason::TooManyCursors
+        | Reason::CursorsLost => Code::FailedPrecondition,
         Reason::StreamRecreated
         | Reason::WrongOffset
         | Reason::EpochChanged
@@ -160,6 +168,8 @@ fn code(reason: Reason) -> Code {
         | Reason::Fenced
         | Reason::Recovered
         | Reason::OutOfOrder
+        | Reason::KeyChanged
+        | Reason::WrongCursor
         | Reason::SessionBroken => Code::Aborted,
         Reason::ResourceExhausted | Reason::WalFull => Code::ResourceExhausted,
         Reason::NotLeader | Reason::Unavailable | Reason::Dropped => Code::Unavailable,

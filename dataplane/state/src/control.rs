@@ -63,6 +63,7 @@ impl State {
             Command::SetWindowBase(command) => Ok(self.set_window_base(at.index, command.index)),
             Command::InitProducer(command) => self.init_producer(command),
             Command::RemoveProducers(command) => Ok(self.remove_producers(command)),
+            Command::ChangeCursors(command) => self.change_cursors(command),
             Command::PutSubscription(command) => self.put_subscription(command, change),
             Command::DeleteSubscription(command) => self.delete_subscription(command, change),
             Command::RememberPositions(command) => {
@@ -165,6 +166,7 @@ impl State {
             garbage: Vec::new(),
             open_seals: Vec::new(),
             producers: Arc::default(),
+            cursors: Arc::default(),
             last_digest: FIRST_DIGEST,
             safe_offsets: Vec::new(),
             losses: Vec::new(),
@@ -210,8 +212,8 @@ impl State {
         Ok(ControlOutcome::StreamPut)
     }
 
-    /// Removes the stream with its key, open seals, producers and chunk references. State keeps
-    /// only its id and the fact that it may have objects.
+    /// Removes the stream with its key, open seals, producers, cursors and chunk references. State
+    /// keeps only its id and the fact that it may have objects.
     fn delete_stream(
         &mut self,
         at: LogId,

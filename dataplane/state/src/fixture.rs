@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message as _;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{LogId, Offset, StreamId};
 use stored::command::Command;
@@ -78,9 +79,13 @@ impl TestLog {
     }
 
     pub fn batch(&mut self, ops: &[Op]) -> ApplyResult {
-        let entry =
-            Entry::Batch { stamp: self.next_stamp(), ops: ops.to_vec(), data: Bytes::new() };
-        self.apply(&entry)
+        let (stamp, ops) = (self.next_stamp(), ops.to_vec());
+        self.apply(&Entry::Batch { stamp, ops, cursors: Vec::new(), data: Bytes::new() })
+    }
+
+    pub fn batch_with_cursors(&mut self, appends: Vec<(Op, stored::CursorMove)>) -> ApplyResult {
+        let (ops, cursors) = appends.into_iter().map(|(op, it)| (with_cursor(op, &it), it)).unzip();
+        self.apply(&Entry::Batch { stamp: self.next_stamp(), ops, cursors, data: Bytes::new() })
     }
 
     pub fn append(&mut self, op: Op) -> AppendOutcome {
@@ -180,6 +185,7 @@ pub fn op(stream: u64, record_count: u32) -> Op {
         stream_revision: 1,
         expectation: None,
         producer: None,
+        cursor_len: 0,
         record_count,
         records_crc32c: 0,
         data_pos: 0,
@@ -189,6 +195,10 @@ pub fn op(stream: u64, record_count: u32) -> Op {
 
 pub fn with_expectation(op: Op, epoch: u32, offset: u64) -> Op {
     Op { expectation: Expectation::new(epoch, Offset::new(offset)), ..op }
+}
+
+pub fn with_cursor(op: Op, cursor: &stored::CursorMove) -> Op {
+    Op { cursor_len: cursor.encoded_len().try_into().unwrap(), ..op }
 }
 
 pub fn from_producer(op: Op, id: u64, epoch: u32, first_sequence: u64) -> Op {

@@ -41,8 +41,8 @@ fn entry(bytes: &[u8]) {
     );
     // Fix the stamp, because the entry would otherwise be voided.
     let entry = match entry {
-        Entry::Batch { stamp, ops, data } => {
-            Entry::Batch { stamp: next_stamp(&INITIAL_STATE, stamp), ops, data }
+        Entry::Batch { stamp, ops, cursors, data } => {
+            Entry::Batch { stamp: next_stamp(&INITIAL_STATE, stamp), ops, cursors, data }
         }
         Entry::Control { stamp, command } => {
             Entry::Control { stamp: next_stamp(&INITIAL_STATE, stamp), command }
@@ -85,7 +85,7 @@ static INITIAL_STATE: LazyLock<State> = LazyLock::new(|| {
     command(&mut state, Command::InitProducer(init));
     let stamp = next_stamp(&state, Stamp { time_ms: 1_000, ..Stamp::default() });
     let ops = vec![append(30)];
-    state.apply(next_id(&state), &Entry::Batch { stamp, ops, data: Bytes::new() });
+    state.apply(next_id(&state), &batch(stamp, ops));
     let intent = next_id(&state).index;
     for base_offset in [0, 10] {
         let next_offset = base_offset + 10;
@@ -129,12 +129,17 @@ fn next_stamp(state: &State, stamp: Stamp) -> Stamp {
     Stamp { term, number: state.last_number(term) + 1, ..stamp }
 }
 
+fn batch(stamp: Stamp, ops: Vec<Op>) -> Entry {
+    Entry::Batch { stamp, ops, cursors: Vec::new(), data: Bytes::new() }
+}
+
 fn append(record_count: u32) -> Op {
     Op {
         stream_id: StreamId::new(ORDERS).expect("11 is a valid stream id"),
         stream_revision: 1,
         expectation: None,
         producer: None,
+        cursor_len: 0,
         record_count,
         records_crc32c: 0,
         data_pos: 0,
@@ -165,7 +170,7 @@ pub fn check_image(StateImage { mut state, mut live, .. }: StateImage) {
         Some(Op { stream_id: *id, stream_revision, ..append(1) })
     });
     let (ops, stamp) = (ops.collect(), next_stamp(&state, Stamp::default()));
-    let applied = state.apply(next_id(&state), &Entry::Batch { stamp, ops, data: Bytes::new() });
+    let applied = state.apply(next_id(&state), &batch(stamp, ops));
     live.apply(&applied);
     for id in &ids {
         assert_contiguous(&state, &live, *id);

@@ -5,12 +5,13 @@
 //! proposes an entry.
 
 use pyramid_protocol::limits::PRODUCERS_PER_STREAM_MAX;
+use pyramid_protocol::pb::stored::v1::change_cursors::Change;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::pb::stored::v1::{InitProducer, PutStream};
+use pyramid_protocol::pb::stored::v1::{ChangeCursors, InitProducer, PutCursor, PutStream};
 
 use super::data::State;
 use super::size::{
-    ID_RANGE_BYTES, PRODUCER_BYTES, REFERENCE_BYTES, STREAM_BYTES, permissions_bytes,
+    ID_RANGE_BYTES, PRODUCER_BYTES, REFERENCE_BYTES, STREAM_BYTES, cursor_bytes, permissions_bytes,
     subscription_bytes,
 };
 use super::stream::Stream;
@@ -52,6 +53,8 @@ impl State {
             Some(Tenant::of_object(&put.subscription.as_ref()?.name))
         } else if let Command::InitProducer(init) = command {
             Some(Tenant::of_producer(&init.identity))
+        } else if let Some((stream, put)) = self.new_cursor(command) {
+            Some(stream.cursor_tenant(put.owner.as_deref().unwrap_or_default()))
         } else {
             None
         }
@@ -113,9 +116,22 @@ impl State {
             && self.existing_stream(init.stream_id).is_ok_and(|stream| adds_producer(stream, init))
         {
             PRODUCER_BYTES
+        } else if let Some((_, put)) = self.new_cursor(command) {
+            cursor_bytes(&put.name)
         } else {
             0
         }
+    }
+
+    /// Returns the cursor that a command would create, and its stream.
+    fn new_cursor<'a>(&'a self, command: &'a Command) -> Option<(&'a Stream, &'a PutCursor)> {
+        let Command::ChangeCursors(ChangeCursors { stream_id, change: Some(Change::Put(put)) }) =
+            command
+        else {
+            return None;
+        };
+        let stream: &Stream = self.existing_stream(*stream_id).ok()?;
+        (put.value.is_some() && stream.cursors.get(&put.name).is_none()).then_some((stream, put))
     }
 }
 

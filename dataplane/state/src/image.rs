@@ -20,6 +20,7 @@ use pyramid_protocol::{Canary, LogId, Offset, StreamId, StreamName};
 use sha2::{Digest, Sha256};
 
 use super::control::{check_snapshot, check_subscription, key_generation, object};
+use super::cursors::Cursors;
 use super::data::{Incarnation, State};
 use super::extents::{Extents, contiguous_offsets};
 use super::fields::{field, field_header, read_field, split_field};
@@ -353,6 +354,8 @@ impl Stream {
             losses: self.losses.clone(),
             producer_tombstones: self.producers.tombstones.iter().copied().collect(),
             has_forgotten_producers: self.producers.has_forgotten,
+            cursors: self.cursors.to_image(),
+            has_lost_cursors: self.cursors.has_lost(),
             ..Default::default()
         };
         let pages = self.pages.iter().map(|page| message::encoded_len(PAGES_FIELD, page));
@@ -391,6 +394,8 @@ impl Stream {
             losses: Vec::new(),
             producer_tombstones: Vec::new(),
             has_forgotten_producers: false,
+            cursors: Vec::new(),
+            has_lost_cursors: false,
             created_epoch: self.created_epoch,
             created_index: self.created_index,
             replaced_key_r: self.replaced_key_r,
@@ -413,13 +418,9 @@ impl Stream {
         check(image.shipped_offset <= image.next_offset, || {
             "the shipped offset is greater than the next offset".into()
         })?;
-        let safe = &image.safe_offsets;
-        check(safe.is_sorted_by(|a, b| a.epoch < b.epoch), || {
-            "safe offsets are not sorted by epoch".into()
-        })?;
-        check(safe.last().is_none_or(|last| last.epoch <= epoch), || {
-            "a safe offset belongs to a future epoch".into()
-        })?;
+        check_safe_offsets(&image.safe_offsets, epoch)?;
+        let cursors =
+            Cursors::from_image(image.cursors, image.has_lost_cursors).map_err(invalid)?;
         let mut stream = Self {
             id: StreamId::new(image.id).ok_or(invalid("the stream id is out of range"))?,
             name: image.name.parse::<StreamName>().map_err(|error| invalid(error.to_string()))?,
@@ -447,6 +448,7 @@ impl Stream {
                 image.producer_tombstones,
                 image.has_forgotten_producers,
             )?),
+            cursors: Arc::new(cursors),
             last_digest,
             safe_offsets: image.safe_offsets,
             losses: image.losses,
@@ -466,6 +468,15 @@ impl Stream {
         check_open_seals(&stream)?;
         Ok(stream)
     }
+}
+
+fn check_safe_offsets(safe: &[stored::SafeOffset], epoch: u32) -> Result<()> {
+    check(safe.is_sorted_by(|a, b| a.epoch < b.epoch), || {
+        "safe offsets are not sorted by epoch".into()
+    })?;
+    check(safe.last().is_none_or(|last| last.epoch <= epoch), || {
+        "a safe offset belongs to a future epoch".into()
+    })
 }
 
 /// Checks that the sealed ranges continue the shipped chunks without gaps.

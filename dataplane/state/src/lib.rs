@@ -4,7 +4,7 @@
 //! apply the same entries are equal. A refusal is an [`AppendOutcome`] and changes nothing.
 //!
 //! An append is checked in this order: stream id, duplicate, drained flag, revision and closed flag,
-//! producer, expectation. If all checks pass, it is written.
+//! producer, expectation, cursor. If all checks pass, it is written.
 //!
 //! State knows a stream's offsets, but only the live index knows the batch boundaries. So apply
 //! does **not** check that a `Seal` covers whole batches; the proposer takes the range from
@@ -17,6 +17,7 @@
 //! Cloning is cheap: a clone shares all parts with the original until they change.
 
 mod control;
+mod cursors;
 mod data;
 pub mod entry;
 mod extents;
@@ -50,10 +51,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use pyramid_protocol::pb::stored::v1::{self as stored, ProducerBatch};
+use pyramid_protocol::pb::stored::v1::{self as stored, CursorMove, ProducerBatch};
 use pyramid_protocol::{LogId, Offset, StreamId};
 
 pub use self::control::IDENTITY_BYTES_MAX;
+pub use self::cursors::{Cursor, Cursors, cursor_move};
 pub use self::data::{
     CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, NODE_IDS_PER_EPOCH, State, generation, history_id,
 };
@@ -62,7 +64,7 @@ pub use self::extents::{Extent, Extents};
 pub use self::image::ImageError;
 pub use self::outcome::{
     AppendOutcome, AppendPosition, AppendRefusal, ApplyResult, ControlOutcome, ControlRefusal,
-    ProducerSession, StateChange, StreamEndUpdate, WrittenBatch,
+    CursorRefusal, ProducerSession, StateChange, StreamEndUpdate, WrittenBatch,
 };
 use self::producers::DuplicateCheck;
 pub use self::producers::{IdleProducers, Producer, Producers, id_in_epoch, is_ended};
@@ -98,9 +100,9 @@ impl State {
             change: None,
         };
         match entry {
-            Entry::Batch { stamp, ops, .. } => {
+            Entry::Batch { stamp, ops, cursors, .. } => {
                 if self.accept(at, *stamp) {
-                    self.append_all(ops, &mut applied);
+                    self.append_all(ops, cursors, &mut applied);
                 } else {
                     applied.voided = true;
                     applied.outcomes =
@@ -151,12 +153,14 @@ impl State {
         self.membership = Some((at, Arc::new(membership.clone())));
     }
 
-    fn append_all(&mut self, ops: &[Op], applied: &mut ApplyResult) {
+    fn append_all(&mut self, ops: &[Op], cursors: &[CursorMove], applied: &mut ApplyResult) {
         applied.outcomes.reserve_exact(ops.len());
         let mut ends: BTreeMap<StreamId, Offset> = BTreeMap::new();
-        for (place, op) in (0..).zip(ops) {
-            let outcome = self.append(op);
-            if let AppendOutcome::Appended(AppendPosition { first, next, time_ms, .. }) = outcome {
+        for (place, (op, cursor)) in (0..).zip(entry::with_cursors(ops, cursors)) {
+            let outcome = self.append(op, cursor);
+            if let AppendOutcome::Appended(AppendPosition { first, next, time_ms, .. }) = outcome
+                && op.record_count > 0
+            {
                 applied.written.push(WrittenBatch {
                     stream_id: op.stream_id,
                     op: place,
@@ -173,7 +177,7 @@ impl State {
             ends.into_iter().map(|(stream_id, next)| StreamEndUpdate { stream_id, next }).collect();
     }
 
-    fn append(&mut self, op: &Op) -> AppendOutcome {
+    fn append(&mut self, op: &Op, cursor: Option<&CursorMove>) -> AppendOutcome {
         let (epoch, time_ms, running_ms) = (self.epoch, self.time_ms, self.running_ms);
         let Some(stream) = self.streams.stream(op.stream_id) else {
             return AppendOutcome::Refused(AppendRefusal::NoStream);
@@ -194,7 +198,7 @@ impl State {
         if self.drained_index.is_some() {
             return AppendOutcome::Refused(AppendRefusal::Drained);
         }
-        let next = match check_append(stream, op, epoch) {
+        let next = match check_append(stream, op, cursor, epoch) {
             Ok(next) => next,
             Err(refused) => return AppendOutcome::Refused(refused),
         };
@@ -203,7 +207,9 @@ impl State {
         };
         let first = stream.next;
         stream.next = next;
-        stream.last_time_ms = time_ms;
+        if op.record_count > 0 {
+            stream.last_time_ms = time_ms;
+        }
         if let Some(producer) = op.producer {
             let batch = ProducerBatch {
                 epoch: producer.epoch(),
@@ -215,13 +221,21 @@ impl State {
             };
             Arc::make_mut(&mut stream.producers).record_batch(producer.id(), op, batch, running_ms);
         }
+        if let Some(cursor) = cursor {
+            self.move_cursors(op.stream_id, cursor);
+        }
         AppendOutcome::Appended(AppendPosition { first, next, epoch, time_ms })
     }
 }
 
 /// Checks an append that is not a duplicate, and returns the offset at which the stream would end.
 /// The order of the checks determines which refusal is returned.
-fn check_append(stream: &Stream, op: &Op, epoch: u32) -> Result<Offset, AppendRefusal> {
+fn check_append(
+    stream: &Stream,
+    op: &Op,
+    cursor: Option<&CursorMove>,
+    epoch: u32,
+) -> Result<Offset, AppendRefusal> {
     if op.stream_revision != stream.revision {
         return Err(AppendRefusal::StaleRevision { revision: stream.revision });
     }
@@ -251,6 +265,12 @@ fn check_append(stream: &Stream, op: &Op, epoch: u32) -> Result<Offset, AppendRe
         if expectation.offset() != stream.next {
             return Err(AppendRefusal::WrongOffset { next: stream.next });
         }
+    }
+    if let Some(cursor) = cursor {
+        if op.producer.is_some() || op.expectation.is_some() || !cursors::is_valid_move(cursor) {
+            return Err(AppendRefusal::Cursor(CursorRefusal::Invalid));
+        }
+        stream.cursors.check(cursor, epoch).map_err(AppendRefusal::Cursor)?;
     }
     stream.next.advance(op.record_count.into()).ok_or(AppendRefusal::Overflow)
 }

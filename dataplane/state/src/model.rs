@@ -3,12 +3,14 @@
 //! It shares the command and outcome types with State, but no code. `random` runs both side by
 //! side.
 
+mod cursors;
 mod random;
 
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{LogId, Offset, StreamId};
 use stored::command::Command;
 
+use self::cursors::ModelCursors;
 use crate::entry::{Entry, Op, Stamp};
 use crate::{
     AppendOutcome, AppendPosition, AppendRefusal, ControlOutcome, ControlRefusal, DeletingStream,
@@ -57,6 +59,7 @@ pub(super) struct ModelStream {
     pub(super) producers_created: usize,
     /// The owners of the removed producers that have not started again, oldest first.
     pub(super) removed: Vec<(String, String)>,
+    pub(super) cursors: ModelCursors,
     /// The safe offsets, as (epoch, offset).
     pub(super) safe: Vec<(u32, u64)>,
     pub(super) last_time_ms: u64,
@@ -122,7 +125,7 @@ impl StateModel {
 
     pub(super) fn apply(&mut self, at: LogId, entry: &Entry) -> EntryResult {
         match entry {
-            Entry::Batch { stamp, ops, .. } => {
+            Entry::Batch { stamp, ops, cursors, .. } => {
                 if !self.accept_entry(at, *stamp) {
                     return EntryResult::Appends(vec![
                         AppendOutcome::Refused(AppendRefusal::Voided);
@@ -131,7 +134,9 @@ impl StateModel {
                 }
                 let mut outcomes = Vec::new();
                 for (place, op) in ops.iter().enumerate() {
-                    outcomes.push(self.append(at.index, place, op));
+                    let earlier = ops[..place].iter().filter(|op| op.cursor_len > 0).count();
+                    let cursor = (op.cursor_len > 0).then(|| &cursors[earlier]);
+                    outcomes.push(self.append(at.index, place, op, cursor));
                 }
                 EntryResult::Appends(outcomes)
             }
@@ -158,7 +163,13 @@ impl StateModel {
         right
     }
 
-    fn append(&mut self, index: u64, place: usize, op: &Op) -> AppendOutcome {
+    fn append(
+        &mut self,
+        index: u64,
+        place: usize,
+        op: &Op,
+        cursor: Option<&stored::CursorMove>,
+    ) -> AppendOutcome {
         let (epoch, time_ms, running_ms) = (self.epoch, self.time_ms(), self.running_ms());
         let is_alive =
             |stream: &&mut ModelStream| stream.is_alive && stream.id == op.stream_id.get();
@@ -173,6 +184,9 @@ impl StateModel {
         }
         if let Some(refused) = stream.refusal(op, epoch) {
             return AppendOutcome::Refused(refused);
+        }
+        if let Some(Err(refused)) = cursor.map(|it| stream.cursors.apply_move(it, time_ms, epoch)) {
+            return AppendOutcome::Refused(AppendRefusal::Cursor(refused));
         }
         let base = stream.next();
         let mut producer = None;
@@ -193,8 +207,10 @@ impl StateModel {
             producer,
         };
         let outcome = AppendOutcome::Appended(batch.append_position(epoch));
-        stream.batches.push(batch);
-        stream.last_time_ms = time_ms;
+        if count > 0 {
+            stream.batches.push(batch);
+            stream.last_time_ms = time_ms;
+        }
         outcome
     }
 }
@@ -549,6 +565,11 @@ impl StateModel {
             }
             Command::InitProducer(init) => self.init(init),
             Command::RemoveProducers(remove) => Ok(self.remove_producers(remove)),
+            Command::ChangeCursors(command) => {
+                let (time_ms, epoch) = (self.time_ms(), self.epoch);
+                let stream = self.existing_stream(command.stream_id)?;
+                stream.cursors.change(command.change.as_ref().unwrap(), time_ms, epoch)
+            }
             Command::PutSubscription(put) => self.put_subscription(put),
             Command::DeleteSubscription(delete) => self.delete_subscription(&delete.name),
             Command::SetFeatureLevel(set) if set.level < self.level => {
@@ -625,6 +646,7 @@ impl StateModel {
             producers: vec![],
             producers_created: 0,
             removed: vec![],
+            cursors: ModelCursors::default(),
             safe: vec![],
             last_time_ms: 0,
             retention: (0, 0),

@@ -52,7 +52,7 @@ pub enum AppendOutcome {
     Refused(AppendRefusal),
 }
 
-/// The position of a written append.
+/// The position of a written append. Without records, both offsets are the end of the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendPosition {
     /// The offset of the first record.
@@ -120,8 +120,25 @@ pub enum AppendRefusal {
         /// The next offset of the stream.
         next: Offset,
     },
+    /// The cursor cannot be moved.
+    Cursor(CursorRefusal),
     /// An offset or a sequence would overflow. Maps to `INVALID`.
     Overflow,
+}
+
+/// The reason why a cursor was not moved. The variants are in the order of the checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CursorRefusal {
+    /// The move is malformed, which admission should have noticed. Maps to `INVALID`.
+    Invalid,
+    /// Another identity owns one of the cursors. Maps to `DENIED`.
+    OtherOwner,
+    /// The cursor does not have the expected value. Maps to `WRONG_CURSOR`.
+    WrongValue,
+    /// The cursor does not exist, but may have been lost. Maps to `CURSORS_LOST`.
+    Lost,
+    /// The new cursors would exceed the stream's limit. Maps to `TOO_MANY_CURSORS`.
+    TooMany,
 }
 
 /// A batch that was written.
@@ -263,6 +280,11 @@ pub enum ControlOutcome {
         /// Their number.
         count: u64,
     },
+    /// The cursors were changed as requested.
+    CursorsChanged {
+        /// The number of cursors that were set or removed.
+        count: u64,
+    },
     /// The subscription was created or updated.
     SubscriptionPut,
     /// The subscription was deleted.
@@ -383,6 +405,10 @@ pub enum ControlRefusal {
     UnknownProducer,
     /// `InitProducer`: the stream is at its producer limit, and none is idle enough to evict.
     TooManyProducers,
+    /// `ChangeCursors`: the cursor does not exist, and the command has no value for it.
+    NoCursor,
+    /// `ChangeCursors`: the stream is at its cursor limit.
+    TooManyCursors,
     /// `SetFeatureLevel`: the level is already higher.
     FeatureLevelDowngrade {
         /// The current level.

@@ -352,7 +352,7 @@ fn tombstone(identity: &str, name: &str) -> u64 {
 }
 
 /// Returns an identity without its trust domain.
-fn spiffe_path(identity: &str) -> &str {
+pub(super) fn spiffe_path(identity: &str) -> &str {
     let path = identity.strip_prefix("spiffe://").and_then(|rest| rest.get(rest.find('/')?..));
     path.unwrap_or(identity)
 }

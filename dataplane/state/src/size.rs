@@ -16,6 +16,10 @@ pub(super) const PRODUCER_BYTES: usize = 1_500;
 /// The memory of the tombstone of a producer name, with the spare capacity of its list.
 pub(super) const TOMBSTONE_BYTES: usize = 16;
 
+/// The memory of a cursor without its name. It has room for the longest value and a usual owner, so
+/// that moves never add to it.
+pub(super) const CURSOR_BYTES: usize = 512;
+
 /// The memory of a range of lost offsets, with the spare capacity of its list.
 pub(super) const LOSS_BYTES: usize = 48;
 
@@ -37,6 +41,10 @@ pub(super) const STRING_BYTES: usize = 48;
 
 /// The memory of a range of consecutive ids of deleted streams.
 pub(super) const ID_RANGE_BYTES: usize = 32;
+
+pub(super) fn cursor_bytes(name: &str) -> usize {
+    CURSOR_BYTES + name.len()
+}
 
 pub(super) fn subscription_bytes(subscription: &Subscription) -> usize {
     let Subscription { streams, service_accounts, skips, retry_token, parking, .. } = subscription;

@@ -12,6 +12,7 @@ use pyramid_protocol::pb::stored::v1::{
 use pyramid_protocol::pb::v1::{StreamPermissions, StreamSettings};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 
+use super::cursors::Cursors;
 use super::extents::Extents;
 use super::id_ranges::IdRanges;
 use super::producers::Producers;
@@ -83,6 +84,8 @@ pub struct Stream {
     pub open_seals: Vec<OpenSeal>,
     /// The idempotent producers.
     pub producers: Arc<Producers>,
+    /// The values that appends compare and store together with their records.
+    pub cursors: Arc<Cursors>,
     /// The stream digest after the newest chunk.
     pub last_digest: [u8; DIGEST_LEN],
     /// The offsets at which recoveries have cut the stream, sorted by epoch.
@@ -97,13 +100,14 @@ impl Stream {
             + self.wrapped_key.wrapped.len().saturating_sub(WRAPPED_KEY_LEN)
             + permissions_bytes(&self.permissions)
             + self.losses.len() * LOSS_BYTES
-            + self.producers.memory_bytes();
+            + self.producers.memory_bytes()
+            + self.cursors.owners().total();
         let (chunks, pages) = (self.chunks.len(), self.pages.len());
         StreamsSize { memory_bytes, chunks, pages, open_seals: self.open_seals.len() }
     }
 
-    /// Divides the memory among its owners. A producer belongs to the tenant that created it, and
-    /// the rest to the stream's namespace.
+    /// Divides the memory among its owners. A producer belongs to the tenant that created it, a
+    /// cursor to that of its owner, and the rest to the stream's namespace.
     fn tenant_bytes(&self) -> Ledger {
         let mut identities = Ledger::<&str>::default();
         for (_, producer) in self.producers.iter() {
@@ -113,7 +117,10 @@ impl Stream {
         for (identity, bytes) in identities.iter() {
             tenants.add(&Tenant::of_producer(identity), bytes);
         }
-        let own_bytes = self.size().memory_bytes - identities.total();
+        for (owner, bytes) in self.cursors.owners().iter() {
+            tenants.add(&self.cursor_tenant(owner), bytes);
+        }
+        let own_bytes = self.size().memory_bytes - tenants.total();
         tenants.add(&Tenant::of_object(self.name.as_str()), own_bytes);
         tenants
     }
@@ -235,8 +242,8 @@ impl StreamShards {
     }
 
     /// Returns the stream for modification. It is copied first if a clone or a reader shares it.
-    /// Changes to its key, permissions, seals, chunks, losses or number of producers must use
-    /// [`StreamShards::resize`].
+    /// Changes to its key, permissions, seals, chunks, losses, number of producers or owners of
+    /// cursors must use [`StreamShards::resize`].
     pub(super) fn stream_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.shard_mut(id).streams.get_mut(&id).map(Arc::make_mut)
     }

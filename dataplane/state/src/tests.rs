@@ -2,6 +2,7 @@
 
 mod append;
 mod control;
+mod cursors;
 mod images;
 mod removal;
 mod shipping;

@@ -3,6 +3,8 @@
 pub mod admin;
 mod append;
 mod attach;
+mod condition;
+mod cursors;
 mod limits;
 pub mod ports;
 mod read;

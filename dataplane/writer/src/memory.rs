@@ -36,7 +36,8 @@ use crate::pool::{Quotas, Share, amount};
 /// The minimum memory limit. Its shares can hold an 8 MiB chunk and several maximum-size messages.
 pub const MEMORY_BYTES_MIN: u64 = 192 << 20;
 
-/// The memory of an empty Writer: code, threads, Raft and WAL block buffers.
+/// The memory that does not depend on the limit: code, threads, Raft, WAL block buffers, and up to
+/// 8 MiB for conditions on keys.
 const BASE_BYTES: u64 = 64 << 20;
 
 /// The maximum size of the entry cache. Older entries are read from the segments, which the page

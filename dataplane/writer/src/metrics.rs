@@ -50,6 +50,17 @@ label! {
 }
 
 label! {
+    /// The result of checking a condition on keys.
+    ConditionResult = "result" {
+        Passed = "passed",
+        /// A record with one of the keys lies at or after the position.
+        Changed = "changed",
+        /// The leader does not remember the keys back to the position, so the refusal may be needless.
+        Unknown = "unknown",
+    }
+}
+
+label! {
     /// The source of the records that were sent to a reader.
     ReadSource = "source" {
         /// The records came from the log.
@@ -144,6 +155,8 @@ metrics! {
         "Time from the arrival of an append to its response, for appends that reached the log";
     refusals: Counters<(Call, Reason)> = "refusals",
         "Number of refused requests, by call and by the reason shown in the error";
+    conditions: Counters<ConditionResult> = "conditions",
+        "Number of conditions on keys that were checked, by result: passed, changed or unknown";
     open_calls: Gauges<Call> = "open_calls", "Number of open streaming calls, by call";
     connections: Gauges<Port> = "connections", "Number of open connections, by port";
     sent: Counters<ReadSource> = "sent" in Bytes,

@@ -148,6 +148,20 @@ impl Admin for FakeAdmin {
         Err(Status::unimplemented("remove_producers"))
     }
 
+    async fn list_cursors(
+        &self,
+        _: Request<pb::ListCursorsRequest>,
+    ) -> Result<Response<pb::ListCursorsResponse>, Status> {
+        Err(Status::unimplemented("list_cursors"))
+    }
+
+    async fn change_cursors(
+        &self,
+        _: Request<pb::AdminChangeCursorsRequest>,
+    ) -> Result<Response<pb::ChangeCursorsResponse>, Status> {
+        Err(Status::unimplemented("change_cursors"))
+    }
+
     async fn put_subscriptions(
         &self,
         _: Request<pb::PutSubscriptionsRequest>,
@@ -506,6 +520,8 @@ fn page_with_longest_names_fits_the_limit() {
         accepted_lost_records: u64::MAX,
         producer_count: u64::MAX,
         has_forgotten_producers: true,
+        cursor_count: u64::MAX,
+        has_lost_cursors: true,
     };
     let object = pb::ConfiguredObject {
         kind: "subscription".to_owned(),

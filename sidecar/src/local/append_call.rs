@@ -6,11 +6,13 @@
 use std::future::ready;
 use std::pin::pin;
 
+use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesOrdered};
 use prost::Message as _;
 use pyramid_client::append;
+use pyramid_protocol::cursor::validate_encoded_others;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use tokio::sync::mpsc::{self, OwnedPermit};
@@ -21,7 +23,7 @@ use tonic::Status;
 use super::connection::BusyGuard;
 use super::limits::{APPEND_COPIES, too_many_calls};
 use super::pool::Share;
-use super::upload::Upload;
+use super::upload::{self, Upload};
 use super::{AppendSessions, ResponseStream, invalid_argument};
 
 /// The share up to which the memory of the call covers what an append leaves in its session.
@@ -94,18 +96,32 @@ impl AppendCall {
             };
             let (Ok(slot), true) = (slot, has_data.map_err(Refusal::from)?) else { return Ok(()) };
             let received = self.settle_during(upload.receive_message()).await;
-            let (message, share) = received.map_err(Refusal::from).inspect_err(|refusal| {
-                self.sessions.service.board.appends().record_refusal("", refusal);
-            })?;
-            let request = pb::AppendRequest::decode(message).map_err(|error| {
+            let (message, mut share) = received.map_err(|error| self.refuse_upload(error))?;
+            let (stream, request) = decode(message).map_err(|error| {
                 invalid_argument(&format!("the request cannot be decoded: {error}"))
             })?;
-            let stream = request.stream.clone();
-            let pending = self.sessions.append(request).await?;
+            let pending = match request {
+                Ok(request) => {
+                    if request.cursor.is_some() {
+                        let covered = Box::pin(upload.cover_cursor(share, &request));
+                        let covered = self.settle_during(covered).await;
+                        share = covered.map_err(|error| self.refuse_upload(error))?;
+                    }
+                    self.sessions.append(request).await?
+                }
+                Err(refusal) => self.sessions.refuse(&stream, refusal)?,
+            };
             self.in_flight.push_back(Box::pin(async move {
                 CompletedAppend { stream, result: pending.into_result().await, slot, share }
             }));
         }
+    }
+
+    /// Records a request that was not received, and returns the refusal that ends the call.
+    fn refuse_upload(&self, error: upload::Error) -> Refusal {
+        let refusal = Refusal::from(error);
+        self.sessions.service.board.appends().record_refusal("", &refusal);
+        refusal
     }
 
     /// Waits for `work`. In the meantime, it responds to appends, and then gives up the buffers of
@@ -147,4 +163,25 @@ impl AppendCall {
         self.sessions.by_writer.clear();
         self.largest = None;
     }
+}
+
+/// The stream of an `AppendRequest`.
+#[derive(prost::Message)]
+struct RequestStream {
+    #[prost(string, tag = "1")]
+    stream: String,
+}
+
+/// Returns the stream of a request, and the request unless its cursor is invalid.
+fn decode(
+    message: Bytes,
+) -> Result<(String, Result<pb::AppendRequest, Refusal>), prost::DecodeError> {
+    let RequestStream { stream } = RequestStream::decode(message.clone())?;
+    if let Err(refusal) = validate_encoded_others(&message) {
+        return Ok((stream, Err(refusal)));
+    }
+    let request = pb::AppendRequest::decode(message)?;
+    let has_records = !request.records.is_empty();
+    let checked = request.cursor.as_ref().map_or(Ok(()), |cursor| cursor.validate(has_records));
+    Ok((stream, checked.map(|()| request)))
 }

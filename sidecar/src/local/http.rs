@@ -6,8 +6,10 @@
 
 pub(crate) mod body;
 mod cloudevents;
+mod cursor;
 mod key;
 mod problem;
+pub(crate) mod push;
 mod read;
 
 use std::str::FromStr;
@@ -23,6 +25,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use bytes::Bytes;
 use http_body_util::BodyExt;
 use pyramid_protocol::json::{VERSION, VERSION_HEADER};
 use pyramid_protocol::pb::v1::local_server::Local;
@@ -41,6 +44,7 @@ use super::pool::Share;
 use super::session_pool::SessionPool;
 use super::upload::{self, Upload};
 use super::{LocalService, check_name_len, strip_redirect};
+use crate::routes::Upstream;
 
 /// The total size of the names and values of the headers of a request, as for gRPC.
 const HEADERS_BYTES_MAX: usize = 16 << 10;
@@ -52,6 +56,14 @@ struct HttpApi {
     service: LocalService,
     limits: Arc<Limits>,
     sessions: Arc<SessionPool>,
+}
+
+impl HttpApi {
+    /// Returns the qualified name of the stream of an append, and its Writer.
+    fn route(&self, stream: &str) -> Result<(String, Arc<Upstream>), Refusal> {
+        check_name_len(stream)?;
+        self.service.route(stream).inspect_err(|it| self.service.record_refusal(stream, it))
+    }
 }
 
 type PathResult<T> = Result<Path<T>, PathRejection>;
@@ -74,6 +86,7 @@ pub(super) fn router(
     Router::new()
         .route("/v1/streams/{stream}", get(get_stream))
         .route("/v1/streams/{stream}/records", get(read::read).post(append))
+        .route("/v1/streams/{stream}/push", post(push::append))
         .route("/v1/streams/{stream}/producers/{name}", post(init_producer))
         .route("/v1/streams/{stream}/applied", get(wait_applied))
         .fallback(no_path)
@@ -193,7 +206,8 @@ impl FromStr for ProducerToken {
     }
 }
 
-/// Returns the condition and the producer of an append, as a request without stream and records.
+/// Returns the conditions, the cursor and the producer of an append, as a request without stream and
+/// records.
 pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, Problem> {
     // A caller would rely on these to prevent a duplicate.
     if let Some(name) =
@@ -203,6 +217,8 @@ pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, P
         return Err(Problem::invalid(format!("the header {name} is not supported; {advice}")));
     }
     let expected: Option<PositionToken> = parse_header(headers, IF_MATCH.as_str(), "a position")?;
+    let since: Option<PositionToken> =
+        parse_header(headers, "pyramid-unchanged-since", "a position")?;
     let producer = parse_header(headers, "pyramid-producer", "the `producer` of a response")?;
     let producer = match (producer, parse_header(headers, "pyramid-sequence", "a number")?) {
         (Some(ProducerToken(producer)), Some(sequence)) => {
@@ -216,8 +232,19 @@ pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, P
         epoch: expected.map_or(0, |at| at.0.epoch),
         expected_next_offset: expected.map(|at| at.0.offset.get()),
         producer,
+        unchanged_since: since.map(|at| at.0.into()),
+        cursor: cursor::from_headers(headers)?,
         ..pb::AppendRequest::default()
     })
+}
+
+/// Receives a body. One that is refused is discarded, so that the client reads the response.
+async fn receive_body(upload: &mut Upload) -> Result<(Bytes, Share), upload::Error> {
+    let received = upload.receive_body().await;
+    if matches!(received, Err(upload::Error::Busy | upload::Error::TooLarge)) {
+        upload.discard().await;
+    }
+    received
 }
 
 /// Receives the records of an append, and reserves their memory.
@@ -225,11 +252,7 @@ async fn receive(
     mut upload: Upload,
     headers: &HeaderMap,
 ) -> Result<(Option<Records>, Share), Problem> {
-    let received = upload.receive_body().await;
-    if matches!(received, Err(upload::Error::Busy | upload::Error::TooLarge)) {
-        upload.discard().await;
-    }
-    let (bytes, share) = received?;
+    let (bytes, share) = receive_body(&mut upload).await?;
     let records = body::parse(headers, bytes.clone())?;
     let len = records.as_ref().map_or(0, |records| records.bytes().len());
     if Upload::fits_records(&share, len) {
@@ -261,28 +284,36 @@ async fn append(
     let (records, _share) = receive(upload, &head.headers)
         .await
         .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
-    check_name_len(&stream)?;
-    let (stream, upstream) = api
-        .service
-        .route(&stream)
-        .inspect_err(|refusal| api.service.record_refusal(&stream, refusal))?;
-    let Some(records) = records else {
+    let (stream, upstream) = api.route(&stream)?;
+    if let Some(cursor) = &options.cursor {
+        cursor.validate(records.is_some())?;
+    } else if records.is_none() {
         if options != pb::AppendRequest::default() {
             return Err(Problem::invalid("an empty batch cannot have a condition or a producer"));
         }
         let nothing =
             json!({ "first_offset": null, "next_offset": null, "next": null, "duplicate": false });
         return Ok(Json(nothing));
-    };
-    let (records_crc32c, records) = (Some(records.crc32c()), records.bytes().clone());
-    let request = pb::AppendRequest { stream, records, records_crc32c, ..options };
+    }
+    let position = options.cursor.as_ref().map(|update| cursor::to_json(&update.next));
+    let request = with_records(pb::AppendRequest { stream, ..options }, records);
     let appended = api.sessions.append(upstream, request).await.map_err(strip_redirect)?;
-    Ok(Json(json!({
+    let mut response = json!({
         "first_offset": appended.first_offset,
         "next_offset": appended.next_offset,
         "next": appended.next_offset.and_then(|it| token(appended.stream_id, appended.epoch, it)),
         "duplicate": appended.duplicate,
-    })))
+    });
+    if let Some((position, fields)) = position.zip(response.as_object_mut()) {
+        fields.insert("position".to_owned(), position);
+    }
+    Ok(Json(response))
+}
+
+fn with_records(request: pb::AppendRequest, records: Option<Records>) -> pb::AppendRequest {
+    let Some(records) = records else { return request };
+    let (records_crc32c, records) = (Some(records.crc32c()), records.bytes().clone());
+    pb::AppendRequest { records, records_crc32c, ..request }
 }
 
 #[derive(Deserialize)]

@@ -29,8 +29,9 @@ const IDLE_SESSIONS_MAX: usize = 64;
 /// The number of appends after which a session is closed. The Writer remembers each stream of a
 /// session, and refuses more than 10,000.
 const SESSION_APPENDS_MAX: usize = 1_000;
-/// Larger records get a session of their own, because tonic keeps a buffer of their size.
-const RECORDS_BYTES_MAX: usize = 16 << 10;
+/// An append whose records and cursor are larger gets a session of its own, because tonic keeps a
+/// buffer of their size.
+const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 /// The memory that a session borrows when it enters the pool, including that buffer.
 const SESSION_BYTES: usize = 64 << 10;
 
@@ -87,7 +88,7 @@ impl SessionPool {
         mut pooled: PooledSession,
         request: pb::AppendRequest,
     ) -> AppendResult {
-        let (observer, is_reusable) = (self.health.track(&request.stream), is_small(&request));
+        let (observer, is_reusable) = (self.health.track(&request), is_small(&request));
         let pending = pooled.session.append_observed(request, observer).await;
         let appended = pending.await?;
         pooled.append_count += 1;
@@ -137,7 +138,7 @@ impl SessionPool {
 }
 
 fn is_small(request: &pb::AppendRequest) -> bool {
-    request.records.len() <= RECORDS_BYTES_MAX
+    request.payload_len() <= PAYLOAD_BYTES_MAX
 }
 
 /// Returns whether a refusal may be due to the session's earlier appends, and resending is safe. The

@@ -11,8 +11,9 @@ use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
 use futures::stream;
 use http_body_util::BodyExt as _;
+use prost::Message as _;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
-use pyramid_protocol::pb::v1::{Reason, Refusal};
+use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::net::LOCAL_SOCKET_BUFFER_BYTES;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
@@ -35,6 +36,8 @@ const GROWTH_FACTOR: usize = 4;
 const SESSION_BYTES: usize = 32 << 10;
 /// The state of one append in the session of an `Append` call.
 const PIPELINED_APPEND_BYTES: usize = 1 << 10;
+/// The memory of a decoded entry of `CursorUpdate.others`, without its text.
+const OTHER_CURSOR_BYTES: usize = 128;
 /// The length of the prefix of a gRPC message: a compression flag and a four-byte length.
 const PREFIX_LEN: usize = 5;
 
@@ -153,6 +156,22 @@ impl Upload {
     /// to the Writer, once the request is dropped.
     pub(super) fn fits_records(share: &Share, len: usize) -> bool {
         (APPEND_COPIES - 1) * len <= share.bytes()
+    }
+
+    /// Returns `share`, or exchanges it for a larger one if the cursor of `request` needs more memory
+    /// than it did in the body.
+    pub(super) async fn cover_cursor(
+        &mut self,
+        share: Share,
+        request: &pb::AppendRequest,
+    ) -> Result<Share, Error> {
+        let Some(cursor) = &request.cursor else { return Ok(share) };
+        let len = request.encoded_len() + cursor.others.len() * OTHER_CURSOR_BYTES;
+        if Self::fits_records(&share, len) {
+            return Ok(share);
+        }
+        drop(share);
+        self.reserve(len, len).await
     }
 
     /// Waits for the memory of an append of `len` bytes, while the caller occupies `waiting_bytes`.

@@ -98,7 +98,7 @@ impl HttpApplication {
     }
 }
 
-fn config_for(writer: &FakeWriter, application: Target) -> Config {
+pub(crate) fn config_for(writer: &FakeWriter, application: Target) -> Config {
     let mut config = config(writer, &[]);
     config.subscriptions = vec![crate::Subscription { name: "s".to_owned(), application }];
     config.timing.idle_check = LONG_TIMEOUT;

@@ -118,6 +118,24 @@ async fn refusal_is_neither_resent_nor_passed_on() {
     }
 }
 
+/// By default, HTTP/2 closes a connection after late frames for 1,024 dropped calls.
+#[tokio::test(start_paused = true)]
+async fn many_refusals_do_not_fail_an_append_in_flight() {
+    let (writer, pusher) = start().await;
+    // This stalls the call from the append after the next one.
+    writer.change(|state| state.stalled_sessions = 1);
+    assert_eq!(append(&pusher, "second").await, 200);
+    let mut in_flight = send(&pusher, &post("a", "", "slow")).await;
+    sleep(TICK).await;
+    let refused = post("a", "Pyramid-Cursor: c\r\nPyramid-Base: 1\r\nPyramid-Next: 2\r\n", "x");
+    for _ in 0..1_200 {
+        assert_eq!(exchange(&pusher, &refused).await.0, 409);
+    }
+    writer.change(|state| state.stalled_sessions = 0);
+    assert_eq!(response(&mut in_flight).await.0, 200);
+    assert_eq!(writer.values("a"), ["first", "second", "slow"]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn call_of_a_client_that_disconnects_is_closed() {
     let (writer, pusher) = start().await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use pyramid_client::fake_network::FakeConnect;
 use pyramid_client::fake_writer::{DEADLINE, FakeWriter, request, value};
 use pyramid_protocol::Batch;
+use pyramid_protocol::limits::CURSOR_OTHERS_MAX;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::read_request::Start;
@@ -108,6 +109,32 @@ async fn interrupted_append_without_a_producer_is_unknown() {
     let written = writer.values("a").into_iter().filter(|value| value == "once").count();
     assert_eq!(written, 1);
     assert_eq!(append(&mut local, vec![request("a", "next")]).await, [Ok(41)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn conditions_and_cursors_are_forwarded() {
+    let (writer, _application, pusher) = start_all().await;
+    let mut local = local_client(&pusher);
+    let at = pb::Position { stream_id: 1, epoch: 1, offset: 7 };
+    let changed = Refusal::new(Reason::KeyChanged, "changed").with_detail(Detail::WaitFor(at));
+    writer.change(|state| state.refuse_appends.push_back(changed.clone()));
+    let conditional = pb::AppendRequest { unchanged_since: Some(at), ..request("a", "x") };
+    assert_eq!(append(&mut local, vec![conditional]).await, [Err(changed)]);
+    assert_eq!(writer.inspect(|state| state.unchanged_since), Some(at));
+
+    let split = |count: usize| {
+        let others = (0..count).map(|index| (index.to_string(), "1".to_owned())).collect();
+        let (name, base, next) = ("c".to_owned(), String::new(), "2".to_owned());
+        let cursor = Some(pb::CursorUpdate { name, base, next, others });
+        pb::AppendRequest { stream: "a".to_owned(), cursor, ..pb::AppendRequest::default() }
+    };
+    let refused = append(&mut local, vec![split(CURSOR_OTHERS_MAX + 1), request("a", "x")]).await;
+    let reasons: Vec<_> = refused.into_iter().map(|it| it.unwrap_err().reason()).collect();
+    assert_eq!(reasons, [Reason::Invalid, Reason::SessionBroken]);
+    let twice = append(&mut local, vec![split(CURSOR_OTHERS_MAX); 2]).await;
+    assert_eq!(twice[0], Ok(40));
+    assert_eq!(twice[1].clone().unwrap_err().detail, Some(Detail::CursorValue("2".to_owned())));
+    assert_eq!(writer.inspect(|state| state.streams["a"].cursors.len()), CURSOR_OTHERS_MAX + 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,6 +18,7 @@ mod many_streams;
 mod ops;
 mod parking;
 mod pod;
+mod relay;
 mod request_limit;
 mod shards;
 mod shared_reads;

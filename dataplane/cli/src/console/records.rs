@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use futures::StreamExt;
 use prost::Message as _;
 use pyramid_client::Reader;
 use pyramid_client::read::{Error, Options, ReadEvent, Start};
 use pyramid_protocol::json::JsonRecord;
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset, Position, PositionToken};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -16,8 +17,10 @@ use tokio::time::{Instant, timeout};
 
 use super::access::StreamAccess;
 use super::monitor::Monitor;
+use super::or_error;
 use crate::connection::explain_refusal;
 use crate::stream::control::get_stream;
+use crate::stream::cursor;
 use crate::stream::selection::{HeaderFilter, RecordFilter, Selection};
 
 /// The limits of one page. The last record may exceed the size.
@@ -28,6 +31,10 @@ const SCAN_TIME: Duration = Duration::from_millis(500);
 /// A read fails after this time without a response. The page then asks again.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The number of cursors on the page of a stream. More would push the records off the screen.
+const CURSORS_SHOWN_MAX: usize = 10;
+const CURSORS_TIMEOUT: Duration = Duration::from_secs(5);
+
 #[derive(Deserialize)]
 pub(super) struct StreamQuery {
     stream: String,
@@ -36,7 +43,24 @@ pub(super) struct StreamQuery {
 pub(super) async fn describe(monitor: &Monitor, query: &StreamQuery) -> anyhow::Result<Value> {
     let stream = monitor.open(&query.stream.parse()?).await?;
     let info = get_stream(&stream.client, &stream.name, stream.access).await?;
-    Ok(monitor.row(&info, None).await)
+    let (mut row, cursors) = tokio::join!(monitor.row(&info, None), first_cursors(&stream, &info));
+    if let Some(row) = row.as_object_mut() {
+        row.insert("cursors".to_owned(), or_error(cursors));
+    }
+    Ok(row)
+}
+
+/// Returns the cursors that the page shows. Only the first page is fetched, because it polls.
+async fn first_cursors(stream: &StreamAccess, info: &pb::StreamInfo) -> anyhow::Result<Value> {
+    if info.cursor_count == 0 {
+        return Ok(json!([]));
+    }
+    let request = pb::ListCursorsRequest { stream: stream.name.to_string(), after: String::new() };
+    let mut writer = stream.client.writer().grpc_client();
+    let response = timeout(CURSORS_TIMEOUT, writer.list_cursors(request)).await.ok();
+    let response = response.context("the Writer did not respond")?;
+    let page = response.map_err(|status| anyhow!(pb::Refusal::from_status(&status).message))?;
+    Ok(page.get_ref().cursors.iter().take(CURSORS_SHOWN_MAX).map(cursor::to_json).collect())
 }
 
 /// The start is the first of `from`, `offset`, `time_ms` and `last` that is set, or the oldest record.

@@ -1,4 +1,4 @@
-// The page of one stream: its ranges, its consumers and its records.
+// The page of one stream: its ranges, its consumers, its cursors and its records.
 
 import {
   address, ago, api, badge, bytes, command, count, duration, h, isPosition, keyText, link, live, number, pause,
@@ -61,6 +61,19 @@ function consumers(info, subscriptions) {
     found.some((it) => it.shards > 1 && it.streams.length > SHARD_ROWS_MAX) && h("p.muted", "Only the worst shards are shown. A subscription's page has more."),
     unsure.length ? h("p.muted", "These subscriptions report only their worst streams, and may have this one too:", unsure.map((it) => [" ", name(it)]))
       : !rows.length && h("p.muted", "No subscription delivers this stream."));
+}
+
+function cursors(info, shown) {
+  const lost = info.has_lost_cursors && h("section.card.warn", h("h2", "The cursors of this stream were lost"),
+    h("p", "It was rebuilt from its chunks, and creates no cursor, so that no producer appends everything again. Set each one that was in use:"),
+    command("stream cursor set", [info.name, "NAME", "VALUE"]),
+    h("p", "Then, or if there was none, allow new ones:"), command("stream cursor allow-new", [info.name]));
+  if (shown.error) return [lost, unavailable("The cursors", shown.error)];
+  // A cell cuts off the end of a long text, which is where names of shards and identities differ.
+  const whole = (text) => h("span.wrap", text);
+  return [lost, shown.length > 0 && h("section.card", h("h2", "Cursors"),
+    table(["Cursor", "Value", "Owner", ">Changed"], shown.map((it) => [whole(it.name), whole(it.value), whole(it.owner || "none"), ago(it.time_ms)])),
+    info.cursor_count > shown.length && [h("p.muted", `The stream has ${count(info.cursor_count, "cursor")}. To list all:`), command("stream cursor ls", [info.name])])];
 }
 
 function recordRow(name, record, open) {
@@ -199,6 +212,7 @@ export function streamPage(query, signal) {
         tile("Retention", ...stream.retention.split(", "))),
       info.next_offset > 0 && ranges(info),
       consumers(info, subscriptions),
+      cursors(info, stream.cursors),
     ];
   });
   const parts = { rows: h("div"), state: h("div.row", { role: "status" }) };

@@ -22,6 +22,7 @@ use pyramid_runtime::millis;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::conditional::{self, ConditionArgs};
 use super::control::get_stream;
 use super::input::{InputLine, InputSource, LineFormat, LineRules, LineStream};
 use super::key;
@@ -47,11 +48,18 @@ Examples:
   pyramid stream append orders --file orders.jsonl --key-field item
   pyramid stream append orders --file day-7.jsonl --producer day-7
   pyramid stream read kept --output json | pyramid stream append orders --import --producer copy
+  pyramid stream append orders --key ann tea --unchanged-since 4711:0:900
+  pyramid stream append orders tea --cursor import --next 1  # Create a cursor
+  pyramid stream append orders milk --cursor import --base 1 --next 2
 
 With --producer, each line is written exactly once, even if the command is repeated or the file
 has grown: lines that the producer already wrote are skipped. A last line without a newline is
 left for the next run. Each input needs its own producer name. The Writer may evict a producer
 that has been idle for a day. A repeated run then fails, and appends nothing.
+
+With --unchanged-since or --cursor, the whole input is one append of at most 4,096 records and
+2 MiB, which is written completely or not at all. A cursor also moves if the input is empty, so do
+not pipe from a command that may fail.
 
 Input that is not UTF-8 text, and oversized lines, are rejected. Files are validated before
 anything is appended. Standard input is appended up to the first invalid line.
@@ -107,6 +115,9 @@ pub(super) struct Args {
     /// stream has forgotten removed names. Do not use it in a command that is repeated.
     #[arg(long, requires = "producer")]
     first_run: bool,
+
+    #[command(flatten)]
+    condition: ConditionArgs,
 }
 
 pub(super) async fn run(
@@ -126,6 +137,7 @@ pub(super) async fn run(
         headers,
         producer,
         first_run,
+        condition,
     } = args;
     let template = RecordTemplate::new(key.unwrap_or_default(), headers)?;
     let jsonl = jsonl || key_field.is_some();
@@ -147,6 +159,13 @@ pub(super) async fn run(
     let rules = LineRules::new(format.unwrap_or(LineFormat::Text), template.value_len_max());
     let rules = LineRules { needs_newline: producer.is_some(), key_field, ..rules };
     let input = LineStream::open(source, rules).await?;
+    if condition.is_set() {
+        drop(progress);
+        let mut batches = LineBatcher::new(input, template, PriorProgress::default());
+        let start = Instant::now();
+        let totals = conditional::append(condition, &mut batches, client, &name, access).await?;
+        return report(&name, &totals, &batches, start.elapsed(), output);
+    }
     let (appender, written) =
         Appender::open(&client, &name, producer.as_deref(), first_run, access).await?;
     let mut batches = LineBatcher::new(input, template, written);
@@ -220,7 +239,7 @@ fn report(
 
 /// The totals of the acknowledged appends.
 #[derive(Debug, Default)]
-struct AppendTotals {
+pub(super) struct AppendTotals {
     records: u64,
     /// The encoded size of the records.
     bytes: u64,
@@ -268,7 +287,7 @@ async fn append_all(
                     AppendError::Refused(refusal_error(&appender, name, access, &refusal))
                 })?;
                 let Some((batch, _)) = waiting.pop_front() else { continue };
-                totals.add(&batch, &appended);
+                totals.add(&batch.records, &appended);
                 progress.add(batch.input_bytes);
             }
             () = interrupt.wait(), if !is_interrupted => {
@@ -318,9 +337,9 @@ async fn oldest_response(
 }
 
 impl AppendTotals {
-    fn add(&mut self, batch: &InputBatch, appended: &pb::Appended) {
-        self.records += u64::from(batch.records.count());
-        self.bytes += u64::try_from(batch.records.bytes().len()).unwrap_or(0);
+    pub(super) fn add(&mut self, records: &Records, appended: &pb::Appended) {
+        self.records += u64::from(records.count());
+        self.bytes += u64::try_from(records.bytes().len()).unwrap_or(0);
         self.first_offset = self.first_offset.or(appended.first_offset);
         self.next_offset = appended.next_offset.or(self.next_offset);
     }

@@ -11,6 +11,7 @@ use pyramid_writer::config::size;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use super::cursor::LOST_ADVICE;
 use super::offset::OffsetArg;
 use super::permissions::{PermissionArgs, update_stream};
 use crate::admin::{PutOutcome, create_request, grant_to_creator};
@@ -452,6 +453,11 @@ fn to_text(info: &pb::StreamInfo) -> Vec<String> {
         0 => "never".to_owned(),
         time_ms => format_time(time_ms),
     };
+    let cursors = if info.has_lost_cursors {
+        format!("{}; the others were lost, so {LOST_ADVICE}", info.cursor_count)
+    } else {
+        info.cursor_count.to_string()
+    };
     let rows = [
         ("name", info.name.clone()),
         ("id", info.stream_id.to_string()),
@@ -461,6 +467,7 @@ fn to_text(info: &pb::StreamInfo) -> Vec<String> {
         ("next offset", info.next_offset.to_string()),
         ("last append", last),
         ("producers", info.producer_count.to_string()),
+        ("cursors", cursors),
         ("shipped", format!("up to offset {}", info.shipped_offset)),
         ("chunks", format!("{}, {}", info.chunk_count, format_bytes(info.chunk_bytes))),
         ("unshipped", format_bytes(info.live_bytes)),
@@ -490,6 +497,8 @@ pub(crate) fn to_json(info: &pb::StreamInfo) -> Value {
         "closed": info.closed,
         "last_time_ms": info.last_time_ms,
         "producer_count": info.producer_count,
+        "cursor_count": info.cursor_count,
+        "has_lost_cursors": info.has_lost_cursors,
         "chunk_count": info.chunk_count,
         "chunk_bytes": info.chunk_bytes,
         "live_bytes": info.live_bytes,

@@ -29,7 +29,8 @@ const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscr
 
 /// The examples whose arguments are valid, but that need a cluster, other machines, another version or
 /// an older Writer, and a part of their errors. The tests of the guides run most of them.
-const EXPECTED_ERRORS: [(&str, &str); 16] = [
+const EXPECTED_ERRORS: [(&str, &str); 17] = [
+    ("--unchanged-since 4711", "recreated"),
     ("keys end-window --yes", "no key is retiring"),
     ("recover --until 15m", "before the recovery window"),
     ("dev --object-store s3://", "a new cluster is founded only once the object store has shown"),
@@ -132,6 +133,12 @@ impl ExampleSandbox {
             }
             "stream rm-producer" => {
                 self.shell("pyramid stream append orders tea --producer day-7").ok();
+            }
+            "stream cursor ls" | "stream cursor rm" => {
+                self.shell("pyramid stream cursor set orders import 1").ok();
+            }
+            "stream cursor set" => {
+                self.shell("pyramid stream create copy").ok();
             }
             "sub remove" => {
                 self.shell("pyramid sub create billing --stream orders --allow billing").ok();

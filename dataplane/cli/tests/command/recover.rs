@@ -4,6 +4,7 @@ use std::path::Path;
 
 use nix::sys::signal::Signal;
 
+use crate::cursors::{assert_fails, cursors, stream};
 use crate::harness::{CommandOutput, DevProcess, path_str, run, shell};
 
 /// The commands on this page are run verbatim.
@@ -167,7 +168,7 @@ fn documented_commands_undo_a_removal_and_a_trim() {
         let dir = dev.dir.path().to_owned();
         std::os::unix::fs::symlink("data", dir.join(".pyramid")).unwrap();
         dev.run(["stream", "seal", "orders", "--wait"]).ok();
-        dev.run(["stream", "append", "orders", "coffee"]).ok();
+        stream(&dev, "append orders coffee --cursor outbox --next 7").ok();
         // A drain waits for the archive.
         let archive = || {
             dev.run(["drain"]).ok();
@@ -187,6 +188,9 @@ fn documented_commands_undo_a_removal_and_a_trim() {
         assert_eq!(outcome.code, Some(0), "{outcome:?}");
         assert!(outcome.stderr.contains("exported offsets 0 to 2 (exclusive)"), "{outcome:?}");
         assert_eq!(dev.run(["stream", "read", "orders-restored"]).ok(), "tea\ncoffee\n");
+        assert_eq!(cursors(&dev, "orders-restored"), ["outbox=7"]);
+        let outcome = dev.run(["recover", "--until", &time, "--export", "orders"]);
+        assert!(outcome.stderr.contains("orders has 1 cursor, without which"), "{outcome:?}");
         assert_eq!(owner(), before);
     }
 }
@@ -251,6 +255,20 @@ fn damaged_archive_fails_the_dry_run_and_the_recovery() {
     assert_eq!((&report["recovered"], &report["complete"]), (&true.into(), &false.into()));
 }
 
+/// Follows the advice for a stream that was rebuilt from its chunks.
+fn check_lost_cursors(dev: &DevProcess) {
+    let create = "append orders --cursor new --next 1";
+    assert_fails(dev, create, "pyramid stream cursor allow-new");
+    assert!(stream(dev, "info orders").ok().contains("\ncursors       0; the others were lost"));
+    assert!(stream(dev, "cursor ls orders").stderr.contains("orders has lost its cursors"));
+    stream(dev, "cursor set orders outbox 7").ok();
+    stream(dev, "append orders --cursor outbox --base 7 --next 8").ok();
+    assert_fails(dev, "cursor allow-new orders", "pass --yes");
+    stream(dev, "cursor allow-new orders --yes").ok();
+    stream(dev, create).ok();
+    assert_eq!(cursors(dev, "orders"), ["new=1", "outbox=8"]);
+}
+
 #[test]
 fn gap_of_a_recovery_fails_a_drain() {
     let mut dev = DevProcess::start().with_orders(&["tea"]);
@@ -263,8 +281,10 @@ fn gap_of_a_recovery_fails_a_drain() {
     for path in dev.objects("pya").into_iter().chain(oldest) {
         std::fs::remove_file(path).unwrap();
     }
-    dev.run(["recover", "--from-chunks", "--allow-loss"]).ok();
+    let report = dev.run(["recover", "--from-chunks", "--allow-loss"]).ok();
+    assert!(report.contains("\nCursors are lost too"), "{report}");
     dev.restart();
+    check_lost_cursors(&dev);
     let error = dev.run(["drain"]).expect_failure(1);
     assert!(error.contains("offsets 0 to 1 (exclusive) of orders"), "{error}");
 

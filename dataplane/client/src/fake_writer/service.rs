@@ -228,6 +228,20 @@ impl Writer for FakeWriterService {
         Err(refusal(Reason::Unimplemented).into())
     }
 
+    async fn list_cursors(
+        &self,
+        _request: Request<pb::ListCursorsRequest>,
+    ) -> Result<Response<pb::ListCursorsResponse>, Status> {
+        Err(refusal(Reason::Unimplemented).into())
+    }
+
+    async fn change_cursors(
+        &self,
+        _request: Request<pb::ChangeCursorsRequest>,
+    ) -> Result<Response<pb::ChangeCursorsResponse>, Status> {
+        Err(refusal(Reason::Unimplemented).into())
+    }
+
     async fn accept_loss(
         &self,
         _request: Request<pb::AcceptLossRequest>,
@@ -327,12 +341,48 @@ impl FakeAppendSession {
     }
 }
 
+fn write_with_cursor(
+    stream: &mut FakeStream,
+    update: pb::CursorUpdate,
+    records: Option<&Records>,
+) -> Result<pb::Appended, Refusal> {
+    update.validate(records.is_some())?;
+    let stored = stream.cursors.get(&update.name).cloned().unwrap_or_default();
+    if stored != update.base {
+        return Err(refusal(Reason::WrongCursor).with_detail(Detail::CursorValue(stored)));
+    }
+    if !update.is_check() {
+        stream.cursors.insert(update.name, update.next);
+        stream.cursors.extend(update.others);
+    }
+    let first = stream.next();
+    if let Some(records) = records {
+        stream.append(records);
+    }
+    Ok(pb::Appended {
+        stream_id: stream.id,
+        first_offset: Some(first),
+        next_offset: Some(stream.next()),
+        epoch: stream.epoch,
+        append_time_ms: TIME_MS,
+        duplicate: false,
+    })
+}
+
 fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::Appended, Refusal> {
     ensure_leader(state)?;
+    state.unchanged_since = request.unchanged_since;
     if let Some(refusal) = state.refuse_appends.pop_front() {
         return Err(refusal);
     }
-    let records = Records::check(request.records).map_err(|_| refusal(Reason::Invalid))?;
+    let has_records = !request.records.is_empty();
+    let records = Records::check(request.records).map_err(|_| refusal(Reason::Invalid));
+    if let Some(update) = request.cursor {
+        let records = has_records.then_some(records).transpose()?;
+        let stream = state.streams.get_mut(&request.stream).ok_or(refusal(Reason::NotFound))?;
+        return write_with_cursor(stream, update, records.as_ref());
+    }
+    let records = records?;
     let stream = state.streams.get_mut(&request.stream).ok_or(refusal(Reason::NotFound))?;
     let stream_id = stream.id;
     let appended = |first: u64, duplicate| pb::Appended {

@@ -1,5 +1,7 @@
 //! Applies random logs to State and to the model, and compares the results.
 
+mod cursors;
+
 use std::collections::BTreeMap;
 use std::io::Write as _;
 
@@ -18,12 +20,14 @@ use crate::{ApplyResult, Incarnation, Producers, State, id_in_epoch};
 /// The default number of histories. `PYRAMID_HISTORIES` overrides it.
 const HISTORIES: u64 = 200;
 const ENTRIES_PER_CASE: u64 = 60;
+/// The number of further entries, most of which use cursors.
+const CURSOR_ENTRIES_PER_CASE: u64 = 16;
 /// The interval, in histories, at which a stream reaches the producer limit and the commands of
 /// [`EntryGenerator::rare_commands`] follow.
 const PRODUCER_LIMIT_PERIOD: u64 = 100;
 
 /// The outcomes that a run must cover.
-const OUTCOME_KINDS: [&str; 67] = [
+const OUTCOME_KINDS: [&str; 70] = [
     "Appended",
     "Duplicate(None",
     "Duplicate(Some",
@@ -40,6 +44,7 @@ const OUTCOME_KINDS: [&str; 67] = [
     "Refused(EpochAhead",
     "Refused(EpochChanged",
     "Refused(WrongOffset",
+    "Refused(Cursor",
     "control Bootstrapped",
     "control Created",
     "control StreamPut",
@@ -56,6 +61,7 @@ const OUTCOME_KINDS: [&str; 67] = [
     "control SnapshotPublished",
     "control ProducerReady",
     "control ProducersRemoved",
+    "control CursorsChanged",
     "control SubscriptionPut",
     "control SubscriptionDeleted",
     "control FeatureLevelSet",
@@ -84,6 +90,7 @@ const OUTCOME_KINDS: [&str; 67] = [
     "control Refused(StreamExists",
     "control Refused(UnknownProducer",
     "control Refused(TooManyProducers",
+    "control Refused(NoCursor",
     "control Refused(StaleSnapshot",
     "control Refused(FeatureLevelDowngrade",
     "control Refused(IncarnationMismatch",
@@ -155,7 +162,13 @@ impl TestCase {
         } else if seed % 4 != 3 {
             self.apply_all(EntryGenerator::start());
         }
-        for step in 0..ENTRIES_PER_CASE {
+        for step in 0..ENTRIES_PER_CASE + CURSOR_ENTRIES_PER_CASE {
+            if step == ENTRIES_PER_CASE + CURSOR_ENTRIES_PER_CASE / 2 && seed.is_multiple_of(3) {
+                self.recover();
+                if seed.is_multiple_of(2) {
+                    self.lose_cursors();
+                }
+            }
             match self.generator.random_below(100) {
                 0..=2 => {
                     self.count("step image restored");
@@ -182,7 +195,11 @@ impl TestCase {
             if stamp.number > right.number {
                 self.count("step dropped entry");
             }
-            let entry = self.generator.entry(stamp, &self.model);
+            let entry = if step < ENTRIES_PER_CASE || self.generator.one_in(4) {
+                self.generator.entry(stamp, &self.model)
+            } else {
+                self.generator.cursor_entry(stamp, &self.model)
+            };
             self.apply(&entry);
             if step % 10 == 0 {
                 self.compare();
@@ -361,6 +378,7 @@ impl TestCase {
             stream.open_seals.iter().map(|item| (item.base_offset, item.next_offset, item.intent));
         assert!(seals.eq(open.iter().map(|seal| (seal.base, seal.next, seal.intent))));
         compare_producers(&stream.producers, model);
+        cursors::compare(&stream.cursors, model);
         self.compare_live(id, model);
     }
 
@@ -530,7 +548,7 @@ impl EntryGenerator {
                 })
                 .collect();
             let data = Bytes::from(vec![0; usize::try_from(data_pos).unwrap()]);
-            Entry::Batch { stamp, ops, data }
+            Entry::Batch { stamp, ops, cursors: Vec::new(), data }
         } else {
             Entry::Control { stamp, command: self.command(model) }
         }
@@ -548,6 +566,7 @@ impl EntryGenerator {
             stream_revision: 1,
             expectation: None,
             producer: None,
+            cursor_len: 0,
             record_count,
             records_crc32c: u32::try_from(self.random_below(1 << 32)).unwrap(),
             data_pos: 0,

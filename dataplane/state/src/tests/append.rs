@@ -202,7 +202,12 @@ fn offset_overflow_is_refused() {
 }
 
 fn batch(stamp: Stamp) -> Entry {
-    Entry::Batch { stamp, ops: vec![op(ORDERS, 1), op(99, 1)], data: Bytes::new() }
+    Entry::Batch {
+        stamp,
+        ops: vec![op(ORDERS, 1), op(99, 1)],
+        cursors: Vec::new(),
+        data: Bytes::new(),
+    }
 }
 
 /// Asserts that entries with this stamp are voided, and have the same effect as a blank entry.

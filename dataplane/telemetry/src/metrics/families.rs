@@ -99,6 +99,10 @@ impl Label for Reason {
         Self::Unimplemented,
         Self::Denied,
         Self::Recovered,
+        Self::KeyChanged,
+        Self::WrongCursor,
+        Self::TooManyCursors,
+        Self::CursorsLost,
     ];
 
     fn text(self) -> &'static str {

@@ -26,11 +26,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::codegen::http::uri::Authority;
 use tonic::{Request, Response, Status};
 
-use crate::api::attach;
 use crate::api::limits::until_interrupted;
 use crate::api::streams::{
     ID_ATTEMPTS_MAX, page_len, remove_producers, stream_info, unexpected_outcome,
 };
+use crate::api::{attach, cursors};
 use crate::log::appender::TransferError;
 use crate::log::handover;
 use crate::member::lag::LagSnapshot;
@@ -284,6 +284,23 @@ impl Admin for AdminService {
         let (member, request) = (self.leader(&cluster_id).await?, request.unwrap_or_default());
         // Like a local caller, the operator needs no permission on the stream.
         Ok(Response::new(remove_producers(&member, &Caller::Local, &request).await?))
+    }
+
+    async fn list_cursors(
+        &self,
+        request: Request<pb::ListCursorsRequest>,
+    ) -> Result<Response<pb::ListCursorsResponse>, Status> {
+        let member = self.member()?;
+        Ok(Response::new(cursors::list(&member, &Caller::Local, request.get_ref()).await?))
+    }
+
+    async fn change_cursors(
+        &self,
+        request: Request<pb::AdminChangeCursorsRequest>,
+    ) -> Result<Response<pb::ChangeCursorsResponse>, Status> {
+        let pb::AdminChangeCursorsRequest { cluster_id, request } = request.into_inner();
+        let (member, request) = (self.leader(&cluster_id).await?, request.unwrap_or_default());
+        Ok(Response::new(cursors::change(&member, &Caller::Local, request).await?))
     }
 
     async fn put_subscriptions(

@@ -7,17 +7,21 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
+use pyramid_protocol::cursor::validate_encoded_others;
 use pyramid_protocol::limits::APPEND_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, Records, StreamId};
 use pyramid_state::entry::{Append, Expectation, Producer};
-use pyramid_state::{AppendOutcome, AppendRefusal, Stream as StoredStream, Tenant, is_ended};
+use pyramid_state::{
+    AppendOutcome, AppendRefusal, State, Stream as StoredStream, Tenant, is_ended,
+};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
+use crate::api::condition::parse_condition;
+use crate::api::cursors::{self, AppendCursor};
 use crate::api::limits::{MessageStream, RawRequest};
 use crate::api::streams::{deleted_refusal, existing_stream, parse_name};
 use crate::log::admission::{APPEND_OVERHEAD_BYTES, Permit};
@@ -130,7 +134,7 @@ struct StreamState {
     shared: SessionStream,
     in_flight: usize,
     /// Whether the last append could be refused while the next one succeeds. This is the case for a
-    /// conditional append, for a producer's first append, and after a gap in the sequence.
+    /// condition or a cursor, for a producer's first append, and after a gap in the sequence.
     is_uncertain: bool,
     /// The producer id and epoch of the last append.
     producer: Option<(u64, u32)>,
@@ -151,7 +155,14 @@ struct IncomingAppend {
     memory: Option<MemoryReservation>,
 }
 
-/// An append that was passed to the appender.
+/// The source of a queued append's result.
+enum PendingResult {
+    Appender(oneshot::Receiver<AppendResult>),
+    /// The check of a cursor, which starts once it is the oldest in the queue.
+    Check(BoxFuture<'static, AppendResult>),
+}
+
+/// An append that was passed to the appender, or a check of a cursor.
 struct QueuedAppend {
     number: usize,
     arrived_at: Instant,
@@ -159,7 +170,8 @@ struct QueuedAppend {
     stream_id: StreamId,
     has_producer: bool,
     bytes: usize,
-    result: oneshot::Receiver<AppendResult>,
+    cursor: Option<AppendCursor>,
+    result: PendingResult,
     /// The reservation of the request, if the tenant's share of the bytes in flight does not cover it.
     _memory: Option<MemoryReservation>,
 }
@@ -228,13 +240,13 @@ impl Session {
                 // The appender completes in-flight appends and refuses the rest.
                 refusal = &mut self.interrupted, if can_read => self.close(refusal),
                 () = self.permission_check.due(), if may_be_revoked => self.close_if_unauthorized(),
-                read = self.requests.message::<pb::AppendRequest>(), if can_read => match read {
+                read = self.requests.message(validate_encoded_others), if can_read => match read {
                     Ok(Some((request, memory))) => {
                         let number = self.returned_count + self.responses.len();
                         self.responses.push_back(None);
-                        self.in_flight_bytes += request.records.len();
                         let arrived_at = Instant::now();
                         let mut new = IncomingAppend { number, arrived_at, request, memory };
+                        self.in_flight_bytes += new.request.payload_len();
                         self.submit(&mut new).unwrap_or_else(|refusal| self.refuse(&new, refusal));
                     }
                     Ok(None) => self.is_closing = true,
@@ -321,18 +333,29 @@ impl Session {
         if let Some(state) = self.streams.get_mut(&stream) {
             state.complete(&result);
         }
-        let epoch = self.member.view.read(|state, _| state.epoch());
+        let cursor = queued.cursor.as_ref();
+        let (epoch, conflict) = self.member.view.read(|state, _| {
+            let conflicting = cursor.filter(|_| cursors::is_conflict(&result));
+            (state.epoch(), conflicting.and_then(|it| it.explain(state, stream_id)))
+        });
         let result = match result {
             Ok(AppendOutcome::Refused(AppendRefusal::NoStream)) => {
                 Err(self.member.view.read(|state, _| deleted_refusal(state, &self.caller, &stream)))
             }
-            Ok(outcome) => refusals::append_result(outcome, stream_id, epoch),
+            Ok(outcome) => {
+                conflict.map_or_else(|| refusals::append_result(outcome, stream_id, epoch), Err)
+            }
             Err(failure) => Err(self.failure_refusal(failure).for_append(has_producer)),
         };
-        self.member.metrics.record_append(&result, bytes, arrived_at.elapsed());
+        if !cursor.is_some_and(AppendCursor::is_check) {
+            let record_bytes = bytes - cursor.map_or(0, |it| it.len_bytes);
+            self.member.metrics.record_append(&result, record_bytes, arrived_at.elapsed());
+        } else if let Err(refusal) = &result {
+            self.member.metrics.refused(Call::Append, refusal);
+        }
         self.set_response(number, bytes, result);
         while let Some(mut held) = self.streams.get_mut(&stream).and_then(StreamState::next_held) {
-            self.held_bytes -= held.request.records.len();
+            self.held_bytes -= held.request.payload_len();
             self.submit(&mut held).unwrap_or_else(|refusal| self.refuse(&held, refusal));
         }
     }
@@ -363,7 +386,7 @@ impl Session {
         }
         let (member, caller, version) = (&*self.member, &self.caller, self.config_version);
         let IncomingAppend { number, arrived_at, ref mut request, ref mut memory } = *incoming;
-        let (stream, bytes) = (request.stream.as_str(), request.records.len());
+        let (stream, bytes) = (request.stream.as_str(), request.payload_len());
         let is_full = self.streams.len() >= SESSION_STREAMS_MAX;
         let state = match self.streams.get_mut(stream) {
             Some(state) if state.must_wait(number, request) => {
@@ -386,28 +409,26 @@ impl Session {
         };
         state.check(member, caller, version, request)?;
         let StreamState { stream_id, revision: stream_revision, .. } = *state;
-        let records = validate_records(request.records.clone(), request.records_crc32c)?;
-        let expectation = parse_expectation(request)?;
+        let cursor = AppendCursor::parse(request, caller, &self.account)?;
+        let (records, expectation) = (validate_records(request)?, parse_expectation(request)?);
         let producer = request.producer.map(parse_producer).transpose()?;
-        member.view.read(|view, _| {
-            let stored = existing_stream(view, caller, stream, stream_id)?;
-            if view.drained_index().is_some() {
-                return Err(refusals::refusal(AppendRefusal::Drained));
-            }
-            let producer_id = request.producer.map(|producer| producer.id);
-            // State refuses it as recovered, even if the caller now has another trust domain.
-            if producer_id.is_some_and(|id| is_ended(id, view.epoch())) {
-                return Ok(());
-            }
-            check_open(stored, caller, producer_id)
-        })?;
-        let (permit, record_count) = (reserve(member, &self.tenant, bytes)?, records.count());
-        let memory = memory.take().filter(|_| permit.exceeds_share);
-
-        let (reply, result) = AppendReply::new(state.shared.clone(), permit);
-        let append = Append { stream_id, stream_revision, expectation, producer, records };
-        member.appender.append(append, reply);
-        state.record_queued(expectation.is_some(), request.producer, record_count);
+        member.view.read(|view, _| check_writable(view, caller, request, stream_id))?;
+        let condition = parse_condition(member, caller, stream_id, request, records.as_ref())?;
+        let record_count = records.as_ref().map_or(0, Records::count);
+        let (result, memory) = if let Some(check) = cursor.as_ref().filter(|it| it.is_check()) {
+            let check = check.check(&self.member, &self.leadership, &state.shared, stream_id);
+            (PendingResult::Check(check), None)
+        } else {
+            let cursor = cursor.as_ref().map(|it| Arc::clone(&it.update));
+            let append =
+                Append { stream_id, stream_revision, expectation, producer, records, cursor };
+            let permit = reserve(member, &self.tenant, &append)?;
+            let memory = memory.take().filter(|_| permit.exceeds_share);
+            let (reply, result) = AppendReply::new(state.shared.clone(), permit);
+            member.appender.append(append, reply.with_condition(condition));
+            (PendingResult::Appender(result), memory)
+        };
+        state.record_queued(is_conditional(request), request.producer, record_count);
         let (stream, has_producer) = (mem::take(&mut request.stream), producer.is_some());
         self.queued.push_back(QueuedAppend {
             number,
@@ -416,6 +437,7 @@ impl Session {
             stream_id,
             has_producer,
             bytes,
+            cursor,
             result,
             _memory: memory,
         });
@@ -427,7 +449,7 @@ impl Session {
         self.member.metrics.refused(Call::Append, &refusal);
         self.permission_check.schedule();
         self.broken_streams.insert(self.hasher.hash_one(incoming.request.stream.as_str()));
-        self.set_response(incoming.number, incoming.request.records.len(), Err(refusal));
+        self.set_response(incoming.number, incoming.request.payload_len(), Err(refusal));
         if self.broken_streams.len() == SESSION_REFUSED_STREAMS_MAX && !self.is_closing {
             let text = format!(
                 "the session was closed after appends to {SESSION_REFUSED_STREAMS_MAX} streams \
@@ -554,16 +576,26 @@ fn too_many_streams() -> Refusal {
 }
 
 /// Reserves the bytes of an append, unless the log is full or the tenant has used up a share.
-fn reserve(member: &Member, tenant: &Tenant, bytes: usize) -> Result<Permit, Refusal> {
+fn reserve(member: &Member, tenant: &Tenant, append: &Append) -> Result<Permit, Refusal> {
     let usage = member.usage();
     if usage.refuses_appends() {
         return Err(member.wal_full(usage));
     }
-    Ok(member.admission.admit(tenant, bytes, usage)?)
+    let mut permit = member.admission.admit(tenant, append.data_len(), usage)?;
+    if let Some(update) = &append.cursor {
+        cursors::reserve_metadata(member, append.stream_id, update, &mut permit)?;
+    }
+    Ok(permit)
 }
 
 /// Validates the encoded records. This is the only place on the append path that parses them.
-fn validate_records(records: Bytes, records_crc32c: Option<u32>) -> Result<Records, Refusal> {
+/// Only an append with a cursor may have none.
+fn validate_records(request: &pb::AppendRequest) -> Result<Option<Records>, Refusal> {
+    let (records, records_crc32c) = (request.records.clone(), request.records_crc32c);
+    // The checksum of no bytes is 0.
+    if request.cursor.is_some() && records.is_empty() && records_crc32c.unwrap_or(0) == 0 {
+        return Ok(None);
+    }
     let records =
         Records::check(records).map_err(|error| refusals::bad_request(error.to_string()))?;
     if records_crc32c.is_some_and(|crc32c| crc32c != records.crc32c()) {
@@ -571,7 +603,7 @@ fn validate_records(records: Bytes, records_crc32c: Option<u32>) -> Result<Recor
             "the records do not match records_crc32c and were damaged in transit; send them again",
         ));
     }
-    Ok(records)
+    Ok(Some(records))
 }
 
 fn parse_expectation(request: &pb::AppendRequest) -> Result<Option<Expectation>, Refusal> {
@@ -588,8 +620,34 @@ fn parse_producer(producer: pb::Producer) -> Result<Producer, Refusal> {
         .ok_or_else(|| refusals::bad_request("the producer id must be between 1 and 2^53 - 1"))
 }
 
+/// Returns whether the append can be refused while the next one of its session succeeds.
+fn is_conditional(request: &pb::AppendRequest) -> bool {
+    request.expected_next_offset.is_some()
+        || request.unchanged_since.is_some()
+        || request.cursor.is_some()
+}
+
 fn producer_of(request: &pb::AppendRequest) -> Option<(u64, u32)> {
     request.producer.map(|producer| (producer.id, producer.epoch))
+}
+
+/// Refuses an append that the applied State already rules out.
+fn check_writable(
+    view: &State,
+    caller: &Caller,
+    request: &pb::AppendRequest,
+    stream_id: StreamId,
+) -> Result<(), Refusal> {
+    let stored = existing_stream(view, caller, &request.stream, stream_id)?;
+    if view.drained_index().is_some() {
+        return Err(refusals::refusal(AppendRefusal::Drained));
+    }
+    let producer_id = request.producer.map(|producer| producer.id);
+    // State refuses it as recovered, even if the caller now has another trust domain.
+    if producer_id.is_some_and(|id| is_ended(id, view.epoch())) {
+        return Ok(());
+    }
+    check_open(stored, caller, producer_id)
 }
 
 /// Refuses appends to a closed stream, and appends that use another caller's producer.
@@ -615,11 +673,15 @@ fn check_open(
 /// Returns whether the response is a refusal that the session may have derived from State, without
 /// a log entry.
 fn is_refused_by_state(response: &pb::AppendResponse) -> bool {
-    use Reason::{Closed, Denied, NotFound, StreamRecreated, UnknownProducer};
+    use Reason::{
+        BeyondNext, Closed, Denied, EpochChanged, Foreign, KeyChanged, NotFound, StreamRecreated,
+        UnknownProducer,
+    };
     let Some(pb::append_response::Result::Refused(refusal)) = &response.result else {
         return false;
     };
     matches!(refusal.reason(), NotFound | Denied | Closed | StreamRecreated | UnknownProducer)
+        || matches!(refusal.reason(), KeyChanged | BeyondNext | EpochChanged | Foreign)
 }
 
 /// Waits for the result of the oldest queued append. Never completes if the queue is empty.
@@ -628,9 +690,12 @@ fn is_refused_by_state(response: &pb::AppendResponse) -> bool {
 ///
 /// No result is lost if the future is dropped.
 async fn oldest_result(queued: &mut VecDeque<QueuedAppend>) -> AppendResult {
-    match queued.front_mut() {
+    match queued.front_mut().map(|oldest| &mut oldest.result) {
         // The appender drops a reply channel only when the process is exiting.
-        Some(QueuedAppend { result, .. }) => result.await.unwrap_or(Err(AppenderFailure::Unknown)),
+        Some(PendingResult::Appender(result)) => {
+            result.await.unwrap_or(Err(AppenderFailure::Unknown))
+        }
+        Some(PendingResult::Check(check)) => check.await,
         None => std::future::pending().await,
     }
 }

@@ -154,7 +154,7 @@ impl AttachCall {
                 }
                 () = wait_for_lease_change(leases) => {}
                 () = sleep_until_deadline(wake_at) => {}
-                request = timeout_at(self.last_message_at + IDLE_TIMEOUT, self.requests.message()) => {
+                request = timeout_at(self.last_message_at + IDLE_TIMEOUT, self.requests.message(|_| Ok(()))) => {
                     match request {
                         Ok(Ok(Some((request, _memory)))) => {
                             self.last_message_at = Instant::now();

@@ -434,7 +434,8 @@ impl MessageStream<RawRequest> {
         })
     }
 
-    /// Returns the next request and its reservation, or `None` at the end of the stream.
+    /// Returns the next request and its reservation, or `None` at the end of the stream. `validate`
+    /// sees its bytes before they are decoded.
     ///
     /// # Errors
     ///
@@ -445,10 +446,12 @@ impl MessageStream<RawRequest> {
     /// No request is lost if the future is dropped.
     pub(crate) async fn message<T: Message + Default>(
         &mut self,
+        validate: fn(&[u8]) -> Result<(), Refusal>,
     ) -> Result<Option<(T, Option<MemoryReservation>)>, Status> {
         let Some(received) = self.next().await else { return Ok(None) };
         let RawRequest { mut bytes, memory } = received?;
         bytes.advance(PREFIX_LEN);
+        validate(&bytes)?;
         let message = T::decode(bytes).map_err(|error| {
             Refusal::new(Reason::Invalid, format!("the request cannot be decoded: {error}"))
         })?;

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::append::Session;
 use crate::api::limits::{MessageStream, respond, until_interrupted};
-use crate::api::{attach, read, streams};
+use crate::api::{attach, cursors, read, streams};
 use crate::member::permissions::Caller;
 use crate::member::{Member, MemberPhase};
 use crate::memory::MemoryAccount;
@@ -143,6 +143,22 @@ impl Writer for WriterService {
     ) -> Result<Response<pb::RemoveProducersResponse>, Status> {
         let (member, caller) = self.authenticate(&request)?;
         Ok(Response::new(streams::remove_producers(&member, &caller, request.get_ref()).await?))
+    }
+
+    async fn list_cursors(
+        &self,
+        request: Request<pb::ListCursorsRequest>,
+    ) -> Result<Response<pb::ListCursorsResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(cursors::list(&member, &caller, request.get_ref()).await?))
+    }
+
+    async fn change_cursors(
+        &self,
+        request: Request<pb::ChangeCursorsRequest>,
+    ) -> Result<Response<pb::ChangeCursorsResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(cursors::change(&member, &caller, request.into_inner()).await?))
     }
 
     async fn accept_loss(

@@ -57,6 +57,8 @@ pub(crate) fn stream_info(
         accepted_lost_records: accepted.map(|it| it.next_offset - it.base_offset).sum(),
         producer_count: stream.producers.len() as u64,
         has_forgotten_producers: stream.producers.has_forgotten(),
+        cursor_count: stream.cursors.len() as u64,
+        has_lost_cursors: stream.cursors.has_lost(),
     }
 }
 
@@ -350,7 +352,7 @@ pub(super) async fn accept_loss(
 }
 
 /// Charges the caller's share of a filling WAL for a command that it could repeat without end.
-fn charge_command(member: &Member, caller: &Caller) -> Result<(), Refusal> {
+pub(super) fn charge_command(member: &Member, caller: &Caller) -> Result<(), Refusal> {
     member.admission.charge_wal(&caller.tenant(), COMMAND_WAL_BYTES, member.usage())?;
     Ok(())
 }

@@ -48,6 +48,8 @@ pub struct Admission {
 #[derive(Debug, Default)]
 struct AdmissionState {
     in_flight: Ledger,
+    /// The memory of the cursors that appends in flight may create.
+    new_metadata: Ledger,
     /// When each tenant with a rate may send its next append.
     rate_clocks: BTreeMap<Tenant, Instant>,
     throughput: Throughput,
@@ -102,6 +104,8 @@ pub struct Permit {
     pub(super) not_before: Option<Instant>,
     /// Whether the append exceeds the share, and was admitted because it is the tenant's only one.
     pub(crate) exceeds_share: bool,
+    /// The part of the tenant's share of the metadata that is reserved for new cursors.
+    metadata_bytes: usize,
 }
 
 impl Admission {
@@ -154,7 +158,8 @@ impl Admission {
         state.throughput.advance();
         state.throughput.current.add(tenant, records_bytes);
         let (admission, exceeds_share) = (Arc::clone(self), !share.fits(bytes));
-        Ok(Permit { admission, tenant: tenant.clone(), bytes, not_before, exceeds_share })
+        let tenant = tenant.clone();
+        Ok(Permit { admission, tenant, bytes, not_before, exceeds_share, metadata_bytes: 0 })
     }
 
     /// Waits for one of the tenant's [`TENANT_COMMANDS_MAX`] slots. The result is never `None`.
@@ -331,6 +336,24 @@ fn scale(value: usize, part: usize, whole: usize) -> usize {
 }
 
 impl Permit {
+    pub(crate) fn tenant(&self) -> &Tenant {
+        &self.tenant
+    }
+
+    /// Reserves `bytes` of the tenant's `share` of the metadata, so that concurrent appends cannot
+    /// exceed it together.
+    pub(crate) fn reserve_metadata(
+        &mut self,
+        share: Share,
+        bytes: usize,
+    ) -> Result<(), ShareExhausted> {
+        let mut state = self.admission.state.lock();
+        share.check(Pool::Metadata, &self.tenant, state.new_metadata.get(&self.tenant) + bytes)?;
+        state.new_metadata.add(&self.tenant, bytes);
+        self.metadata_bytes += bytes;
+        Ok(())
+    }
+
     /// Calls [`Admission::charge_wal`] for this append, and for `padding_bytes` more.
     pub(super) fn charge_wal(
         &self,
@@ -343,7 +366,9 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.admission.state.lock().in_flight.remove(&self.tenant, self.bytes);
+        let mut state = self.admission.state.lock();
+        state.in_flight.remove(&self.tenant, self.bytes);
+        state.new_metadata.remove(&self.tenant, self.metadata_bytes);
     }
 }
 

@@ -1,7 +1,7 @@
 //! The appender orders appends and commands, and proposes them to Raft.
 //!
 //! A single task packs queued work into entries, stamps and proposes them, and delivers the results
-//! in order. It makes no decisions about outcomes. At most two entries with appends are proposed but
+//! in order. It decides only [`Conditions`] on keys. At most two entries with appends are proposed but
 //! not yet flushed locally. The queue fills while they are in flight, and the next entry drains it.
 //! This is the group commit; it uses no timer. Each command has an entry of its own, so many of those
 //! may be unflushed and share a sync. The [`Backlog`] decides the order of the work that waits.
@@ -21,6 +21,7 @@
 //! leader's own tasks wait for the outcome until the term ends.
 
 mod backlog;
+mod conditions;
 mod fair_queue;
 mod gate;
 
@@ -30,23 +31,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{Bootstrap, SetTime};
+use pyramid_protocol::{LogId, Position, PositionToken, Records};
 use pyramid_state::entry::{self, Append, Entry, Stamp};
 use pyramid_state::view::View;
-use pyramid_state::{AppendOutcome, ApplyResult};
+use pyramid_state::{AppendOutcome, ApplyResult, StateChange};
 use pyramid_wal::{self as wal, WalUsage};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::backlog::{Backlog, Capacity, SmallAppends};
+pub(crate) use self::conditions::Condition;
+use self::conditions::{Conditions, ProposedAppend, Verdict};
 pub(crate) use self::gate::EntryClass;
 use self::gate::{CapacityCheck, ProposalGate, SMALL_ENTRY_BYTES};
 use crate::log::admission::Permit;
 use crate::log::log_time::LogTime;
 use crate::log::raft::{Consensus, Proposal, ProposeError, RaftStatus};
+use crate::metrics::{ConditionResult, Metrics};
 
 /// The number of commands that may be queued. The callers of further ones wait.
 const QUEUED_COMMANDS_MAX: usize = 16_384;
@@ -68,6 +72,10 @@ pub struct AppendReply {
     /// The admission permit. It is released just before the result is sent, so that the client's
     /// next append is admitted.
     permit: Permit,
+    /// The condition on the append's keys. It never enters the log.
+    condition: Option<Box<Condition>>,
+    /// The append's place in the log, once it is part of an entry.
+    proposed: Option<ProposedAppend>,
 }
 
 impl AppendReply {
@@ -75,7 +83,13 @@ impl AppendReply {
     #[must_use]
     pub fn new(session: SessionStream, permit: Permit) -> (Self, oneshot::Receiver<AppendResult>) {
         let (sender, receiver) = oneshot::channel();
-        (Self { session, sender, permit }, receiver)
+        (Self { session, sender, permit, condition: None, proposed: None }, receiver)
+    }
+
+    /// Makes the append conditional. Later appends may overtake it, so its session must hold back
+    /// those to the same stream.
+    pub(crate) fn with_condition(self, condition: Option<Condition>) -> Self {
+        Self { condition: condition.map(Box::new), ..self }
     }
 
     fn send(self, result: AppendResult) {
@@ -115,6 +129,16 @@ pub enum AppenderFailure {
          volume of --data-dir, or raise --wal-bytes-max and restart"
     )]
     LogFull,
+    /// A key of a conditional append may have changed. The client must decide again.
+    #[error(
+        "a key of this append may have changed since the given position; wait until you have seen \
+         the stream up to {}, and decide again",
+        PositionToken(*wait_for)
+    )]
+    KeyChanged {
+        /// The position after the last applied record that may have one of the keys.
+        wait_for: Position,
+    },
 }
 
 /// The reason why leadership was not transferred.
@@ -160,7 +184,7 @@ impl SessionStream {
         self.0.load(Ordering::Acquire)
     }
 
-    fn mark_broken(&self) {
+    pub(crate) fn mark_broken(&self) {
         self.0.store(true, Ordering::Release);
     }
 }
@@ -372,6 +396,8 @@ pub struct Appender {
     /// The proposed entries that have no result yet, oldest first.
     in_flight: VecDeque<InFlightEntry>,
     backlog: Backlog,
+    conditions: Conditions,
+    metrics: Arc<Metrics>,
     /// The first work of the next entry, while it cannot be proposed yet.
     carried_over: Option<AppenderRequest>,
 }
@@ -417,6 +443,7 @@ impl Appender {
         consensus: Consensus,
         view: Arc<View>,
         space: watch::Receiver<wal::AvailableSpace>,
+        metrics: Arc<Metrics>,
     ) -> (Self, AppenderHandle) {
         #[expect(clippy::disallowed_methods, reason = "each append holds an admission permit")]
         let (append_sender, appends) = mpsc::unbounded_channel();
@@ -450,6 +477,8 @@ impl Appender {
             term: None,
             in_flight: VecDeque::new(),
             backlog: Backlog::new(),
+            conditions: Conditions::new(),
+            metrics,
             carried_over: None,
         };
         (appender, handle)
@@ -587,11 +616,19 @@ impl Appender {
         let (next_number, draining) = (last_number + 1, !self.in_flight.is_empty());
         self.term = Some(LeaderTerm { term, next_number, saved_ms, draining, is_bootstrapped });
         self.gate.reset();
+        self.reset_conditions();
+    }
+
+    /// Forgets all keys, because the appender may have missed the outcome of an append.
+    fn reset_conditions(&mut self) {
+        self.conditions.clear();
+        self.backlog.unblock(u64::MAX);
     }
 
     /// Ends the calls of clients, and stops the clocks.
     fn end_leadership(&mut self) {
         self.term = None;
+        self.reset_conditions();
         if let Some(time) = self.time.send_replace(None) {
             self.lapsed_ms = time.running_ms(Instant::now());
         }
@@ -644,11 +681,9 @@ impl Appender {
                         reply.send(Err(AppenderFailure::LogFull));
                     }
                     (CapacityCheck::Fits, AppenderRequest::Append(append, reply)) => {
-                        if !self.backlog.charge(&reply.permit, appends.is_empty(), usage) {
-                            reply.send(Err(AppenderFailure::LogFull));
-                            continue;
-                        }
-                        data_len += append.records.bytes().len();
+                        let accepted = self.accept(append, reply, appends.is_empty(), usage);
+                        let Some((append, reply)) = accepted else { continue };
+                        data_len += append.data_len();
                         appends.push(append);
                         replies.push(reply);
                     }
@@ -684,6 +719,69 @@ impl Appender {
             let proposal = self.consensus.propose(payload).await;
             self.in_flight.push_back(InFlightEntry { proposal, replies, command_reply });
         }
+    }
+
+    /// Checks the condition of an append that fits in the entry, and charges it. Returns it if it is
+    /// the next append of the log. Otherwise it has been refused, or waits in the backlog.
+    fn accept(
+        &mut self,
+        append: Append,
+        mut reply: AppendReply,
+        is_first: bool,
+        usage: WalUsage,
+    ) -> Option<(Append, AppendReply)> {
+        let failure = match self.check_condition(&append, &mut reply) {
+            Verdict::Passed => {
+                if self.backlog.charge(&reply.permit, is_first, usage) {
+                    let keys = append.records.iter().flat_map(Records::keys);
+                    reply.proposed = Some(self.conditions.propose(append.stream_id, keys));
+                    return Some((append, reply));
+                }
+                AppenderFailure::LogFull
+            }
+            Verdict::Wait { number } => {
+                self.backlog.block(number, append, reply);
+                return None;
+            }
+            Verdict::Refused { wait_for, .. } => AppenderFailure::KeyChanged { wait_for },
+            Verdict::Undecided => AppenderFailure::Dropped,
+        };
+        reply.send(Err(failure));
+        None
+    }
+
+    fn check_condition(&mut self, append: &Append, reply: &mut AppendReply) -> Verdict {
+        let Some(condition) = &mut reply.condition else { return Verdict::Passed };
+        let end = self.view.read(|state, _| state.stream(append.stream_id).map(|it| it.next));
+        // State refuses an append to a deleted stream.
+        let Some(end) = end else { return Verdict::Passed };
+        let verdict = self.conditions.check(condition, &reply.permit.tenant, end, Instant::now());
+        let result = match verdict {
+            Verdict::Passed => ConditionResult::Passed,
+            Verdict::Refused { is_certain: true, .. } => ConditionResult::Changed,
+            Verdict::Refused { is_certain: false, .. } => ConditionResult::Unknown,
+            Verdict::Wait { .. } | Verdict::Undecided => return verdict,
+        };
+        self.metrics.conditions.inc(result);
+        verdict
+    }
+
+    /// Updates the tables of keys with an applied entry, and unblocks the appends that waited for it.
+    fn complete_conditions(&mut self, replies: &[AppendReply], applied: &ApplyResult) {
+        for (reply, outcome) in replies.iter().zip(&applied.outcomes) {
+            let Some(proposed) = reply.proposed else { continue };
+            let written = if let AppendOutcome::Appended(position) = outcome {
+                Some(position.first..position.next)
+            } else {
+                None
+            };
+            self.conditions.complete(proposed, written);
+            self.backlog.unblock(proposed.number);
+        }
+        if let Some(StateChange::StreamDeleted { stream_id, .. }) = &applied.change {
+            self.conditions.remove(*stream_id);
+        }
+        self.conditions.expire(Instant::now());
     }
 
     /// Returns the stamp of the next entry, or `None` if it must wait for the entries in flight.
@@ -784,7 +882,7 @@ impl Appender {
     fn fits(&self, work: &AppenderRequest, op_count: usize, data_len: usize) -> CapacityCheck {
         let (in_log, fits_entry) = match work {
             AppenderRequest::Append(append, _) => {
-                let data_len = data_len + append.records.bytes().len();
+                let data_len = data_len + append.data_len();
                 let in_log = self.gate.fits_append(entry::batch_len(op_count, data_len));
                 (in_log, entry::fits_one_entry(op_count + 1, data_len))
             }
@@ -814,6 +912,7 @@ impl Appender {
                     entry.replies.is_empty() || entry.replies.len() == applied.outcomes.len(),
                     "each append must have an outcome"
                 );
+                self.complete_conditions(&entry.replies, &applied);
                 for (reply, outcome) in entry.replies.into_iter().zip(&applied.outcomes) {
                     reply.send(Ok(*outcome));
                 }

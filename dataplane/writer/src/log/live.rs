@@ -346,7 +346,14 @@ mod tests {
             let record = pb::Record { value: vec![0; value_bytes].into(), ..pb::Record::default() };
             let records = Records::encode(&[record]).unwrap();
             let stream_id = id(ORDERS);
-            Append { stream_id, stream_revision: 1, expectation: None, producer: None, records }
+            Append {
+                stream_id,
+                stream_revision: 1,
+                expectation: None,
+                producer: None,
+                records: Some(records),
+                cursor: None,
+            }
         });
         let payload = encode_appends(Stamp::default(), appends.into());
         let location = endless_batches(100).next().unwrap();
@@ -414,7 +421,8 @@ mod tests {
                         stream_revision: 1,
                         expectation: None,
                         producer: None,
-                        records,
+                        records: Some(records),
+                        cursor: None,
                     }
                 });
                 let appends: Vec<Append> = appends.collect();

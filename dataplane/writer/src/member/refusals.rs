@@ -1,10 +1,10 @@
 //! Converts outcomes and errors into the responses and refusals that clients receive.
 
 use pyramid_protocol::StreamId;
-use pyramid_protocol::limits::PRODUCERS_PER_STREAM_MAX;
+use pyramid_protocol::limits::{CURSORS_PER_STREAM_MAX, PRODUCERS_PER_STREAM_MAX};
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal, append_response};
-use pyramid_state::{AppendOutcome, AppendRefusal, ControlRefusal};
+use pyramid_state::{AppendOutcome, AppendRefusal, ControlRefusal, CursorRefusal};
 use pyramid_wal::WalUsage;
 
 use crate::log::appender::AppenderFailure;
@@ -107,10 +107,58 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
             ),
         )
         .with_detail(Detail::NextOffset(next.get())),
+        AppendRefusal::Cursor(refused) => cursor_refusal(refused),
         AppendRefusal::Overflow => {
             Refusal::new(Reason::Invalid, "the stream has run out of offsets")
         }
     }
+}
+
+fn cursor_refusal(refused: CursorRefusal) -> Refusal {
+    match refused {
+        CursorRefusal::Invalid => bad_request("the cursor update is malformed"),
+        // The session reports the owner or the value instead, unless the conflict has ended.
+        CursorRefusal::OtherOwner | CursorRefusal::WrongValue => Refusal::new(
+            Reason::Dropped,
+            "the cursor changed while the append was in flight; start a new session and retry",
+        ),
+        CursorRefusal::Lost => Refusal::new(
+            Reason::CursorsLost,
+            "the stream lost its cursors in a recovery, so starting again could repeat records; \
+             set this cursor with `pyramid stream cursor set`, or run `pyramid stream cursor \
+             allow-new`",
+        ),
+        CursorRefusal::TooMany => Refusal::new(
+            Reason::TooManyCursors,
+            format!(
+                "the stream would exceed its limit of {CURSORS_PER_STREAM_MAX} cursors; remove \
+                 unused ones with `pyramid stream cursor rm`"
+            ),
+        ),
+    }
+}
+
+/// Returns the refusal for a cursor whose stored `value` is not the expected one.
+pub(crate) fn wrong_cursor(name: &str, value: &str) -> Refusal {
+    let message = if value.is_empty() {
+        format!("cursor {name:?} does not exist; start with an empty base")
+    } else {
+        format!("cursor {name:?} is at {value:?}, not at the expected value; continue from there")
+    };
+    Refusal::new(Reason::WrongCursor, message).with_detail(Detail::CursorValue(value.to_owned()))
+}
+
+/// Returns the refusal for a cursor that `identity` does not own.
+pub(crate) fn cursor_denied(stream: &str, name: &str, owner: &str, identity: &str) -> Refusal {
+    // The command is pasted into a shell, and a name may contain any printable character.
+    let quoted = name.replace('\'', r"'\''");
+    Refusal::new(
+        Reason::Denied,
+        format!(
+            "cursor {name:?} belongs to {owner}; use another name, or take it over with `pyramid \
+             stream cursor set {stream} '{quoted}' --owner {identity}`"
+        ),
+    )
 }
 
 /// Returns the refusal for a position from an epoch that the Writer has not reached. It is
@@ -135,6 +183,9 @@ pub(crate) fn appender_refusal(failure: AppenderFailure) -> Refusal {
         AppenderFailure::NotLeader => Refusal::new(Reason::NotLeader, message)
             .with_detail(Detail::LeaderAddress(String::new())),
         AppenderFailure::Unknown => Refusal::unknown(Reason::Unavailable, message),
+        AppenderFailure::KeyChanged { wait_for } => {
+            Refusal::new(Reason::KeyChanged, message).with_detail(Detail::WaitFor(wait_for.into()))
+        }
         AppenderFailure::LogFull => {
             Refusal::new(Reason::WalFull, message).with_retry_after_ms(WAL_RETRY_AFTER_MS)
         }
@@ -235,6 +286,14 @@ pub(crate) fn bad_request(message: impl Into<String>) -> Refusal {
     Refusal::new(Reason::Invalid, message)
 }
 
+fn too_many_producers() -> Refusal {
+    let message = format!(
+        "the stream has reached its limit of {PRODUCERS_PER_STREAM_MAX} producers, and none has \
+         been idle for a day; reuse a producer name, or append without a producer"
+    );
+    Refusal::new(Reason::TooManyProducers, message)
+}
+
 /// Converts the state machine's reason for rejecting a command.
 pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
     match refused {
@@ -280,14 +339,11 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
             "this producer was removed or lost; read the end of the stream to see what was \
              written, then call InitProducer with allow_restart instead of an id to resume",
         ),
-        ControlRefusal::TooManyProducers => Refusal::new(
-            Reason::TooManyProducers,
-            format!(
-                "the stream has reached its limit of {PRODUCERS_PER_STREAM_MAX} producers, and \
-                 none has been idle for a day; reuse a producer name, or append without a \
-                 producer"
-            ),
-        ),
+        ControlRefusal::TooManyProducers => too_many_producers(),
+        ControlRefusal::NoCursor => {
+            Refusal::new(Reason::NotFound, "the cursor does not exist; give a value to create it")
+        }
+        ControlRefusal::TooManyCursors => cursor_refusal(CursorRefusal::TooMany),
         ControlRefusal::FeatureLevelDowngrade { level } => Refusal::new(
             Reason::Invalid,
             format!("the feature level is already {level} and cannot be lowered"),

@@ -4,12 +4,14 @@
 //! ```text
 //! content  = index section │ one section for each stream of the index, in its order
 //! index    = length (4, little endian) │ stored.v1.ArchiveIndex
-//! stream   = for each append, in log order: op (64, as in a BATCH entry) │ records, unless omitted
+//! stream   = for each append, in log order: op (64, as in a BATCH entry) │ its cursor, if any │
+//!            records, unless omitted
 //! ```
 //!
 //! An object omits only those records that are in a committed chunk, or deleted, as of its own last
-//! entry. The end of every object is therefore a complete state. Objects may overlap, because each
-//! leader continues where its own listing ends.
+//! entry. The end of every object is therefore a complete state. A cursor is never omitted, because
+//! the outcome of its append depends on it. Objects may overlap, because each leader continues where
+//! its own listing ends.
 //!
 //! Several objects are uploaded at a time, so the archive may have a gap near its end. Only the part
 //! before the first gap counts.
@@ -19,8 +21,8 @@ use std::ops::Range;
 
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
-use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry, ArchivedStream};
-use pyramid_protocol::{LogId, StreamId, checksum};
+use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry, ArchivedStream, CursorMove};
+use pyramid_protocol::{Canary, LogId, StreamId, checksum};
 use pyramid_state::entry::{self, BATCH_HEADER_LEN, Entry, EntryKind, OP_LEN, Op};
 use pyramid_state::view::ChunkCommit;
 use pyramid_storage::archive_object::Sections;
@@ -57,9 +59,16 @@ pub(crate) struct ArchiveBuilder {
 
 #[derive(Default)]
 struct StreamAppends {
-    omitted: Vec<Op>,
+    omitted: Vec<AppendHead>,
     /// The later appends, each with its log index and its position within the entry.
-    kept: VecDeque<((u64, u32), Op, Bytes)>,
+    kept: VecDeque<((u64, u32), AppendHead, Bytes)>,
+}
+
+/// An append without its records, which is all that `State::apply` needs.
+struct AppendHead {
+    op: Op,
+    /// The encoded cursor, which is empty if the append has none.
+    cursor: Box<[u8]>,
 }
 
 impl ArchiveBuilder {
@@ -71,26 +80,28 @@ impl ArchiveBuilder {
         bytes_max: u64,
     ) -> Result<bool, entry::Error> {
         let head = Bytes::copy_from_slice(head(payload));
-        let (ops, data) =
-            if let Entry::Batch { ops, data, .. } = Entry::decode_up_to(payload, u32::MAX)? {
-                (ops, data)
-            } else {
-                (Vec::new(), Bytes::new())
-            };
-        let ops_bytes: usize = ops.iter().map(|op| ITEM_BYTES + op.data_len as usize).sum();
+        let decoded = Entry::decode_up_to(payload, u32::MAX)?;
+        let (ops, cursors, data) = if let Entry::Batch { ops, cursors, data, .. } = decoded {
+            (ops, cursors, data)
+        } else {
+            (Vec::new(), Vec::new(), Bytes::new())
+        };
+        let op_bytes = |op: &Op| ITEM_BYTES + op.cursor_len as usize + op.data_len as usize;
+        let ops_bytes: usize = ops.iter().map(op_bytes).sum();
         let len_bytes = self.len_bytes + ITEM_BYTES + head.len() + ops_bytes;
         if self.last.is_some() && len_bytes as u64 > bytes_max {
             return Ok(false);
         }
         let mut stream_ids = Vec::new();
-        for (position, op) in (0..).zip(ops) {
+        for (position, (&op, cursor)) in (0..).zip(entry::with_cursors(&ops, &cursors)) {
             // A slice keeps the whole entry in memory, even after its other appends are omitted.
             let mut records = op.records(&data)?;
             if records.len() < SHARED_BYTES_MIN {
                 records = Bytes::copy_from_slice(&records);
             }
             let stream = self.streams.entry(op.stream_id).or_default();
-            stream.kept.push_back(((id.index, position), op, records));
+            let cursor = cursor.map(CursorMove::encode_to_vec).unwrap_or_default().into();
+            stream.kept.push_back(((id.index, position), AppendHead { op, cursor }, records));
             stream_ids.push(op.stream_id.get());
         }
         self.entries.push(ArchivedEntry { term: id.term, head, stream_ids });
@@ -102,9 +113,13 @@ impl ArchiveBuilder {
     pub(super) fn omit(&mut self, ChunkCommit { stream_id, live_from }: ChunkCommit) {
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         let is_shipped = |position| live_from.is_none_or(|live_from| position < live_from);
-        while let Some((_, op, records)) = stream.kept.pop_front_if(|it| is_shipped(it.0)) {
+        while let Some((_, mut head, records)) = stream.kept.pop_front_if(|it| is_shipped(it.0)) {
             self.len_bytes -= records.len();
-            stream.omitted.push(op);
+            // The canary is a deliberate bug for `make canaries`.
+            if Canary::ArchivesWithoutCursor.is_planted() && head.op.record_count > 0 {
+                (head.op.cursor_len, head.cursor) = (0, Box::default());
+            }
+            stream.omitted.push(head);
         }
     }
 
@@ -139,11 +154,12 @@ impl ArchiveBuilder {
         sections.write(&index);
         for StreamAppends { omitted, kept } in self.streams.into_values() {
             sections.end_section();
-            let omitted = omitted.into_iter().map(|op| (op, Bytes::new()));
-            for (op, records) in omitted.chain(kept.into_iter().map(|it| (it.1, it.2))) {
+            let omitted = omitted.into_iter().map(|head| (head, Bytes::new()));
+            for (head, records) in omitted.chain(kept.into_iter().map(|it| (it.1, it.2))) {
                 let mut row = [0; OP_LEN];
-                op.encode(&mut row.as_mut_slice());
+                head.op.encode(&mut row.as_mut_slice());
                 sections.write(&row);
+                sections.write(&head.cursor);
                 sections.write(&records);
             }
         }
@@ -209,13 +225,14 @@ impl Archive {
         for ArchivedStream { stream_id, append_count, omitted_count } in streams {
             for number in 0..append_count {
                 let op = Op::decode(&take(&mut content, OP_LEN)?)?;
+                let cursor = op.take_cursor(&mut content)?;
                 let records =
                     (number >= omitted_count).then(|| take(&mut content, op.data_len as usize));
                 let records = records.transpose()?;
                 if records.as_ref().is_some_and(|it| checksum::crc32c(it) != op.records_crc32c) {
                     return Err(MALFORMED);
                 }
-                appends.entry(stream_id).or_default().push_back((op, records));
+                appends.entry(stream_id).or_default().push_back((op, cursor, records));
             }
         }
         if !content.is_empty()
@@ -226,11 +243,17 @@ impl Archive {
         }
         let entries = (name.first..=name.last).zip(entries).map(|(index, archived)| {
             let ArchivedEntry { term, head, stream_ids } = archived;
-            let parts = stream_ids.iter().map(|id| appends.get_mut(id)?.pop_front());
-            let (ops, records): (Vec<Op>, _) = parts.collect::<Option<_>>().ok_or(MALFORMED)?;
+            let (mut ops, mut cursors, mut records) = (Vec::new(), Vec::new(), Vec::new());
+            for id in &stream_ids {
+                let append = appends.get_mut(id).and_then(VecDeque::pop_front);
+                let (op, cursor, kept) = append.ok_or(MALFORMED)?;
+                ops.push(op);
+                cursors.extend(cursor);
+                records.push(kept);
+            }
             let entry = if EntryKind::of(&head)? == EntryKind::Batch {
                 let stamp = entry::stamp_of(&head).ok_or(MALFORMED)?;
-                Entry::Batch { stamp, ops, data: Bytes::new() }
+                Entry::Batch { stamp, ops, cursors, data: Bytes::new() }
             } else {
                 Entry::decode_up_to(&head, u32::MAX)?
             };
@@ -323,7 +346,9 @@ mod tests {
             stream_revision: 1,
             expectation: None,
             producer: None,
-            records: Records::from_values(&[*value]).unwrap(),
+            records: Some(Records::from_values(&[*value]).unwrap()),
+            cursor: (*id == 1)
+                .then(|| CursorMove { next: (*value).to_owned(), ..CursorMove::default() }.into()),
         });
         let stamp = Stamp { term: 1, number: index, ..Stamp::default() };
         let payload = entry::encode_appends(stamp, appends.collect());
@@ -360,10 +385,11 @@ mod tests {
         let archive = decode(name, content.clone()).unwrap().unwrap();
         let mut kept = Vec::new();
         for (found, original) in archive.entries.iter().zip(&log) {
-            let Ok(Entry::Batch { stamp, ops, .. }) = Entry::decode(&original.payload) else {
+            let Ok(Entry::Batch { stamp, ops, cursors, .. }) = Entry::decode(&original.payload)
+            else {
                 unreachable!()
             };
-            assert_eq!(found.entry, Entry::Batch { stamp, ops, data: Bytes::new() });
+            assert_eq!(found.entry, Entry::Batch { stamp, ops, cursors, data: Bytes::new() });
             assert_eq!(digest(1, &found.head), digest(1, &original.payload));
             kept.extend(found.records.iter().map(|it| it.as_ref()?.last().copied()));
         }

@@ -1,8 +1,8 @@
 //! Builds the streams from their chunks and key objects alone. This is the last resort.
 //!
-//! Those objects do not record trims, deletions, permissions, subscriptions or producers, and the
-//! settings in them may be years old. Nothing is guessed: a stream starts at offset 0, has no
-//! retention limit, and belongs to no one.
+//! Those objects do not record trims, deletions, permissions, subscriptions, producers or cursors,
+//! and the settings in them may be years old. Nothing is guessed: a stream starts at offset 0, has
+//! no retention limit, and belongs to no one.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -158,8 +158,9 @@ fn build_stream(key: &FoundKey, links: Vec<ChainLink>, entropy: &dyn Entropy) ->
     }
     let settings = object.settings.unwrap_or_default();
     stored::Stream {
-        // Chunks do not show which producer wrote them.
+        // Chunks do not show which producer wrote them, or with which cursor.
         has_forgotten_producers: true,
+        has_lost_cursors: true,
         id: object.stream_id.get(),
         name: object.name.clone(),
         object: Some(stored::ObjectRef { uid: UNKNOWN_UID.to_owned(), ..Default::default() }),

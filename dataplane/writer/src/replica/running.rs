@@ -280,8 +280,9 @@ impl RunningMember {
         let heartbeat = health_sampler.record_raft_started(consensus.clone());
         // The heartbeat task stops with the thread.
         drop(raft_thread.spawn(heartbeat.run_heartbeat()));
+        let (cluster_id, space) = (identity.cluster_id, wal.space());
         let (appender, handle) =
-            Appender::new(identity.cluster_id, consensus.clone(), Arc::clone(&view), wal.space());
+            Appender::new(cluster_id, consensus.clone(), Arc::clone(&view), space, metrics.clone());
 
         // The canary is a deliberate bug for `make canaries`.
         let must_compare = consensus.is_replicated() && !Canary::ServesBeforeComparing.is_planted();
@@ -298,7 +299,7 @@ impl RunningMember {
         let shipper = ShipperHandle::new(bucket_parts, config.chunks);
         let appender = raft_thread.spawn(appender.run(usage_of(&shipper, &wal), shutdown.clone()));
         let member = Arc::new(Member {
-            cluster_id: identity.cluster_id,
+            cluster_id,
             node_id: identity.node_id,
             disk_id: identity.disk_id,
             is_read_only: config.read_only,

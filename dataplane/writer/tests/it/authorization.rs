@@ -203,6 +203,8 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
         code(admin.delete_stream(delete).await),
         code(admin.set_closed(close).await),
         code(admin.remove_producers(pb::AdminRemoveProducersRequest::default()).await),
+        code(admin.list_cursors(pb::ListCursorsRequest::default()).await),
+        code(admin.change_cursors(pb::AdminChangeCursorsRequest::default()).await),
         code(admin.put_subscriptions(subscribe).await),
         code(admin.get_subscription(pb::GetSubscriptionRequest::default()).await),
         code(admin.list_subscription_stats(pb::ListSubscriptionStatsRequest::default()).await),
@@ -223,7 +225,7 @@ async fn admin_service_is_restricted_to_the_operator() {
     let (_machine, writer, tenants) = start_with_stream_a(&[]).await;
     for stranger in [TENANT_A, TENANT_B, "spiffe://td/ns/a/writer/w", "spiffe://td/ns/a/operator"] {
         let codes = admin_codes(&tenants.tenant(stranger)).await;
-        assert_eq!(codes, [Code::PermissionDenied; 17], "{stranger}");
+        assert_eq!(codes, [Code::PermissionDenied; 19], "{stranger}");
     }
     let mut a = tenants.tenant(TENANT_A);
     let refused = refusal(a.admin.get_info(pb::GetInfoRequest {}).await.unwrap_err());
@@ -527,12 +529,19 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
     all.push(("AcceptLoss".into(), unary_bytes(calls.accept_loss(accept).await)));
     let remove = pb::RemoveProducersRequest { stream: stream(), all: true, ..Default::default() };
     all.push(("RemoveProducers".into(), unary_bytes(calls.remove_producers(remove).await)));
+    let list = pb::ListCursorsRequest { stream: stream(), after: String::new() };
+    all.push(("ListCursors".into(), unary_bytes(calls.list_cursors(list).await)));
+    let change = Some(pb::change_cursors_request::Change::AllowNew(true));
+    let change = pb::ChangeCursorsRequest { stream: stream(), change };
+    all.push(("ChangeCursors".into(), unary_bytes(calls.change_cursors(change).await)));
+    let cursor = Some(pb::CursorUpdate { name: "c".into(), ..Default::default() });
+    let check = pb::AppendRequest { stream: stream(), stream_id, cursor, ..Default::default() };
     let plain = pb::AppendRequest { stream_id, ..append(name, &["x"]) };
     let expecting = pb::AppendRequest { expected_next_offset: Some(9), ..plain.clone() };
     let malformed = pb::AppendRequest { records: b"\x01".as_slice().into(), ..plain.clone() };
     let producer = Some(pb::Producer { id: 1, epoch: 1, sequence: 0 });
     let producing = pb::AppendRequest { producer, ..plain.clone() };
-    for request in [expecting, malformed, producing, plain] {
+    for request in [expecting, malformed, producing, check, plain] {
         let what = format!("Append {:?} {:?}", request.expected_next_offset, request.producer);
         let (requests, _open) = single_request_stream(request);
         all.push((what, first_message_bytes(calls.append(requests).await).await));

@@ -12,6 +12,8 @@ mod append;
 mod attach;
 mod authorization;
 mod chunk_rate;
+mod conditions;
+mod cursors;
 mod harness;
 mod history;
 mod hostile;

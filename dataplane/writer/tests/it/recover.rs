@@ -2,6 +2,7 @@
 
 mod archive;
 mod commit_check;
+mod cursors;
 mod duration;
 mod end;
 mod keys;
@@ -43,6 +44,7 @@ use pyramid_writer::replica;
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Shipper, StoreMonitor};
 use tokio::sync::{Notify, watch};
 
+use crate::conditions::{conditional, wait_for};
 use crate::harness::{CLUSTER, Writer, append, eventually, read, subscription, wait_until};
 use crate::machine::Machine;
 use crate::read::expect_refusal;
@@ -316,6 +318,22 @@ async fn only_skips_of_surviving_records_apply_after_a_recovery() {
         assert_eq!(writer.append("a", &["innocent"]).await.first_offset, Some(1));
         assert_eq!(assigned_skips(&mut writer).await, [at(0, 0), at(epoch, 0)]);
     }
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn condition_holds_only_at_a_position_that_survived() {
+    let machine = replacement_machine(&killed_after_snapshot().await);
+    recover(&machine, DEFAULT).await.unwrap();
+    let mut writer = machine.start(&FLAGS).await;
+    let stream_id = writer.info("a").await.stream_id;
+    let at = |epoch, offset| pb::Position { stream_id, epoch, offset };
+    let mut session = writer.session().await;
+    session.append(conditional(&["x"], at(0, 4))).await.unwrap();
+    assert_eq!(wait_for(session.append(conditional(&["x"], at(0, 4))).await), at(1, 5));
+    drop(session);
+    let lost = writer.session().await.append(conditional(&["x"], at(0, 5))).await.unwrap_err();
+    assert_eq!((lost.reason(), lost.detail), (Reason::EpochChanged, Some(Detail::SafeOffset(4))));
     writer.stop().await;
 }
 

@@ -46,7 +46,7 @@ use crate::machine::Machine;
 
 /// The tasks that every [`Cluster`] needs. A learner becomes a voter only after the leader has
 /// claimed the objects and recorded the active KEK.
-const BASE_TASKS: &[Task] = &[StoreMonitor, KeyRotation];
+pub(crate) const BASE_TASKS: &[Task] = &[StoreMonitor, KeyRotation];
 
 /// [`BASE_TASKS`] and the shipper.
 const SHIPPING_TASKS: &[Task] = &[StoreMonitor, KeyRotation, Shipper];

@@ -13,8 +13,8 @@ use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::cloudevents::{self, EVENT_TYPE_PREFIX, media_type};
-use super::key;
 use super::problem::Problem;
+use super::{cursor, key};
 
 /// The request headers of W3C Trace Context, which are kept with each record.
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
@@ -35,8 +35,12 @@ struct RecordDefaults {
 }
 
 /// Returns the records of an append, in the format that its content type selects. Only an empty
-/// batch of CloudEvents has none.
+/// batch of CloudEvents, and an empty body with a cursor, have none.
 pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>, Problem> {
+    // An event in binary mode may consist of headers alone.
+    if body.is_empty() && headers.contains_key(cursor::HEADER) && !cloudevents::is_binary(headers) {
+        return Ok(None);
+    }
     let unsupported =
         |text| Err(Problem::invalid(text).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
     if headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
@@ -141,6 +145,11 @@ fn collect(
             break;
         }
     }
+    check_records(bytes)
+}
+
+/// Checks encoded records against the limits of an append.
+pub(super) fn check_records(mut bytes: Vec<u8>) -> Result<Records, Problem> {
     bytes.shrink_to_fit();
     Records::check(bytes.into()).map_err(|error| match error {
         records::Error::TooLong { .. } => {
@@ -169,7 +178,7 @@ fn event_batch(body: &[u8]) -> Result<Vec<&RawValue>, Problem> {
 
 /// Refuses an object with far more attributes or headers than a record can have, before they take
 /// twenty times the memory of their text.
-fn check_field_count(json: &[u8]) -> Result<(), String> {
+pub(super) fn check_field_count(json: &[u8]) -> Result<(), String> {
     struct FieldCounter;
 
     impl<'de> Visitor<'de> for FieldCounter {
@@ -315,6 +324,23 @@ mod tests {
     #[test]
     fn empty_batch_has_no_records() {
         assert_eq!(parsed(&[BATCH], " [ ] "), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn empty_body_with_a_cursor_has_no_records() {
+        let cursor = ("pyramid-cursor", "c");
+        for content_type in [("content-type", "text/plain"), LINES, EVENT, BATCH] {
+            assert_eq!(parsed(&[content_type, cursor], ""), Ok(Vec::new()));
+        }
+        assert_eq!(parsed(&[], "").unwrap(), [""]);
+        let event = [
+            ("ce-specversion", "1.0"),
+            ("ce-id", "1"),
+            ("ce-source", "/s"),
+            ("ce-type", "t"),
+            cursor,
+        ];
+        assert_eq!(parsed(&event, "").unwrap().len(), 1);
     }
 
     #[test]

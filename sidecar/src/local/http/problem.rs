@@ -9,6 +9,7 @@ use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
 use pyramid_runtime::text::truncate;
 use serde_json::{Value, json};
 
+use super::{cursor, token};
 use crate::local::upload;
 
 /// The limit for a message, which may quote the request.
@@ -44,15 +45,19 @@ impl Problem {
             "effect": refusal.effect().as_str_name(),
             "retry": refusal.retry,
         });
-        let detail = match refusal.detail {
-            Some(Detail::FirstOffset(offset)) => Some(("first_offset", offset)),
-            Some(Detail::NextOffset(offset)) => Some(("next_offset", offset)),
-            Some(Detail::SafeOffset(offset)) => Some(("safe_offset", offset)),
-            Some(Detail::ExpectedSequence(sequence)) => Some(("expected_sequence", sequence)),
+        let detail = match &refusal.detail {
+            Some(Detail::FirstOffset(offset)) => Some(("first_offset", json!(offset))),
+            Some(Detail::NextOffset(offset)) => Some(("next_offset", json!(offset))),
+            Some(Detail::SafeOffset(offset)) => Some(("safe_offset", json!(offset))),
+            Some(Detail::ExpectedSequence(number)) => Some(("expected_sequence", json!(number))),
+            Some(Detail::WaitFor(at)) => {
+                Some(("wait_for", json!(token(at.stream_id, at.epoch, at.offset))))
+            }
+            Some(Detail::CursorValue(value)) => Some(("position", cursor::to_json(value))),
             Some(Detail::NewStreamId(_) | Detail::LeaderAddress(_)) | None => None,
         };
-        if let Some(((name, number), fields)) = detail.zip(problem.as_object_mut()) {
-            fields.insert(name.to_owned(), number.into());
+        if let Some(((name, value), fields)) = detail.zip(problem.as_object_mut()) {
+            fields.insert(name.to_owned(), value);
         }
         problem
     }
@@ -119,14 +124,19 @@ fn status(refusal: &Refusal) -> StatusCode {
         Reason::NotFound | Reason::UnknownProducer => StatusCode::NOT_FOUND,
         Reason::Trimmed => StatusCode::GONE,
         Reason::BeyondNext => StatusCode::RANGE_NOT_SATISFIABLE,
-        Reason::WrongOffset | Reason::StreamRecreated | Reason::EpochChanged | Reason::Foreign => {
-            StatusCode::PRECONDITION_FAILED
-        }
+        Reason::WrongOffset
+        | Reason::KeyChanged
+        | Reason::StreamRecreated
+        | Reason::EpochChanged
+        | Reason::Foreign => StatusCode::PRECONDITION_FAILED,
         Reason::Closed
         | Reason::Fenced
         | Reason::OutOfOrder
         | Reason::Recovered
         | Reason::TooManyProducers
+        | Reason::WrongCursor
+        | Reason::TooManyCursors
+        | Reason::CursorsLost
         | Reason::AlreadyExists => StatusCode::CONFLICT,
         Reason::ResourceExhausted | Reason::WalFull => StatusCode::TOO_MANY_REQUESTS,
         Reason::NotLeader

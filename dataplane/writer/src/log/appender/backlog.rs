@@ -3,7 +3,8 @@
 //! Entries with appends take turns with commands, so that an overload cannot delay the commands
 //! that free the log. While the log fills faster than it is shipped, appends are throttled: they
 //! wait here, in fair order, instead of being refused. So do those of a tenant above its rate. In
-//! both cases, the appends of other tenants pass them.
+//! both cases, the appends of other tenants pass them. A conditional append also waits here while
+//! one of its keys is in flight, and all other appends pass it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -72,7 +73,10 @@ pub(super) struct Backlog {
     delayed: BTreeMap<(Instant, u64), WaitingAppend>,
     arrivals: u64,
     appends: FairQueue<WaitingAppend>,
-    /// The appends that did not fit in an entry. Each precedes all others of its tenant.
+    /// The conditional appends, by the number of the append in flight that blocks them, and arrival.
+    blocked: BTreeMap<(u64, u64), WaitingAppend>,
+    /// The appends that did not fit in an entry, or were blocked. They have had their turn, so each
+    /// precedes all others of its tenant.
     next_appends: VecDeque<WaitingAppend>,
     next_command: Option<AppenderRequest>,
     is_turn_of_commands: bool,
@@ -87,6 +91,7 @@ impl Backlog {
             delayed: BTreeMap::new(),
             arrivals: 0,
             appends: FairQueue::new(),
+            blocked: BTreeMap::new(),
             next_appends: VecDeque::new(),
             next_command: None,
             is_turn_of_commands: true,
@@ -139,6 +144,20 @@ impl Backlog {
     /// Takes back the append that [`Self::pop`] has just returned, because the entry is full.
     pub(super) fn put_back(&mut self, append: Append, reply: AppendReply) {
         self.next_appends.push_back((append, reply));
+    }
+
+    /// Takes back the append that [`Self::pop`] has just returned, until the append in flight with
+    /// this number is complete.
+    pub(super) fn block(&mut self, number: u64, append: Append, reply: AppendReply) {
+        self.arrivals += 1;
+        self.blocked.insert((number, self.arrivals), (append, reply));
+    }
+
+    /// Releases the appends that were blocked by those up to the number `completed`.
+    pub(super) fn unblock(&mut self, completed: u64) {
+        while let Some(entry) = self.blocked.first_entry().filter(|it| it.key().0 <= completed) {
+            self.next_appends.push_back(entry.remove());
+        }
     }
 
     /// Returns the next work for which there is capacity.
@@ -203,6 +222,7 @@ impl Backlog {
 
     /// Returns any work, whether or not it is its turn.
     pub(super) fn pop_any(&mut self) -> Option<AppenderRequest> {
+        self.unblock(u64::MAX);
         self.next_command.take().or_else(|| {
             let append = self.next_appends.pop_front().or_else(|| self.appends.pop(|_, _| true));
             let (append, reply) = append.or_else(|| Some(self.delayed.pop_first()?.1))?;

@@ -77,6 +77,7 @@ impl EntryClass {
             Command::CreateStream(_)
             | Command::PutStream(_)
             | Command::InitProducer(_)
+            | Command::ChangeCursors(_)
             | Command::RememberPositions(_)
             | Command::PutSubscription(_) => Self::AddsData,
         }

@@ -24,7 +24,7 @@ use crate::store::{STORE_DOWN, names};
 pub(super) const LONG_INTERVAL: [&str; 2] = ["--archive-interval-ms", "600000"];
 
 /// Returns whether any archive object has this text, as someone with the key file sees it.
-fn is_in_archive(machine: &Machine, text: &str) -> bool {
+pub(super) fn is_in_archive(machine: &Machine, text: &str) -> bool {
     let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
     machine.store.objects().into_iter().any(|(key, bytes)| {
         let Some(name) = names().parse_archive(&key) else { return false };

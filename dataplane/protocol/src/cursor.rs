@@ -1,0 +1,199 @@
+//! The rules for the cursors of a stream: named values that an append compares and stores together
+//! with its records.
+//!
+//! The Writer does not interpret names or values. A relay uses the name and the position of a
+//! [`Cursor`](crate::Cursor) of its subscription.
+
+use prost::Message as _;
+
+use crate::limits::{CURSOR_NAME_BYTES_MAX, CURSOR_OTHERS_MAX, CURSOR_VALUE_BYTES_MAX};
+use crate::pb::v1::{AppendRequest, CursorUpdate, Reason, Refusal};
+
+impl CursorUpdate {
+    /// Returns whether the update only compares the cursor, and writes nothing.
+    #[must_use]
+    pub fn is_check(&self) -> bool {
+        self.next == self.base
+    }
+
+    /// Checks the limits of the update, and whether its append may have records.
+    ///
+    /// # Errors
+    ///
+    /// Returns `INVALID` for the first violation.
+    pub fn validate(&self, has_records: bool) -> Result<(), Refusal> {
+        validate_name(&self.name)?;
+        if !self.base.is_empty() {
+            validate_text("the cursor's base", &self.base, CURSOR_VALUE_BYTES_MAX)?;
+        }
+        if self.is_check() {
+            if has_records || !self.others.is_empty() {
+                return Err(invalid(
+                    "the cursor's next value equals its base, so a resent append would be written \
+                     twice; send another next value",
+                ));
+            }
+            return Ok(());
+        }
+        validate_text("the cursor's next value", &self.next, CURSOR_VALUE_BYTES_MAX)?;
+        validate_other_count(self.others.len())?;
+        if has_records && !self.others.is_empty() {
+            return Err(invalid("an append that stores other cursors must have no records"));
+        }
+        if self.others.contains_key(&self.name) {
+            return Err(invalid("the other cursors must not include the cursor itself"));
+        }
+        for (name, value) in &self.others {
+            validate_name(name)?;
+            validate_value(value)?;
+        }
+        Ok(())
+    }
+}
+
+impl AppendRequest {
+    /// Returns the bytes of the records and the cursor, which count against the limits on bytes in
+    /// flight.
+    #[must_use]
+    pub fn payload_len(&self) -> usize {
+        self.records.len() + self.cursor.as_ref().map_or(0, CursorUpdate::encoded_len)
+    }
+}
+
+/// The part of an `AppendRequest` that counts the other cursors, without memory for them.
+#[derive(prost::Message)]
+struct RequestOutline {
+    #[prost(message, optional, tag = "9")]
+    cursor: Option<CursorOutline>,
+}
+
+#[derive(prost::Message)]
+struct CursorOutline {
+    #[prost(message, repeated, tag = "4")]
+    others: Vec<()>,
+}
+
+/// Counts the other cursors of an encoded `AppendRequest`. Call it before decoding the request,
+/// because short entries then take twenty times as much memory.
+///
+/// # Errors
+///
+/// Returns `INVALID` if there are too many. A malformed request passes only if the entries before its
+/// fault are few enough.
+pub fn validate_encoded_others(request: &[u8]) -> Result<(), Refusal> {
+    let mut outline = RequestOutline::default();
+    // The caller's own decoding reports a fault.
+    outline.merge(request).ok();
+    validate_other_count(outline.cursor.map_or(0, |cursor| cursor.others.len()))
+}
+
+fn validate_other_count(count: usize) -> Result<(), Refusal> {
+    if count > CURSOR_OTHERS_MAX {
+        return Err(invalid(format!(
+            "an append may store at most {CURSOR_OTHERS_MAX} other cursors"
+        )));
+    }
+    Ok(())
+}
+
+/// Checks the name of a cursor.
+///
+/// # Errors
+///
+/// Returns `INVALID` if it is empty, is too long or has a control character.
+pub fn validate_name(name: &str) -> Result<(), Refusal> {
+    validate_text("a cursor's name", name, CURSOR_NAME_BYTES_MAX)
+}
+
+/// Checks a value that a cursor is to store.
+///
+/// # Errors
+///
+/// Returns `INVALID` if it is empty, is too long or has a control character.
+pub fn validate_value(value: &str) -> Result<(), Refusal> {
+    validate_text("a cursor's value", value, CURSOR_VALUE_BYTES_MAX)
+}
+
+fn validate_text(what: &str, text: &str, bytes_max: usize) -> Result<(), Refusal> {
+    let len = text.len();
+    if !(1..=bytes_max).contains(&len) {
+        return Err(invalid(format!("{what} has {len} bytes, but must have 1 to {bytes_max}")));
+    }
+    if text.contains(char::is_control) {
+        return Err(invalid(format!("{what} must not contain control characters")));
+    }
+    Ok(())
+}
+
+fn invalid(message: impl Into<String>) -> Refusal {
+    Refusal::new(Reason::Invalid, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn update(name: &str, base: &str, next: &str) -> CursorUpdate {
+        let (name, base, next) = (name.to_owned(), base.to_owned(), next.to_owned());
+        CursorUpdate { name, base, next, ..CursorUpdate::default() }
+    }
+
+    #[test]
+    fn others_are_counted_before_decoding() {
+        let encoded = |count: usize| {
+            let others = (0..count).map(|index| (index.to_string(), "1".to_owned())).collect();
+            let cursor = Some(CursorUpdate { others, ..update("c", "1", "2") });
+            AppendRequest { cursor, ..AppendRequest::default() }.encode_to_vec()
+        };
+        assert_eq!(validate_encoded_others(&encoded(CURSOR_OTHERS_MAX)), Ok(()));
+        let mut too_many = encoded(CURSOR_OTHERS_MAX + 1);
+        assert!(validate_encoded_others(&too_many).is_err());
+        too_many.push(0xff);
+        assert!(validate_encoded_others(&too_many).is_err());
+    }
+
+    fn with_other(name: &str, value: &str) -> CursorUpdate {
+        CursorUpdate { others: [(name.into(), value.into())].into(), ..update("c", "1", "2") }
+    }
+
+    #[test]
+    fn each_limit_holds_at_its_edge() {
+        for excess in [0, 1] {
+            let name = "n".repeat(CURSOR_NAME_BYTES_MAX + excess);
+            let value = "v".repeat(CURSOR_VALUE_BYTES_MAX + excess);
+            let others = (0..CURSOR_OTHERS_MAX + excess).map(|it| (it.to_string(), "1".into()));
+            for update in [
+                update(&name, "", "1"),
+                update("c", &value, "1"),
+                update("c", "", &value),
+                update("c", &value, &value),
+                with_other(&name, "1"),
+                with_other("d", &value),
+                CursorUpdate { others: others.collect(), ..update("c", "1", "2") },
+            ] {
+                assert_eq!(update.validate(false).is_ok(), excess == 0, "{update:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_plain_move_may_have_records() {
+        for (update, expected) in [
+            (update("c", "", "1"), [true, true]),
+            (update("c", "1", "2"), [true, true]),
+            (update("c", "", ""), [true, false]),
+            (update("c", "1", "1"), [true, false]),
+            (with_other("d", "1"), [true, false]),
+            (CursorUpdate { next: "1".into(), ..with_other("d", "1") }, [false, false]),
+            (with_other("c", "1"), [false, false]),
+            (with_other("d", ""), [false, false]),
+            (update("c", "1", ""), [false, false]),
+            (update("", "", "1"), [false, false]),
+            (update("c\n", "", "1"), [false, false]),
+            (update("c", "", "\u{9b}"), [false, false]),
+        ] {
+            let is_valid = [false, true].map(|has_records| update.validate(has_records).is_ok());
+            assert_eq!(is_valid, expected, "{update:?}");
+        }
+    }
+}

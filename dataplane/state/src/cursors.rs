@@ -1,0 +1,316 @@
+//! [`Cursors`], the named values that a stream compares and stores together with an append.
+//!
+//! A missing cursor tells its producer to start again, so only an administrator removes one.
+
+use std::collections::BTreeMap;
+use std::iter;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use pyramid_protocol::StreamId;
+use pyramid_protocol::limits::{
+    CURSOR_NAME_BYTES_MAX, CURSOR_OTHERS_MAX, CURSOR_VALUE_BYTES_MAX, CURSORS_PER_STREAM_MAX,
+};
+use pyramid_protocol::pb::stored::v1::change_cursors::Change;
+use pyramid_protocol::pb::stored::v1::{
+    ChangeCursors, CursorMove, CursorState, CursorValue, PutCursor,
+};
+use pyramid_protocol::pb::v1::CursorUpdate;
+
+use super::control::{IDENTITY_BYTES_MAX, invalid};
+use super::data::State;
+use super::outcome::{ControlOutcome, ControlRefusal, CursorRefusal};
+use super::producers::spiffe_path;
+use super::size::cursor_bytes;
+use super::stream::Stream;
+use super::tenant::{Ledger, Tenant};
+
+/// The cursors of one stream, by name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Cursors {
+    /// Names and cursors are shared, so a copy of the map copies no text.
+    by_name: BTreeMap<Arc<str>, Arc<Cursor>>,
+    /// The estimated memory by owner. The empty owner stands for the cursors without one.
+    owners: Ledger<String>,
+    has_lost: bool,
+}
+
+/// One cursor of one stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cursor {
+    /// The value, which is never empty.
+    pub value: String,
+    /// The identity that may check and move it. If it is empty, the next move sets it.
+    pub owner: String,
+    /// The log time of the last change, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The Writer's epoch when the owner was last stored.
+    pub epoch: u32,
+}
+
+impl Cursor {
+    fn admits(&self, identity: &str, epoch: u32) -> bool {
+        // A Writer that is recovered in another Kubernetes cluster has another trust domain.
+        self.owner.is_empty()
+            || self.owner == identity
+            || (self.epoch < epoch && spiffe_path(&self.owner) == spiffe_path(identity))
+    }
+}
+
+/// Converts a client's update to the form that the log stores.
+#[must_use]
+pub fn cursor_move(identity: &str, update: CursorUpdate) -> CursorMove {
+    let CursorUpdate { name, base, next, others } = update;
+    let others = others.into_iter().map(|(name, value)| CursorValue { name, value }).collect();
+    CursorMove { identity: identity.to_owned(), name, base, next, others }
+}
+
+impl Cursors {
+    /// Returns the cursor with this name.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&Cursor> {
+        self.by_name.get(name).map(|cursor| &**cursor)
+    }
+
+    /// Returns the value of a cursor, which is empty if it does not exist.
+    #[must_use]
+    pub fn value(&self, name: &str) -> &str {
+        self.get(name).map_or("", |cursor| cursor.value.as_str())
+    }
+
+    /// Returns the cursors whose names sort after `after`, in name order.
+    pub fn after<'a>(
+        &'a self,
+        after: &str,
+    ) -> impl Iterator<Item = (&'a str, &'a Cursor)> + use<'a> {
+        let range = self.by_name.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        range.map(|(name, cursor)| (&**name, &**cursor))
+    }
+
+    /// Returns the number of cursors.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.by_name.len()
+    }
+
+    /// Returns whether there are no cursors.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
+    /// Returns whether a recovery has lost the cursors, so that a missing one may have existed.
+    #[must_use]
+    pub fn has_lost(&self) -> bool {
+        self.has_lost
+    }
+
+    /// Checks a move, or a mere check, in the Writer's current `epoch`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first refusal that applies, which is never [`CursorRefusal::Invalid`].
+    pub fn check(&self, update: &CursorMove, epoch: u32) -> Result<(), CursorRefusal> {
+        if self.foreign(update, epoch).is_some() {
+            Err(CursorRefusal::OtherOwner)
+        } else if self.value(&update.name) != update.base {
+            Err(CursorRefusal::WrongValue)
+        } else if update.next == update.base {
+            Ok(())
+        } else if self.has_lost && update.base.is_empty() {
+            Err(CursorRefusal::Lost)
+        } else if self.len() + self.new_names(update).count() > CURSORS_PER_STREAM_MAX {
+            Err(CursorRefusal::TooMany)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the first cursor of a move that another identity owns, with its name.
+    #[must_use]
+    pub fn foreign<'a>(
+        &'a self,
+        update: &'a CursorMove,
+        epoch: u32,
+    ) -> Option<(&'a str, &'a Cursor)> {
+        let mut existing = values(update).filter_map(|(name, _)| Some((name, self.get(name)?)));
+        existing.find(|(_, cursor)| !cursor.admits(&update.identity, epoch))
+    }
+
+    /// Returns the memory of the cursors that a move would create, in bytes. It belongs to the
+    /// tenant of the move's identity.
+    #[must_use]
+    pub fn growth_bytes(&self, update: &CursorMove) -> usize {
+        if update.next == update.base { 0 } else { self.new_names(update).map(cursor_bytes).sum() }
+    }
+
+    fn new_names<'a>(&'a self, update: &'a CursorMove) -> impl Iterator<Item = &'a str> {
+        values(update).map(|(name, _)| name).filter(|name| self.get(name).is_none())
+    }
+
+    /// Returns the estimated memory by owner, in bytes.
+    pub(super) fn owners(&self) -> &Ledger<String> {
+        &self.owners
+    }
+
+    fn insert(&mut self, name: &str, cursor: Cursor) {
+        self.owners.add(&cursor.owner, cursor_bytes(name));
+        if let Some(before) = self.by_name.insert(name.into(), Arc::new(cursor)) {
+            self.owners.remove(&before.owner, cursor_bytes(name));
+        }
+    }
+
+    /// Removes a cursor and those of its shards, and returns their number.
+    fn remove(&mut self, parent: &str) -> u64 {
+        let Self { by_name, owners, .. } = self;
+        let mut count = 0;
+        by_name.retain(|name, cursor| {
+            let is_removed = name.strip_prefix(parent).is_some_and(is_empty_or_shard);
+            if is_removed {
+                owners.remove(&cursor.owner, cursor_bytes(name));
+                count += 1;
+            }
+            !is_removed
+        });
+        count
+    }
+
+    pub(super) fn to_image(&self) -> Vec<CursorState> {
+        let image = |(name, cursor): (&str, &Cursor)| {
+            let Cursor { value, owner, time_ms, epoch } = cursor.clone();
+            CursorState { name: name.to_owned(), value, owner, time_ms, epoch }
+        };
+        self.after("").map(image).collect()
+    }
+
+    pub(super) fn from_image(
+        images: Vec<CursorState>,
+        has_lost: bool,
+    ) -> Result<Self, &'static str> {
+        if images.len() > CURSORS_PER_STREAM_MAX {
+            return Err("too many cursors");
+        }
+        if !images.is_sorted_by(|a, b| a.name < b.name) {
+            return Err("cursors are not sorted");
+        }
+        let mut cursors = Self { has_lost, ..Self::default() };
+        for CursorState { name, value, owner, time_ms, epoch } in images {
+            check_fields(&name, &value, &owner)?;
+            cursors.insert(&name, Cursor { value, owner, time_ms, epoch });
+        }
+        Ok(cursors)
+    }
+}
+
+impl Stream {
+    /// Returns the tenant that is charged for a cursor with this owner.
+    pub(super) fn cursor_tenant(&self, owner: &str) -> Tenant {
+        match owner {
+            "" => Tenant::of_object(self.name.as_str()),
+            owner => Tenant::of_producer(owner),
+        }
+    }
+}
+
+impl State {
+    /// Stores the values of a move that has passed its checks.
+    pub(super) fn move_cursors(&mut self, stream_id: StreamId, update: &CursorMove) {
+        let (time_ms, epoch) = (self.time_ms, self.epoch);
+        let store = |stream: &mut Stream| {
+            let cursors = Arc::make_mut(&mut stream.cursors);
+            for (name, value) in values(update) {
+                let (value, owner) = (value.to_owned(), update.identity.clone());
+                cursors.insert(name, Cursor { value, owner, time_ms, epoch });
+            }
+        };
+        let Some(stream) = self.streams.stream_mut(stream_id) else { return };
+        let is_own =
+            |name: &str| stream.cursors.get(name).is_some_and(|it| it.owner == update.identity);
+        // The usual move changes no memory estimate, and updating that would visit all producers.
+        if values(update).all(|(name, _)| is_own(name)) {
+            store(stream);
+        } else {
+            self.streams.resize(stream_id, store);
+        }
+    }
+
+    pub(super) fn change_cursors(
+        &mut self,
+        command: &ChangeCursors,
+    ) -> Result<ControlOutcome, ControlRefusal> {
+        let stream = self.existing_stream(command.stream_id)?;
+        let id = stream.id;
+        let count = match command.change.as_ref().ok_or(invalid("no change of cursors"))? {
+            Change::Put(put) => {
+                let cursor = self.cursor_after(&stream.cursors, put)?;
+                self.resize(id, |it| Arc::make_mut(&mut it.cursors).insert(&put.name, cursor))?;
+                1
+            }
+            Change::Remove(name) if name.is_empty() => return Err(invalid(INVALID_NAME)),
+            Change::Remove(name) => {
+                self.resize(id, |it| Arc::make_mut(&mut it.cursors).remove(name))?
+            }
+            Change::AllowNew(_) => {
+                Arc::make_mut(&mut self.existing_stream_mut(id)?.cursors).has_lost = false;
+                0
+            }
+        };
+        Ok(ControlOutcome::CursorsChanged { count })
+    }
+
+    /// Returns the cursor that `put` stores.
+    fn cursor_after(&self, cursors: &Cursors, put: &PutCursor) -> Result<Cursor, ControlRefusal> {
+        let before = cursors.get(&put.name);
+        let value = put.value.as_ref().or(before.map(|it| &it.value));
+        let value = value.ok_or(ControlRefusal::NoCursor)?.clone();
+        let owner = put.owner.as_ref().or(before.map(|it| &it.owner)).cloned().unwrap_or_default();
+        check_fields(&put.name, &value, &owner).map_err(invalid)?;
+        if before.is_none() && cursors.len() >= CURSORS_PER_STREAM_MAX {
+            return Err(ControlRefusal::TooManyCursors);
+        }
+        // A new value alone must not tie the cursor to the trust domain from before a recovery.
+        let epoch = before.filter(|_| put.owner.is_none()).map_or(self.epoch, |it| it.epoch);
+        Ok(Cursor { value, owner, time_ms: self.time_ms, epoch })
+    }
+}
+
+const INVALID_NAME: &str = "the cursor name is empty, too long or has control characters";
+
+/// Returns whether a move may be applied. Admission refuses all others, and answers mere checks.
+pub(super) fn is_valid_move(update: &CursorMove) -> bool {
+    let CursorMove { identity, name, base, next, others } = update;
+    !identity.is_empty()
+        && next != base
+        && others.len() <= CURSOR_OTHERS_MAX
+        && others.is_sorted_by(|a, b| a.name < b.name)
+        && others.iter().all(|other| other.name != *name)
+        && values(update).all(|(name, value)| check_fields(name, value, identity).is_ok())
+}
+
+/// Returns the names and values that a move stores.
+fn values(update: &CursorMove) -> impl Iterator<Item = (&str, &str)> {
+    let others = update.others.iter().map(|other| (other.name.as_str(), other.value.as_str()));
+    iter::once((update.name.as_str(), update.next.as_str())).chain(others)
+}
+
+fn check_fields(name: &str, value: &str, owner: &str) -> Result<(), &'static str> {
+    let is_valid = |text: &str, bytes_max: usize| {
+        (1..=bytes_max).contains(&text.len()) && !text.contains(char::is_control)
+    };
+    if !is_valid(name, CURSOR_NAME_BYTES_MAX) {
+        Err(INVALID_NAME)
+    } else if !is_valid(value, CURSOR_VALUE_BYTES_MAX) {
+        Err("the cursor value is empty, too long or has control characters")
+    } else if owner.len() > IDENTITY_BYTES_MAX {
+        Err("the cursor owner is too long")
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns whether the end of a name is empty or has the form `#INDEX/COUNT`.
+fn is_empty_or_shard(suffix: &str) -> bool {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
+    let shard = suffix.strip_prefix('#').and_then(|shard| shard.split_once('/'));
+    suffix.is_empty() || shard.is_some_and(|(index, count)| is_number(index) && is_number(count))
+}

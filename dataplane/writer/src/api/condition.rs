@@ -1,0 +1,85 @@
+//! Validates the `unchanged_since` of an append. The appender checks the resulting [`Condition`].
+
+use std::collections::BTreeSet;
+
+use pyramid_protocol::limits::CONDITION_KEYS_MAX;
+use pyramid_protocol::pb::v1::refusal::Detail;
+use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::{Position, Records, StreamId};
+use pyramid_state::{AppendRefusal, Stream};
+
+use crate::api::streams::existing_stream;
+use crate::log::appender::Condition;
+use crate::member::permissions::Caller;
+use crate::member::{Member, refusals};
+
+/// Returns the condition of an append to the stream `stream_id`, if it has one.
+pub(super) fn parse_condition(
+    member: &Member,
+    caller: &Caller,
+    stream_id: StreamId,
+    request: &pb::AppendRequest,
+    records: Option<&Records>,
+) -> Result<Option<Condition>, Refusal> {
+    let Some(since) = request.unchanged_since else { return Ok(None) };
+    let has_other = request.expected_next_offset.is_some()
+        || request.producer.is_some()
+        || request.cursor.is_some();
+    if has_other {
+        return Err(refusals::bad_request(
+            "an append with unchanged_since cannot have an expected offset, a producer or a \
+             cursor; send only one of them",
+        ));
+    }
+    let since = Position::try_from(since)
+        .map_err(|error| refusals::bad_request(format!("unchanged_since has an {error}")))?;
+    let keys = distinct_keys(records)?;
+    if since.stream_id != stream_id {
+        return Err(refusals::stream_recreated(&request.stream, stream_id.get()));
+    }
+    let since = member.view.read(|state, _| {
+        let stream = existing_stream(state, caller, &request.stream, stream_id)?;
+        in_current_epoch(since, stream, state.epoch())
+    })?;
+    Ok(Some(Condition::new(since, keys)))
+}
+
+fn distinct_keys(records: Option<&Records>) -> Result<BTreeSet<&[u8]>, Refusal> {
+    let mut keys = BTreeSet::new();
+    for (record, key) in records.into_iter().flat_map(Records::keys).enumerate() {
+        if key.is_empty() {
+            return Err(refusals::bad_request(format!(
+                "record {record} has no key; give a key to every record of an append with \
+                 unchanged_since"
+            )));
+        }
+        keys.insert(key);
+        if keys.len() > CONDITION_KEYS_MAX {
+            return Err(refusals::bad_request(format!(
+                "an append with unchanged_since may have at most {CONDITION_KEYS_MAX} different \
+                 keys; split it, or expect an offset instead"
+            )));
+        }
+    }
+    Ok(keys)
+}
+
+/// Returns the same place in the Writer's epoch, or refuses a position that is not in the stream.
+fn in_current_epoch(since: Position, stream: &Stream, epoch: u32) -> Result<Position, Refusal> {
+    if since.epoch > epoch {
+        return Err(refusals::epoch_ahead(epoch, since.epoch));
+    }
+    if let Some(safe) = stream.safe_since(since.epoch).filter(|safe| since.offset > *safe) {
+        return Err(refusals::refusal(AppendRefusal::EpochChanged { safe }));
+    }
+    if since.offset > stream.next {
+        let message = format!(
+            "unchanged_since is beyond the end of the stream, which ends at {}; send a position \
+             that was read from this stream",
+            stream.next
+        );
+        let detail = Detail::NextOffset(stream.next.get());
+        return Err(Refusal::new(Reason::BeyondNext, message).with_detail(detail));
+    }
+    Ok(Position { epoch, ..since })
+}
