@@ -46,6 +46,9 @@ tests_for() {
         DeletesSourcesEarly) echo history::merge_keeps_the_records ;;
         DeletesWithinWindow) echo lagging_copies_and_earlier_times ;;
         SplitsWithoutSeal | ShardStartsAtZero) echo shards_apply_each_key_once ;;
+        KeyTableStartsAtZero | IgnoresKeysInFlight | ArchivesWithoutCursor)
+            echo conditions_hold_across_failovers
+            ;;
         ServesBeforeComparing | RestartsChallengeTimer)
             echo every_seed_upholds_all_guarantees_with_replicas
             ;;

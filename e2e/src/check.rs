@@ -16,10 +16,15 @@
 //! | [`Rule::Producer`] (C8) | sequences are written once, in order, and old epochs are fenced |
 //! | [`Rule::Push`] (C9) | accepted pushes follow each other without gaps or repeats |
 //! | [`Rule::Effects`] (C10) | the application has stored exactly the log up to its position |
+//! | [`Rule::Condition`] (C11) | no record with an append's keys lies between its position and it |
+//! | [`Rule::Cursor`] (C12) | a cursor matches the records that survived, and is linearizable |
+//!
+//! The last two need the contents of the stream in each epoch, so [`conditions`] checks them.
 //!
 //! A run with little activity proves little, so [`Report::verdict`] also fails if the run falls
 //! short of the required [`MinActivity`].
 
+pub mod conditions;
 mod loss;
 mod operations;
 mod report;

@@ -370,6 +370,8 @@ impl Appender {
                 sequence: item.sequence,
             }),
             records_crc32c: None,
+            unchanged_since: None,
+            cursor: None,
         }
     }
 

@@ -21,6 +21,8 @@ pub enum Rule {
     Producer,
     Push,
     Effects,
+    Condition,
+    Cursor,
 }
 
 impl fmt::Display for Rule {
@@ -36,6 +38,8 @@ impl fmt::Display for Rule {
             Self::Producer => "C8 producer",
             Self::Push => "C9 push",
             Self::Effects => "C10 effects",
+            Self::Condition => "C11 condition",
+            Self::Cursor => "C12 cursor",
         })
     }
 }

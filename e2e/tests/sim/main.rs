@@ -21,8 +21,8 @@ use pyramid_e2e::process::log_line;
 use pyramid_telemetry::logs::{self, LogFormat};
 
 use self::simulation::{
-    Fault, IncidentCounts, RunReport, Scenario, ShardEvent, churn, cold_stream, failover,
-    handovers, idle_hour, shards, simulate, simulate_with, stalls,
+    ConditionEvent, Fault, IncidentCounts, RunReport, Scenario, ShardEvent, churn, cold_stream,
+    conditions, failover, handovers, idle_hour, shards, simulate, simulate_with, stalls,
 };
 
 /// The default number of seeds with a single replica.
@@ -42,6 +42,9 @@ const FAILOVER_SEEDS: u64 = 2;
 
 /// The default number of seeds with shards. Any four in a row have every variant of the run.
 const SHARD_SEEDS: u64 = 4;
+
+/// The default number of seeds with conditions. Any four in a row have every variant of the run.
+const CONDITION_SEEDS: u64 = 4;
 
 fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var_os(name)?.into_string().unwrap();
@@ -324,6 +327,23 @@ fn shards_apply_each_key_once_and_in_order() {
         missing.retain(|event| events.get(event).is_none_or(|count| *count == 0));
     }
     assert!(missing.is_empty() || seeds < SHARD_SEEDS, "too quiet: no {missing:?}");
+}
+
+/// `CONDITIONS` sets the number of seeds. Odd ones have three replicas.
+#[test]
+fn conditions_hold_across_failovers_and_recoveries() {
+    let from = env_number("FROM").unwrap_or(1);
+    let seeds = env_number("CONDITIONS").unwrap_or(CONDITION_SEEDS);
+    if seeds == 1 {
+        print_logs();
+    }
+    let mut missing = ConditionEvent::ALL.to_vec();
+    for seed in from..from + seeds {
+        let events = conditions(seed).unwrap();
+        log_line(&format!("conditions, seed {seed}: {events:?}"));
+        missing.retain(|event| !events.contains_key(event));
+    }
+    assert!(missing.is_empty() || seeds < CONDITION_SEEDS, "too quiet: no {missing:?}");
 }
 
 /// Returns the seeds of the tests that simulate hours. `HOURS` sets their number, 1 by default.

@@ -18,11 +18,13 @@
 //! Two smaller simulations check the time limits of a healthy system: `stalls` has consumers and
 //! readers that stop with much unread data, and `handovers` has pods that come, go and fail. A third,
 //! `failover`, recovers from copies of the bucket that lag, and a fourth splits a stream into
-//! `shards` while everything around them fails.
+//! `shards` while everything around them fails. In a fifth, clients compete with `conditions` and
+//! cursors.
 
 mod admin;
 mod application;
 mod churn;
+mod conditions;
 mod contents;
 mod database;
 mod failover;
@@ -64,6 +66,8 @@ use pyramid_wal::disk::sim::{Operation, OperationKind};
 use tokio::runtime::{Builder, RngSeed};
 
 pub(crate) use self::churn::ChurnStats;
+pub(crate) use self::conditions::ConditionEvent;
+use self::conditions::ConditionEvents;
 use self::failover::FailoverStats;
 use self::handovers::HandoverReport;
 pub(crate) use self::plan::{Fault, Scenario};
@@ -207,6 +211,11 @@ pub(crate) fn simulate_with(
 /// Runs the [`mod@churn`] simulation for this seed.
 pub(crate) fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
     run_simulated(seed, churn::churn(seed))
+}
+
+/// Runs the [`mod@conditions`] simulation for this seed.
+pub(crate) fn conditions(seed: u64) -> anyhow::Result<ConditionEvents> {
+    run_simulated(seed, Box::pin(conditions::conditions(seed)))
 }
 
 /// Runs the [`mod@failover`] simulation for this seed.
