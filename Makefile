@@ -23,7 +23,7 @@ include e2e/release/release.mk
 .DEFAULT_GOAL := help
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
 	examples examples-all generate test test-crates test-servers test-cli test-processes sim torture fuzz canaries \
-	monitoring-test stores-test clients-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
+	monitoring-test stores-test clients-test kafka-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
 	bench bench-publish bench-failover bench-handover bench-history bench-soak bench-operator
 
 help:
@@ -196,6 +196,10 @@ clients-test: build $(PYTHON_CLIENTS) $(NODE_CLIENTS) $(CLOUDEVENTS_CONFORMANCE)
 		GO_CLIENT=$(abspath $(TARGET))/go-client NODE_PATH=$(NODE_CLIENTS)/node_modules \
 		CLOUDEVENTS_CONFORMANCE=$(CLOUDEVENTS_CONFORMANCE) \
 		unshare --map-root-user --net sh -c 'ip link set lo up && $(PYTHON_CLIENTS)/bin/python -B -m unittest $(TESTS)'
+
+kafka-test: build $(PYTHON) $(KAFKA) ## test the import from Kafka against a real broker
+	cd e2e/http && PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=../bench NO_PROXY='*' no_proxy='*' KAFKA=$(KAFKA) \
+		unshare --map-root-user --net sh -c 'ip link set lo up && $(PYTHON)/bin/python -B -m unittest test_kafka'
 
 ##@ Kubernetes on this machine (needs Linux and root)
 

@@ -25,6 +25,10 @@ paths:
       description: The headers `Pyramid-Header-NAME` and `ce-NAME` are stored with the records too.
       parameters:
         - {name: If-Match, in: header, schema: {type: string}, description: Append only if the stream ends at this position.}
+        - {name: Pyramid-Unchanged-Since, in: header, schema: {type: string}, description: Append only if no record with one of the keys lies at or after this position.}
+        - {name: Pyramid-Cursor, in: header, schema: {type: string}, description: "The percent-encoded name of a cursor to compare and move. With it, an empty body has no records."}
+        - {name: Pyramid-Base, in: header, schema: {type: string}, description: "The percent-encoded value that the cursor must have. If it is missing or empty, the cursor must not exist."}
+        - {name: Pyramid-Next, in: header, schema: {type: string}, description: "The percent-encoded value to store. If it equals the base, the cursor is only checked."}
         - {name: Pyramid-Key, in: header, schema: {type: string}, description: The key of each record that has none of its own. It is percent-encoded and has at most 256 bytes.}
         - {name: Pyramid-Producer, in: header, schema: {type: string}, description: The `producer` of initProducer.}
         - {name: Pyramid-Sequence, in: header, schema: {type: integer}, description: The producer's number for the first record.}
@@ -72,6 +76,24 @@ paths:
           content:
             application/x-ndjson: {schema: {type: string}}
             text/event-stream: {schema: {type: string}}
+        default: {$ref: "#/components/responses/Problem"}
+  /v1/streams/{stream}/push:
+    parameters: [{$ref: "#/components/parameters/Stream"}, {$ref: "#/components/parameters/Version"}]
+    post:
+      operationId: appendPush
+      summary: Append the outputs of a relay, and store the positions of its push as cursors.
+      description: The relay returns the status and the body to the pusher. An error never has the status 409 or 422.
+      requestBody:
+        required: true
+        description: A push whose `records` are replaced with the outputs, of which there may be any number within 4 MiB.
+        content: {application/json: {schema: {$ref: "#/components/schemas/Push"}}}
+      responses:
+        "200":
+          description: The outputs are durable up to this position. It is before `next` if they exceed one append.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}
+        "409":
+          description: The cursor `SUBSCRIPTION/CURSOR` is not at `base`. Nothing has changed.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}
         default: {$ref: "#/components/responses/Problem"}
   /v1/streams/{stream}/producers/{name}:
     parameters:
@@ -188,13 +210,14 @@ components:
         closed: {type: boolean}
     Appended:
       type: object
-      description: The offsets and the position are null for an empty batch of CloudEvents, and for a duplicate that is older than the producer's last 16 appends.
+      description: The offsets and `next` are null for an empty batch of CloudEvents without a cursor, and for a duplicate that is older than the producer's last 16 appends.
       required: [first_offset, next_offset, next, duplicate]
       properties:
         first_offset: {type: [integer, "null"]}
         next_offset: {type: [integer, "null"]}
         next: {$ref: "#/components/schemas/OptionalPosition"}
         duplicate: {type: boolean}
+        position: {type: [string, "null"], description: "Only with a cursor: its value, or null if it does not exist."}
     Producer:
       type: object
       required: [producer, next_sequence, known]
@@ -216,7 +239,7 @@ components:
           description: The positions to insert or replace, by cursor. This is only `next` under `cursor`, unless the push is a split.
           additionalProperties: {$ref: "#/components/schemas/Position"}
         stream_next_offset: {type: integer}
-        records: {type: array, maxItems: 4096, items: {$ref: "#/components/schemas/Record"}}
+        records: {type: array, description: "The pusher sends at most 4,096.", items: {$ref: "#/components/schemas/Record"}}
         omitted:
           type: object
           description: Present if the push moves past the records from `position` up to `next`.
@@ -249,3 +272,5 @@ components:
         next_offset: {type: integer}
         safe_offset: {type: integer}
         expected_sequence: {type: integer}
+        wait_for: {$ref: "#/components/schemas/Position"}
+        position: {type: [string, "null"], description: "Only for WRONG_CURSOR: the stored value, or null if there is none."}

@@ -32,6 +32,7 @@ jobs:
           - {id: monitoring, command: make monitoring-test, minutes: 60, tools: true}
           - {id: stores, command: make stores-test, minutes: 60, tools: true}
           - {id: clients, command: make clients-test, minutes: 60, tools: true, root: true}
+          - {id: kafka, command: make kafka-test, minutes: 60, tools: true, root: true}
           - {id: sim, command: make sim, minutes: 240}
           - {id: fuzz, command: make fuzz, minutes: 75}
           - {id: canaries, command: make canaries, minutes: 75}

@@ -96,6 +96,9 @@ class Api(TestCase):
         self.check_reads()
         self.check_events()
         self.check_pushes()
+        self.check_conditions()
+        self.check_cursors()
+        self.check_relay()
         declared = {(operation["operationId"], parameter["name"].lower())
                     for _, _, operation in OPERATIONS for parameter in [{"name": ""}, *operation.get("parameters", [])]}
         self.assertEqual(declared - self.used, set())
@@ -185,6 +188,37 @@ class Api(TestCase):
         self.assertEqual({(path, version) for path, version, _ in list(pushes.queue)}, {("/push", "1")})
         pushed = [record for _, _, push in list(pushes.queue) for record in validate_as("Push", push)["records"]]
         self.assertEqual(pushed, self.records("orders"))
+
+    def check_conditions(self):
+        condition = {"Pyramid-Key": "bob", "Pyramid-Unchanged-Since": self.api.get("/streams/orders").json()["next"]}
+        written = self.append("first", condition).json()
+        self.assert_problem(self.append("second", condition), 412, "KEY_CHANGED", wait_for=written["next"])
+        self.assert_problem(self.append("second", condition | {"Pyramid-Unchanged-Since": ""}), 400, "INVALID")
+
+    def check_cursors(self):
+        cursor = {"Pyramid-Cursor": "outbox%201", "Content-Type": "application/x-ndjson"}
+        self.assertIsNone(self.append("", cursor).json()["position"])
+        self.assert_problem(self.append("1", cursor), 400, "INVALID")
+        self.assert_problem(self.append("1", cursor | {"Pyramid-Base": "0", "Pyramid-Next": "1"}), 409, "WRONG_CURSOR", position=None)
+        written = self.append("1", cursor | {"Pyramid-Base": "", "Pyramid-Next": "50%25"}).json()
+        self.assert_problem(self.append("", cursor), 409, "WRONG_CURSOR", position="50%")
+        moved = self.append("", cursor | {"Pyramid-Base": "50%25", "Pyramid-Next": "2"}).json()
+        self.assertEqual(moved, written | {"first_offset": written["next_offset"], "position": "2"})
+
+    def check_relay(self):
+        def post(base, to, records, stream="orders", **options):
+            push = {"subscription": "s", "stream": "a", "cursor": "a", "base": base, "next": to,
+                    "positions": {"a": to}, "stream_next_offset": 9, "records": records}
+            return self.api.post(f"/streams/{stream}/push", json=validate_as("Push", push), **options)
+
+        output = [{"key": "k", "value": "relayed"}]
+        responses = [post("7:0:0", "7:0:0", []), post(None, "7:0:0", []), *(post("7:0:0", "7:0:1", output) for _ in range(2))]
+        self.assertEqual([(it.status_code, it.json()["position"]) for it in responses],
+                         [(409, None), (200, "7:0:0"), (200, "7:0:1"), (409, "7:0:1")])
+        self.assertEqual([it["value"] for it in lines(self.api.get(RECORDS, params={"key": "k"}))], ["relayed"])
+        self.assert_problem(post(None, "7:0:0", [], stream="missing"), 424, "NOT_FOUND")
+        for options in [{"headers": {"Pyramid-Key": "k"}}, {"headers": {"If-Match": "7:0:0"}}, {"params": {"key": "k"}}]:
+            self.assert_problem(post("7:0:1", "7:0:2", output, **options), 400, "INVALID")
 
     def test_cloudevents_of_the_sdk_survive_in_all_modes(self):
         attributes = {"type": "order.placed", "source": "/shop%201", "subject": 'thé "100%" a%2Fb', "partitionkey": "é 5%"}

@@ -313,6 +313,25 @@ class Console(TestCase):
         self.shows("2 found in 5 records")
         expect(self.page.get_by_label("Key", exact=True)).to_have_value(HOSTILE)
 
+    def test_cursors_and_their_loss_are_shown(self):
+        self.start_dev()
+        self.pyramid("stream", "create", "orders")
+        self.pyramid("stream", "append", "orders", "tea", f"--cursor={HOSTILE}\u202e", f"--next={HOSTILE}")
+        self.open(self.dev["console"] + "#stream?name=orders")
+        rows = self.main.locator("tbody tr")
+        expect(rows.locator("td")).to_have_text([HOSTILE + "\\u202e", HOSTILE, re.compile("/sa/user$"), re.compile(" ago$")])
+        for number in range(10):
+            self.pyramid("stream", "cursor", "set", "orders", f"outbox-{number}", "1")
+        self.shows("The stream has 11 cursors.")
+        expect(rows).to_have_count(10)
+
+        stream = httpx.get(f"{self.dev['console']}api/stream?stream=orders").json()
+        self.assertIs(stream["info"]["has_lost_cursors"], False)
+        stream["info"]["has_lost_cursors"], stream["cursors"] = True, {"error": "no leader"}
+        self.page.route("**/api/stream?stream=*", lambda route: route.fulfill(json=stream))
+        for text in ["pyramid stream cursor allow-new orders", "The cursors cannot be shown"]:
+            self.shows(text)
+
     def test_records_are_copied_downloaded_and_decoded(self):
         self.start_dev()
         self.pyramid("stream", "create", "orders")

@@ -233,7 +233,7 @@ class Proxy(harness.TestCase):
                 with self.subTest(method=method, target=target):
                     self.assert_problem(self.send(request(target, method=method)), 403, "DENIED")
         for target in [
-            "/", "/metrics", "/healthz", "/readyz", "/v1/streams/orders", "/v1/streams/orders/applied",
+            "/", "/metrics", "/healthz", "/readyz", "/v1/streams/orders", "/v1/streams/orders/applied", "/v1/streams/orders/push",
             "/pyramid.v1.Local/Read", "/pyramid.v1.Local/Append", "/pyramid.v1.Admin/PutStreams", "/grpc.health.v1.Health/Check",
             "/v1/streams/payroll/records", "/v1/streams/orders2/records", "/v1/streams/payroll/producers/till",
             "/v1/streams/other%2Forders/records", "/v1/streams/orders%2F..%2Fpayroll/records", "/v1/streams/%6Frders/records",

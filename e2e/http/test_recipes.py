@@ -1,4 +1,4 @@
-"""Runs the README's example and the programs of docs/recipes.md, and kills them while records flow."""
+"""Runs the README's example and the recipes that use no cursors, and kills them while records flow."""
 
 import json
 import os
@@ -7,7 +7,6 @@ import runpy
 import sqlite3
 import sys
 import threading
-from base64 import b64decode
 from contextlib import closing
 from hashlib import sha256
 from unittest import mock
@@ -15,7 +14,6 @@ from unittest import mock
 import duckdb
 import psycopg
 import yaml
-from confluent_kafka import Producer
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
@@ -28,7 +26,7 @@ PUSH_OVER_HTTP = "--subscribe=orders=http://127.0.0.1:8081/"
 class Recipes(TestCase):
     def database(self):
         db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
-        db.execute("DROP TABLE IF EXISTS positions, totals, invoices, outbox, missed, orders")
+        db.execute("DROP TABLE IF EXISTS positions, totals, invoices, missed, orders")
         return db
 
     def append_orders(self, orders):
@@ -67,7 +65,7 @@ class Recipes(TestCase):
         blocks = re.findall("(?s)```sh\n(.*?)```", (ROOT / "docs/http.md").read_text())
         result = self.run_command("bash", "-eo", "pipefail", "-c", "".join(blocks))
         self.assertEqual(result.returncode, 0, result)
-        self.assertEqual(len(self.records("orders")), 8)
+        self.assertEqual(len(self.records("orders")), 10)
 
     def test_projection(self):
         db = self.database()
@@ -138,28 +136,6 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         self.until("the handler refuses it", lambda: "PARKING_STREAM" in self.pyramid("sub", "status", "dev-orders"))
         self.assertEqual(db.execute("SELECT * FROM orders").fetchall(), [])
 
-    def test_outbox(self):
-        db = self.database()
-        db.execute(re.search('TABLE = "(.*)"', (RECIPES / "outbox.py").read_text())[1])
-        self.start_dev()
-        self.pyramid("stream", "create", "orders")
-        # This row has the lowest id, and is committed last.
-        slow = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"]))
-        slow.execute("INSERT INTO outbox (key, value) VALUES ('ann', 'slow')")
-
-        def insert(orders):
-            db.execute("INSERT INTO outbox (value) SELECT unnest(%s::text[])", [orders])
-            with db.transaction(force_rollback=True):
-                db.execute("INSERT INTO outbox (value) VALUES ('rolled back')")
-
-        self.crash_while_working([RECIPES / "outbox.py"], insert, lambda: self.end("orders"))
-        self.start_python(RECIPES / "outbox.py")
-        self.until("all orders are appended", lambda: self.end("orders") >= len(ORDERS))
-        slow.commit()
-        self.until("the outbox is empty", lambda: not db.execute("SELECT FROM outbox").rowcount)
-        self.assertEqual(self.values("orders"), [*ORDERS, "slow"])
-        self.assertEqual([it.get("key") for it in self.records("orders")[-2:]], [None, "ann"])
-
     def test_two_pods_apply_each_parked_record_once(self):
         db = self.database()
         self.start_dev()
@@ -196,20 +172,6 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         self.assertEqual(sorted(db.execute("SELECT * FROM orders")), sorted((it["customer"], it["cents"]) for it in map(json.loads, ORDERS)))
         self.assertEqual(db.execute("SELECT * FROM missed").fetchall(), [])
 
-    def test_relay(self):
-        self.start_dev()
-        for stream in ["orders", "large-orders"]:
-            self.pyramid("stream", "create", stream)
-        self.crash_while_working([RECIPES / "relay.py"], self.append_orders, lambda: self.end("large-orders"))
-        # Of two relays, the slower one fails instead of appending a copy.
-        self.start_python(RECIPES / "relay.py")
-        self.append_orders(ORDERS)
-        expected = [order for order in ORDERS if json.loads(order)["cents"] >= 5000] * 2
-        self.until("all orders are relayed", lambda: self.end("large-orders") >= len(expected))
-        self.assertEqual(self.values("large-orders"), expected)
-        self.pyramid("stream", "append", "orders", "--key=ann", '{"cents":5000}')
-        self.until("the key is relayed", lambda: self.records("large-orders")[-1].get("key") == "ann")
-
     def test_sql_computes_the_shards_of_the_test_vectors(self):
         section = (ROOT / "docs/formats.md").read_text().partition("### The hash of a key")[2]
         vectors = re.findall(r'^\| `"(.*)"` \| `(0x\w+)` \| (\d+) \|$', section, re.MULTILINE)
@@ -218,28 +180,6 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         for key, key_hash, shard in vectors:
             self.assertEqual(int.from_bytes(sha256(key.encode()).digest()[:8], "little"), int(key_hash, 16))
             self.assertEqual(db.execute(query.replace("customer-17", key)).fetchone(), (int(shard),))
-
-    def test_kafka_import(self):
-        # Without KAFKA_BROKERS, the client library runs its own broker.
-        brokers = os.environ.get("KAFKA_BROKERS")
-        kafka = Producer({"bootstrap.servers": brokers} if brokers else {"test.mock.num.brokers": 1})
-        broker = next(iter(kafka.list_topics().brokers.values()))
-        self.start_dev()
-        self.pyramid("stream", "create", "orders")
-
-        def produce(orders):
-            for order in orders:
-                kafka.produce("orders", order, key=b"\xff", headers=[("source", "shop")], partition=0)
-            kafka.flush()
-
-        command = [RECIPES / "kafka_import.py", f"{broker.host}:{broker.port}", "orders", "0", "orders"]
-        self.crash_while_working(command, produce, lambda: self.end("orders"))
-        produce([None])
-        self.until("all messages are imported", lambda: self.end("orders") > len(ORDERS))
-        self.assertEqual(self.values("orders"), [*ORDERS, ""])
-        headers = {header["name"]: header for header in self.records("orders")[-1]["headers"]}
-        self.assertEqual(list(headers), ["kafka-offset", "kafka-time-ms", "kafka-tombstone", "source"])
-        self.assertEqual(b64decode(self.records("orders")[-1]["key_base64"]), b"\xff")
 
     def test_parallel_handler_is_exact_and_in_order(self):
         db = self.database()

@@ -6,7 +6,7 @@
 #   etcd, CoreDNS, Prometheus  Go modules, because conda-forge has only old versions
 #   NATS, ts-proto             a Go module and an npm package, which conda-forge lacks
 #   fake-gcs-server, Azurite   a Go module and an npm package, which conda-forge lacks
-#   Kafka                      Maven artifacts, which only `make bench` needs
+#   Kafka                      Maven artifacts, which only `make bench` and `make kafka-test` need
 #   cargo-zigbuild, Zig        PyPI packages, which only cross builds need
 #
 # Each directory is named after its versions, so a new version is installed beside the old one.

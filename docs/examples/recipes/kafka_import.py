@@ -1,37 +1,46 @@
-"""Copies one Kafka partition to a stream, exactly once. Usage: kafka_import.py BROKERS TOPIC PARTITION STREAM"""
+"""Copies all partitions of a Kafka topic to one stream, exactly once. Usage: kafka_import.py BROKERS TOPIC STREAM"""
 
 import json
 import sys
 from base64 import b64encode
+from itertools import groupby
 
 import httpx
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Message, TopicPartition
 
-brokers, topic, partition, stream = sys.argv[1:]
-pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Version": "1"}, timeout=60)
+brokers, topic, stream = sys.argv[1:]
+kafka = Consumer({"bootstrap.servers": brokers, "group.id": "import", "enable.auto.commit": False, "auto.offset.reset": "error"})
+pyramid = httpx.Client(base_url=f"http://127.0.0.1:7410/v1/streams/{stream}", timeout=60,
+                       headers={"Pyramid-Version": "1", "Content-Type": "application/vnd.pyramid.records+jsonl"})
 
 
 def to_line(message):
     if message.error():
         raise KafkaException(message.error())
-    headers = [("kafka-offset", b"%d" % message.offset()), ("kafka-time-ms", b"%d" % message.timestamp()[1])]
+    headers = [("kafka-offset", b"%d:%d" % (message.partition(), message.offset())), ("kafka-time-ms", b"%d" % message.timestamp()[1])]
     headers += [("kafka-tombstone", b"")] if message.value() is None else []
-    headers = [{"name": name, "value_base64": encode(value)} for name, value in headers + (message.headers() or [])]
-    return json.dumps({"key_base64": encode(message.key()), "value_base64": encode(message.value()), "headers": headers})
+    headers = [{"name": name, "value_base64": value or b""} for name, value in headers + (message.headers() or [])]
+    record = {"key_base64": message.key() or b"", "value_base64": message.value() or b"", "headers": headers}
+    return json.dumps(record, default=lambda data: b64encode(data).decode())
 
 
-def encode(data):
-    return b64encode(data or b"").decode()
+def read_cursor(partition):
+    response = pyramid.post("/records", headers={"Pyramid-Cursor": f"{topic}/{partition}"})
+    if response.status_code not in (200, 409):
+        sys.exit(response.text)
+    return response.json()["position"] or ""
 
 
-end = pyramid.get(f"/streams/{stream}").raise_for_status().json()["next"]
-last = pyramid.get(f"/streams/{stream}/records", params={"last": 1}).raise_for_status().content.splitlines()
-start = int(json.loads(last[0])["headers"][0]["value"]) + 1 if last else OFFSET_BEGINNING
-kafka = Consumer({"bootstrap.servers": brokers, "group.id": "import", "enable.auto.commit": False,
-                  "isolation.level": "read_committed", "auto.offset.reset": "error"})
-kafka.assign([TopicPartition(topic, int(partition), start)])
-while True:
-    if messages := kafka.consume(100, timeout=0.1):
-        headers = {"Content-Type": "application/vnd.pyramid.records+jsonl", "If-Match": end}
-        response = pyramid.post(f"/streams/{stream}/records", content="\n".join(map(to_line, messages)), headers=headers)
-        end = response.raise_for_status().json()["next"]
+while True:  # Each round starts from the cursors, and so notices a recovery or a new partition.
+    cursors = {it: read_cursor(it) for it in kafka.list_topics(topic, timeout=60).topics[topic].partitions}
+    if not cursors:
+        sys.exit(f"Kafka has no topic {topic}")
+    kafka.assign([TopicPartition(topic, it, int(offset or OFFSET_BEGINNING)) for it, offset in cursors.items()])
+    for _ in range(300):
+        for partition, messages in groupby(kafka.consume(100, timeout=0.1), Message.partition):
+            lines = {message.offset(): to_line(message) for message in messages}
+            move = {"Pyramid-Cursor": f"{topic}/{partition}", "Pyramid-Base": cursors[partition], "Pyramid-Next": str(max(lines) + 1)}
+            response = pyramid.post("/records", content="\n".join(lines.values()), headers=move)
+            if not response.is_success:  # Also after a 409, because the consumer is not at the stored cursor.
+                sys.exit(response.text)
+            cursors[partition] = move["Pyramid-Next"]

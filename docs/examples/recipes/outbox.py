@@ -7,30 +7,29 @@ import time
 import httpx
 import psycopg
 
-TABLE = "CREATE TABLE IF NOT EXISTS outbox (id bigserial PRIMARY KEY, key text, value text NOT NULL, sequence bigint, producer text)"
-NUMBER = """UPDATE outbox SET sequence = %s + batch.n - 1, producer = %s
-            FROM (SELECT id, row_number() OVER (ORDER BY id) n FROM outbox ORDER BY id LIMIT 100) batch
-            WHERE outbox.id = batch.id AND NOT EXISTS (SELECT FROM outbox WHERE sequence IS NOT NULL)"""
+TABLE = """CREATE TABLE IF NOT EXISTS outbox (id bigserial PRIMARY KEY, key text, value text NOT NULL,
+           number bigint UNIQUE, mark text UNIQUE, sent timestamptz, UNIQUE (sent, number))"""
+NUMBER = """UPDATE outbox SET number = n + (SELECT coalesce(max(number), 0) FROM outbox), mark = gen_random_uuid()
+            FROM (SELECT id, row_number() OVER (ORDER BY id) n FROM outbox WHERE number IS NULL) new WHERE outbox.id = new.id"""
+EXPIRE = "DELETE FROM outbox WHERE number < (SELECT max(number) FROM outbox WHERE sent < now() - interval '1 day' AND number <= %s)"
 
-pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Version": "1"}, timeout=60)
+headers = {"Pyramid-Version": "1", "Pyramid-Cursor": "outbox", "Content-Type": "application/vnd.pyramid.records+jsonl"}
+pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1/streams/orders", headers=headers, timeout=60)
 db = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
-db.execute("SELECT pg_advisory_lock(7410)")  # Other replicas wait here, instead of fencing this one.
-db.execute(TABLE)
-# If rows may have been sent, the Writer must still know the producer.
-sent_by = db.execute("SELECT producer FROM outbox WHERE sequence IS NOT NULL").fetchone()
-resume = {"resume": sent_by[0]} if sent_by else {"allow_restart": "true"}
-producer = pyramid.post("/streams/orders/producers/outbox", params=resume).raise_for_status().json()
-written = producer["next_sequence"]
-db.execute("UPDATE outbox SET sequence = NULL WHERE sequence >= %s", [written])  # These were not written.
+db.execute("SELECT pg_advisory_lock(7410);" + TABLE)  # Other copies of this program wait here.
 while True:
-    db.execute("DELETE FROM outbox WHERE sequence < %s", [written])
-    db.execute(NUMBER, [written, producer["producer"]])  # The numbers are committed before the rows are sent.
-    rows = db.execute("SELECT sequence, key, value FROM outbox WHERE sequence IS NOT NULL ORDER BY 1").fetchall()
-    if not rows:
+    response = pyramid.post("/records")  # This only reads the cursor, which is the mark of the last row in the stream.
+    if response.status_code not in (200, 409):
+        raise SystemExit(response.text)
+    base = response.json()["position"] or ""
+    last = db.execute("SELECT number FROM outbox WHERE mark = %s", [base]).fetchone() if base else [0]
+    if not last:
+        raise SystemExit(f"no row has the mark {base}; was the database restored? See the outbox in docs/recipes.md")
+    db.execute("UPDATE outbox SET sent = now() WHERE sent IS NULL AND number <= %s", last)
+    db.execute(EXPIRE, last)
+    db.execute(NUMBER)
+    if rows := db.execute("SELECT mark, key, value FROM outbox WHERE number > %s ORDER BY number LIMIT 100", last).fetchall():
+        lines = [json.dumps({"key": key, "value": value, "headers": [{"name": "mark", "value": mark}]}) for mark, key, value in rows]
+        pyramid.post("/records", content="\n".join(lines), headers={"Pyramid-Base": base, "Pyramid-Next": rows[-1][0]}).raise_for_status()
+    else:
         time.sleep(0.1)
-        continue
-    headers = {"Content-Type": "application/vnd.pyramid.records+jsonl",
-               "Pyramid-Producer": producer["producer"], "Pyramid-Sequence": str(rows[0][0])}
-    lines = "\n".join(json.dumps({"key": key, "value": value}) for _, key, value in rows)
-    pyramid.post("/streams/orders/records", content=lines, headers=headers).raise_for_status()
-    written = rows[-1][0] + 1

@@ -1,5 +1,6 @@
 //! Runs the Python tests in `e2e/http`, each file in a private network.
 
+use std::io::{Write as _, stderr};
 use std::process::Stdio;
 
 use pyramid_e2e::network;
@@ -24,6 +25,8 @@ async fn run_python(module: &str, database_url: &str) {
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/http"))
         .env("DATABASE_URL", database_url);
     let output = shell.stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap();
+    // This shows measurements, which `network::isolate` would discard on standard output.
+    stderr().write_all(&output.stdout).unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -84,5 +87,23 @@ async fn recipes_are_exact_across_splits() {
         let dir = TestDir::new().unwrap();
         let server = Postgresql::start(&dir).await.unwrap();
         run_python("test_shards", &server.url).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bank_is_exact_across_kills_and_failovers() {
+    if network::isolate().await.unwrap() {
+        let dir = TestDir::new().unwrap();
+        let server = Postgresql::start(&dir).await.unwrap();
+        run_python("test_bank", &server.url).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cursor_recipes_survive_trims_and_recoveries() {
+    if network::isolate().await.unwrap() {
+        let dir = TestDir::new().unwrap();
+        let server = Postgresql::start(&dir).await.unwrap();
+        run_python("test_cursors", &server.url).await;
     }
 }

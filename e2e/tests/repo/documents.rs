@@ -168,8 +168,8 @@ fn embedded_code_matches_its_source() {
     let (printed, problems) = stale_embedded_files(&files);
     assert_no_problems(&problems);
     assert_eq!(
-        printed, 13,
-        "documents print four handlers, a producer and eight recipes, each after {EMBED_MARKER:?}"
+        printed, 14,
+        "documents print four handlers, a producer and nine recipes, each after {EMBED_MARKER:?}"
     );
 }
 

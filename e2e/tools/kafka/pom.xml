@@ -1,4 +1,4 @@
-<!-- The libraries of a Kafka broker, for `make bench`. tools.mk copies them and sets the version. -->
+<!-- The libraries of a Kafka broker, for `make bench` and `make kafka-test`. tools.mk copies them and sets the version. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>dev.pyramid</groupId>
