@@ -514,9 +514,6 @@ pub fn channel(
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
-        // Late frames of a dropped call count as errors. Each refused HTTP append drops a call, which
-        // must not end the others.
-        .http2_max_local_error_reset_streams(None)
         .connect_timeout(CONNECT_TIMEOUT);
     let address: Arc<str> = address.into();
     let connector = tower::service_fn(move |_: Uri| {
