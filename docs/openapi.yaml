@@ -26,7 +26,7 @@ paths:
       parameters:
         - {name: If-Match, in: header, schema: {type: string}, description: Append only if the stream ends at this position.}
         - {name: Pyramid-Unchanged-Since, in: header, schema: {type: string}, description: Append only if no record with one of the keys lies at or after this position.}
-        - {name: Pyramid-Cursor, in: header, schema: {type: string}, description: "The percent-encoded name of a cursor to compare and move. With it, an empty body has no records."}
+        - {name: Pyramid-Cursor, in: header, schema: {type: string}, description: "The percent-encoded name of a cursor to compare and move. With it, an empty body without a key or record headers has no records."}
         - {name: Pyramid-Base, in: header, schema: {type: string}, description: "The percent-encoded value that the cursor must have. If it is missing or empty, the cursor must not exist."}
         - {name: Pyramid-Next, in: header, schema: {type: string}, description: "The percent-encoded value to store. If it equals the base, the cursor is only checked."}
         - {name: Pyramid-Key, in: header, schema: {type: string}, description: The key of each record that has none of its own. It is percent-encoded and has at most 256 bytes.}

@@ -261,6 +261,7 @@ class Api(TestCase):
         self.assert_problem(self.api.delete(RECORDS), 405, "INVALID")
         self.assert_problem(self.api.post(RECORDS, params={"expected": 1}), 400, "INVALID")
         self.assert_problem(self.append("once", {"Idempotency-Key": "1"}), 400, "INVALID")
+        self.assert_problem(self.append("once", {"Pyramid-Unchanged": "1:0:0"}), 400, "INVALID")
         self.assert_problem(self.append("large", {"Cookie": "x" * 16384}), 431, "INVALID")
         largest, as_lines = b"1".ljust(4 << 20, b"\n"), {"Content-Type": "application/jsonl"}
         self.assert_problem(self.append(iter([largest, b"\n"]), as_lines), 413, "INVALID")

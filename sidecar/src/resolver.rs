@@ -39,7 +39,8 @@ pub(crate) enum ShardFault {
     /// A position was deleted, or a split was stored in part.
     #[error(
         "the application has sealed a position, but has none for shard {0}; restore its database, or \
-         delete all positions of the stream to start again"
+         delete all positions of the stream to start again; for a relay, use `pyramid stream \
+         cursor set`"
     )]
     Missing(Shard),
     /// A split has stored its seal, but not its children.

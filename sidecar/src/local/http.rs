@@ -206,6 +206,10 @@ impl FromStr for ProducerToken {
     }
 }
 
+/// The `Pyramid-` headers of an append, without that prefix and besides `Pyramid-Header-NAME`.
+const APPEND_HEADERS: [&str; 8] =
+    ["version", "key", "unchanged-since", "cursor", "base", "next", "producer", "sequence"];
+
 /// Returns the conditions, the cursor and the producer of an append, as a request without stream and
 /// records.
 pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, Problem> {
@@ -215,6 +219,13 @@ pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, P
     {
         let advice = "use If-Match, or Pyramid-Producer and Pyramid-Sequence";
         return Err(Problem::invalid(format!("the header {name} is not supported; {advice}")));
+    }
+    // A misspelt condition must not become an append without one.
+    let mut names = headers.keys().filter_map(|name| name.as_str().strip_prefix("pyramid-"));
+    if let Some(name) = names.find(|it| !APPEND_HEADERS.contains(it) && !it.starts_with("header-"))
+    {
+        let advice = "check its spelling, or use Pyramid-Header-NAME to store it with the records";
+        return Err(Problem::invalid(format!("an append has no header pyramid-{name}; {advice}")));
     }
     let expected: Option<PositionToken> = parse_header(headers, IF_MATCH.as_str(), "a position")?;
     let since: Option<PositionToken> =
@@ -270,7 +281,7 @@ async fn append(
     request: Request,
 ) -> Result<Json<Value>, Problem> {
     let (stream, (head, body)) = (stream?.0, request.into_parts());
-    let mut upload = Upload::http(body, Arc::clone(&api.limits));
+    let mut upload = Upload::http(body, head.version, Arc::clone(&api.limits));
     let options = parse_query(&head.uri).and_then(|AppendQuery { key }| match key {
         Some(_) => {
             Err(Problem::invalid("an append has no parameter key; use the header Pyramid-Key"))

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
+use axum::http::Version;
 use bytes::Bytes;
 use futures::stream;
 use http_body_util::BodyExt as _;
@@ -67,6 +68,9 @@ impl From<Error> for Refusal {
 /// The body of a request that is being received.
 pub(super) struct Upload {
     body: Body,
+    /// Whether only the `END_STREAM` flag of HTTP/2 shows that the body is complete. hyper also ends
+    /// a body without an error if the client resets the stream with `NO_ERROR`.
+    needs_end_stream: bool,
     limits: Arc<Limits>,
     /// The memory of an append besides the copies of its bytes.
     overhead_bytes: usize,
@@ -81,15 +85,20 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    pub(super) fn http(body: Body, limits: Arc<Limits>) -> Self {
-        let grpc = Self::grpc(body, limits);
-        Self { overhead_bytes: SESSION_BYTES, unread_bytes_max: LOCAL_SOCKET_BUFFER_BYTES, ..grpc }
+    pub(super) fn http(body: Body, version: Version, limits: Arc<Limits>) -> Self {
+        Self {
+            needs_end_stream: version >= Version::HTTP_2,
+            overhead_bytes: SESSION_BYTES,
+            unread_bytes_max: LOCAL_SOCKET_BUFFER_BYTES,
+            ..Self::grpc(body, limits)
+        }
     }
 
     pub(super) fn grpc(body: Body, limits: Arc<Limits>) -> Self {
         let now = Instant::now();
         Self {
             body,
+            needs_end_stream: false,
             limits,
             overhead_bytes: PIPELINED_APPEND_BYTES,
             unread_bytes_max: 0,
@@ -190,7 +199,10 @@ impl Upload {
     /// cancel safe.
     pub(super) async fn wait_for_data(&mut self) -> Result<bool, Error> {
         while self.data.is_empty() {
-            let Some(frame) = self.body.frame().await else { return Ok(false) };
+            let Some(frame) = self.body.frame().await else {
+                let is_cut = self.needs_end_stream && !self.body.is_end_stream();
+                return if is_cut { Err(Error::Stalled) } else { Ok(false) };
+            };
             self.data = frame.map_err(|_| Error::Stalled)?.into_data().unwrap_or_default();
             self.progress_bytes += self.data.len();
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use pyramid_client::fake_writer::{FakeProducer, FakeWriter, records, refusal};
 use pyramid_protocol::pb::v1::Reason;
+use tokio::io::AsyncWriteExt as _;
 use tokio::time::sleep;
 
 use crate::local_limits::{HEADERS, TICK, response, send};
@@ -148,6 +149,29 @@ async fn call_of_a_client_that_disconnects_is_closed() {
     assert_eq!(calls(&writer).await, (1, 0));
     assert_eq!(append(&pusher, "next").await, 200);
     assert_eq!(writer.values("a"), ["first", "second", "next"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn http2_body_that_ends_with_a_reset_is_not_appended() {
+    // A frame of a short payload, as in RFC 9113, section 4.1.
+    let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
+        let len = u8::try_from(payload.len()).unwrap();
+        [&[0, 0, len, kind, flags, 0, 0, 0, stream], payload].concat()
+    };
+    // In HPACK: POST, http, and then the authority, the path and one header as literals.
+    let head = b"\x83\x86\x01\x09localhost\x04\x15/v1/streams/a/records\0\x0fpyramid-version\x011";
+    let (settings, headers) = (frame(4, 0, 0, b""), frame(1, 4, 1, head));
+    let (reset_without_error, end_stream) = (frame(3, 0, 1, &[0; 4]), frame(0, 1, 1, b""));
+    let (writer, pusher) = start().await;
+    for (value, end) in [("whole", end_stream), ("cut", reset_without_error)] {
+        let mut connection = send(&pusher, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
+        for bytes in [&settings, &headers, &frame(0, 0, 1, value.as_bytes()), &end] {
+            connection.write_all(bytes).await.unwrap();
+            sleep(MILLISECOND).await;
+        }
+    }
+    assert_eq!(append(&pusher, "next").await, 200);
+    assert_eq!(writer.values("a"), ["first", "whole", "next"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -35,10 +35,9 @@ struct RecordDefaults {
 }
 
 /// Returns the records of an append, in the format that its content type selects. Only an empty
-/// batch of CloudEvents, and an empty body with a cursor, have none.
+/// batch of CloudEvents, and a request with nothing but a cursor, have none.
 pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>, Problem> {
-    // An event in binary mode may consist of headers alone.
-    if body.is_empty() && headers.contains_key(cursor::HEADER) && !cloudevents::is_binary(headers) {
+    if body.is_empty() && headers.contains_key(cursor::HEADER) && !describes_record(headers) {
         return Ok(None);
     }
     let unsupported =
@@ -96,6 +95,14 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
         }
     };
     records.map(Some)
+}
+
+/// Returns whether the headers alone make a record, such as a tombstone or an event without data.
+fn describes_record(headers: &HeaderMap) -> bool {
+    cloudevents::is_binary(headers)
+        || headers
+            .keys()
+            .any(|name| name == key::KEY_HEADER || name.as_str().starts_with(HEADER_PREFIX))
 }
 
 fn header(name: &str, value: &[u8]) -> pb::Header {
@@ -333,6 +340,9 @@ mod tests {
             assert_eq!(parsed(&[content_type, cursor], ""), Ok(Vec::new()));
         }
         assert_eq!(parsed(&[], "").unwrap(), [""]);
+        for part in [("pyramid-key", "k"), ("pyramid-header-source", "s")] {
+            assert_eq!(parsed(&[part, cursor], "").unwrap().len(), 1);
+        }
         let event = [
             ("ce-specversion", "1.0"),
             ("ce-id", "1"),

@@ -9,7 +9,7 @@ use pyramid_protocol::limits::KEY_BYTES_MAX;
 
 use super::problem::Problem;
 
-const KEY_HEADER: &str = "pyramid-key";
+pub(super) const KEY_HEADER: &str = "pyramid-key";
 
 /// Decodes `text`, unless it has a `%` without two hexadecimal digits.
 pub(super) fn percent_decode(text: &str) -> Option<Vec<u8>> {

@@ -61,7 +61,7 @@ pub(super) async fn append(
 ) -> Result<Response, Problem> {
     let (stream, (head, body)) = (stream?.0, request.into_parts());
     let (PushAppend { request, accepted }, _share) =
-        receive(Upload::http(body, Arc::clone(&api.limits)), &head)
+        receive(Upload::http(body, head.version, Arc::clone(&api.limits)), &head)
             .await
             .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
     let (stream, upstream) = api.route(&stream).map_err(output_problem)?;
@@ -105,7 +105,7 @@ fn respond_to_refusal(mut refusal: Refusal) -> Result<Response, Problem> {
         }
         refusal.message = format!(
             "the output's cursor for this push has the value {stored:?}, which is not a position; \
-             correct it with `pyramid stream cursor set`"
+             find it with `pyramid stream cursor ls`, and correct it with `pyramid stream cursor set`"
         );
         refusal.detail = None;
     }
