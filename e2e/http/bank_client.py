@@ -10,6 +10,7 @@ import random
 import runpy
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import httpx
 
@@ -33,7 +34,13 @@ def lose_response(response):
         raise httpx.ReadError("the test has dropped this response")
 
 
+def transfer(arguments):
+    while True:
+        with suppress(TimeoutError):  # The projection was killed.
+            return report(command=arguments[0], is_done=bank["transfer"](*arguments))
+
+
 bank["pyramid"].event_hooks = {"request": [count_attempt], "response": [lose_response]}
 with ThreadPoolExecutor(4) as threads:
-    list(threads.map(lambda it: report(command=it[0], is_done=bank["transfer"](*it)), transfers))
+    list(threads.map(transfer, transfers))
 bank["pool"].close()

@@ -29,8 +29,8 @@ impl CursorUpdate {
         if self.is_check() {
             if has_records || !self.others.is_empty() {
                 return Err(invalid(
-                    "the cursor's next value equals its base, so a resent append would be written \
-                     twice; send another next value",
+                    "the cursor's next value is missing or equals its base, so a resent append would \
+                     be written twice; send a new next value",
                 ));
             }
             return Ok(());
@@ -49,6 +49,15 @@ impl CursorUpdate {
         }
         Ok(())
     }
+}
+
+/// Returns the name of a cursor without its suffix `#INDEX/COUNT`, if it has one.
+#[must_use]
+pub fn without_shard(name: &str) -> &str {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
+    let is_shard =
+        |text: &str| text.split_once('/').is_some_and(|(i, n)| is_number(i) && is_number(n));
+    name.rsplit_once('#').filter(|(_, shard)| is_shard(shard)).map_or(name, |(root, _)| root)
 }
 
 impl AppendRequest {

@@ -8,6 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use pyramid_protocol::StreamId;
+use pyramid_protocol::cursor::without_shard;
 use pyramid_protocol::limits::{
     CURSOR_NAME_BYTES_MAX, CURSOR_OTHERS_MAX, CURSOR_VALUE_BYTES_MAX, CURSORS_PER_STREAM_MAX,
 };
@@ -165,7 +166,7 @@ impl Cursors {
         let Self { by_name, owners, .. } = self;
         let mut count = 0;
         by_name.retain(|name, cursor| {
-            let is_removed = name.strip_prefix(parent).is_some_and(is_empty_or_shard);
+            let is_removed = **name == *parent || without_shard(name) == parent;
             if is_removed {
                 owners.remove(&cursor.owner, cursor_bytes(name));
                 count += 1;
@@ -306,11 +307,4 @@ fn check_fields(name: &str, value: &str, owner: &str) -> Result<(), &'static str
     } else {
         Ok(())
     }
-}
-
-/// Returns whether the end of a name is empty or has the form `#INDEX/COUNT`.
-fn is_empty_or_shard(suffix: &str) -> bool {
-    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
-    let shard = suffix.strip_prefix('#').and_then(|shard| shard.split_once('/'));
-    suffix.is_empty() || shard.is_some_and(|(index, count)| is_number(index) && is_number(count))
 }

@@ -91,6 +91,8 @@ def send(method, path, **options):
             body = response.json()
             if response.is_success or body["reason"] == "KEY_CHANGED":
                 return body
+            if path == "/applied" and response.status_code == 504:
+                raise TimeoutError("the projection is behind or halted; see `pyramid sub status`, and repeat the command")
             if body["effect"] == "NO_EFFECT" and not body["retry"]:
                 raise RuntimeError(body["detail"])
         time.sleep(0.1)

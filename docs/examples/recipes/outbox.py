@@ -17,8 +17,9 @@ headers = {"Pyramid-Version": "1", "Pyramid-Cursor": "outbox", "Content-Type": "
 pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1/streams/orders", headers=headers, timeout=60)
 db = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
 db.execute("SELECT pg_advisory_lock(7410);" + TABLE)  # Other copies of this program wait here.
+lines, move = [], {}  # Without these, the request only reads the cursor: the mark of the last row in the stream.
 while True:
-    response = pyramid.post("/records")  # This only reads the cursor, which is the mark of the last row in the stream.
+    response = pyramid.post("/records", content="\n".join(lines), headers=move)
     if response.status_code not in (200, 409):
         raise SystemExit(response.text)
     base = response.json()["position"] or ""
@@ -28,8 +29,7 @@ while True:
     db.execute("UPDATE outbox SET sent = now() WHERE sent IS NULL AND number <= %s", last)
     db.execute(EXPIRE, last)
     db.execute(NUMBER)
-    if rows := db.execute("SELECT mark, key, value FROM outbox WHERE number > %s ORDER BY number LIMIT 100", last).fetchall():
-        lines = [json.dumps({"key": key, "value": value, "headers": [{"name": "mark", "value": mark}]}) for mark, key, value in rows]
-        pyramid.post("/records", content="\n".join(lines), headers={"Pyramid-Base": base, "Pyramid-Next": rows[-1][0]}).raise_for_status()
-    else:
-        time.sleep(0.1)
+    rows = db.execute("SELECT mark, key, value FROM outbox WHERE number > %s ORDER BY number LIMIT 100", last).fetchall()
+    lines = [json.dumps({"key": key, "value": value, "headers": [{"name": "mark", "value": mark}]}) for mark, key, value in rows]
+    move = {"Pyramid-Base": base, "Pyramid-Next": rows[-1][0]} if rows else {}
+    time.sleep(0 if rows else 0.1)

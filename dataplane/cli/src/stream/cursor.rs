@@ -8,7 +8,7 @@ use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
 use pyramid_client::Client;
 use pyramid_protocol::StreamName;
-use pyramid_protocol::cursor::{validate_name, validate_value};
+use pyramid_protocol::cursor::{validate_name, validate_value, without_shard};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use serde::Deserialize;
@@ -233,25 +233,27 @@ fn read_file(path: &Path) -> anyhow::Result<Vec<pb::SetCursor>> {
             line.context("expected the output of `pyramid stream cursor ls --output json`")?;
         changes.push(pb::SetCursor { name, value: Some(value), owner });
     }
+    // A filter that matched nothing would let the producers start again.
+    ensure!(!changes.is_empty(), "it has no cursors; if the old stream had none, skip this step");
     Ok(changes)
 }
 
 async fn remove(args: RemoveArgs, backend: Backend, output: &mut Output) -> anyhow::Result<()> {
     let RemoveArgs { stream, name, yes } = args;
     let mut stream = CursorClient::open(backend, stream).await?;
-    let shard_prefix = format!("{name}#");
     let stored = stream.list().await?;
     ensure!(
-        stored.iter().any(|it| it.name == name || it.name.starts_with(&shard_prefix)),
+        stored.iter().any(|it| it.name == name || without_shard(&it.name) == name),
         "{} has no cursor {name:?}; nothing was removed",
         stream.name
     );
     if !yes {
-        let question = format!(
-            "Remove cursor {name} of {}, so that its producer appends everything again?",
-            stream.name
-        );
-        confirm(&question).await?;
+        let effect = if without_shard(&name) == name {
+            "its producer appends everything again"
+        } else {
+            "its relay halts until you set it again"
+        };
+        confirm(&format!("Remove cursor {name} of {}, so that {effect}?", stream.name)).await?;
     }
     let removed = stream.change(Change::Remove(name)).await?;
     let text = format!("removed {} from {}", pluralize(removed, "cursor"), stream.name);

@@ -102,6 +102,7 @@ fn administrator_copies_several_pages_without_a_permission() {
         run(dev.command(["stream", "cursor", "set", "copy", "--file"]).arg(&file))
     };
     let line = |number: u32| format!("{{\"name\":\"{number:03}\",\"value\":\"1\"}}\n");
+    assert!(set("").expect_failure(1).contains("it has no cursors"));
     let error = set(&(line(999) + r#"{"name":"a","value":""}"#)).expect_failure(1);
     assert!(error.ends_with("nothing was changed\n"), "{error}");
     assert_eq!(set(&(0..257).map(line).collect::<String>()).ok(), "set 257 cursors of copy\n");

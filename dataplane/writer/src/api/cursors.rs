@@ -94,7 +94,7 @@ impl AppendCursor {
         })
     }
 
-    /// Adds the owner or the stored value to a refusal. They come from the current State, because an
+    /// Adds names and the stored value to a refusal. They come from the current State, because an
     /// outcome has no text. Returns `None` if that State no longer has such a conflict.
     pub(super) fn explain(&self, state: &State, stream_id: StreamId) -> Option<Refusal> {
         let (stream, update) = (state.stream(stream_id)?, &*self.update);
@@ -103,7 +103,11 @@ impl AppendCursor {
             return Some(refusals::cursor_denied(stream, name, &cursor.owner, identity));
         }
         let value = stream.cursors.value(&update.name);
-        (value != update.base).then(|| refusals::wrong_cursor(&update.name, value))
+        if value != update.base {
+            return Some(refusals::wrong_cursor(&update.name, value));
+        }
+        let is_lost = stream.cursors.has_lost() && value.is_empty() && !update.next.is_empty();
+        is_lost.then(|| refusals::cursors_lost(stream.name.as_str(), &update.name))
     }
 }
 
@@ -131,8 +135,11 @@ pub(super) fn reserve_metadata(
 
 /// Returns whether [`AppendCursor::explain`] has more to say about this result.
 pub(super) fn is_conflict(result: &AppendResult) -> bool {
-    use CursorRefusal::{OtherOwner, WrongValue};
-    matches!(result, Ok(AppendOutcome::Refused(AppendRefusal::Cursor(OtherOwner | WrongValue))))
+    use CursorRefusal::{Lost, OtherOwner, WrongValue};
+    matches!(
+        result,
+        Ok(AppendOutcome::Refused(AppendRefusal::Cursor(OtherOwner | WrongValue | Lost)))
+    )
 }
 
 /// Answers a check with the end of the stream. After a drain, another Writer may move the cursor.

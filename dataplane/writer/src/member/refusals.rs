@@ -5,6 +5,7 @@ use pyramid_protocol::limits::{CURSORS_PER_STREAM_MAX, PRODUCERS_PER_STREAM_MAX}
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal, append_response};
 use pyramid_state::{AppendOutcome, AppendRefusal, ControlRefusal, CursorRefusal};
+use pyramid_telemetry::terminal::shell_quote;
 use pyramid_wal::WalUsage;
 
 use crate::log::appender::AppenderFailure;
@@ -117,17 +118,13 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
 fn cursor_refusal(refused: CursorRefusal) -> Refusal {
     match refused {
         CursorRefusal::Invalid => bad_request("the cursor update is malformed"),
-        // The session reports the owner or the value instead, unless the conflict has ended.
-        CursorRefusal::OtherOwner | CursorRefusal::WrongValue => Refusal::new(
-            Reason::Dropped,
-            "the cursor changed while the append was in flight; start a new session and retry",
-        ),
-        CursorRefusal::Lost => Refusal::new(
-            Reason::CursorsLost,
-            "the stream lost its cursors in a recovery, so starting again could repeat records; \
-             set this cursor with `pyramid stream cursor set`, or run `pyramid stream cursor \
-             allow-new`",
-        ),
+        // The session reports the details instead, unless the conflict has ended.
+        CursorRefusal::OtherOwner | CursorRefusal::WrongValue | CursorRefusal::Lost => {
+            Refusal::new(
+                Reason::Dropped,
+                "the cursor changed while the append was in flight; start a new session and retry",
+            )
+        }
         CursorRefusal::TooMany => Refusal::new(
             Reason::TooManyCursors,
             format!(
@@ -148,15 +145,27 @@ pub(crate) fn wrong_cursor(name: &str, value: &str) -> Refusal {
     Refusal::new(Reason::WrongCursor, message).with_detail(Detail::CursorValue(value.to_owned()))
 }
 
+/// Returns the refusal for a new cursor in a stream that has lost its cursors.
+pub(crate) fn cursors_lost(stream: &str, name: &str) -> Refusal {
+    Refusal::new(
+        Reason::CursorsLost,
+        format!(
+            "the stream lost its cursors in a recovery, so starting again could repeat records; \
+             run `pyramid stream cursor set {stream} {} VALUE`; use `pyramid stream cursor \
+             allow-new` only after all lost cursors are set",
+            shell_quote(name)
+        ),
+    )
+}
+
 /// Returns the refusal for a cursor that `identity` does not own.
 pub(crate) fn cursor_denied(stream: &str, name: &str, owner: &str, identity: &str) -> Refusal {
-    // The command is pasted into a shell, and a name may contain any printable character.
-    let quoted = name.replace('\'', r"'\''");
+    let quoted = shell_quote(name);
     Refusal::new(
         Reason::Denied,
         format!(
             "cursor {name:?} belongs to {owner}; use another name, or take it over with `pyramid \
-             stream cursor set {stream} '{quoted}' --owner {identity}`"
+             stream cursor set {stream} {quoted} --owner {identity}`"
         ),
     )
 }
@@ -275,8 +284,8 @@ pub(crate) fn stream_recreated(name: &str, id: u64) -> Refusal {
     Refusal::new(
         Reason::StreamRecreated,
         format!(
-            "stream {name:?} was recreated and now has id {id}; read it from the start, or append \
-             without the old id"
+            "stream {name:?} was recreated and now has id {id}; read it from the start, and use \
+             only positions with that id"
         ),
     )
     .with_detail(Detail::NewStreamId(id))

@@ -102,6 +102,7 @@ async fn stream_rebuilt_from_chunks_refuses_new_cursors() {
     assert_eq!((info.cursor_count, info.has_lost_cursors), (0, true));
     let refusal = append_with_cursor(&mut writer, &["0"], "", "1").await.unwrap_err();
     assert_eq!(refusal.reason(), Reason::CursorsLost);
+    assert!(refusal.message.contains("`pyramid stream cursor set a "), "{refusal:?}");
     let change = Some(Change::AllowNew(true));
     let request = pb::ChangeCursorsRequest { stream: "a".to_owned(), change };
     writer.calls.change_cursors(request).await.unwrap();
