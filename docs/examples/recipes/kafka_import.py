@@ -26,7 +26,7 @@ def to_line(message):
 
 def read_cursor(partition):
     response = pyramid.post("/records", headers={"Pyramid-Cursor": f"{topic}/{partition}"})
-    if response.status_code not in (200, 409):
+    if "position" not in response.json():
         sys.exit(response.text)
     return response.json()["position"] or ""
 

@@ -20,7 +20,7 @@ db.execute("SELECT pg_advisory_lock(7410);" + TABLE)  # Other copies of this pro
 lines, move = [], {}  # Without these, the request only reads the cursor: the mark of the last row in the stream.
 while True:
     response = pyramid.post("/records", content="\n".join(lines), headers=move)
-    if response.status_code not in (200, 409):
+    if "position" not in response.json():
         raise SystemExit(response.text)
     base = response.json()["position"] or ""
     last = db.execute("SELECT number FROM outbox WHERE mark = %s", [base]).fetchone() if base else [0]
