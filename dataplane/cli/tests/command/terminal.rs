@@ -76,7 +76,7 @@ fn names_and_errors_are_escaped_on_a_terminal() {
         (&["stream", "create", NAME, "other"], 1, 2),
         (&["stream", "ls"], 0, 3),
         (&["stream", "ls", "--output", "json"], 0, 2),
-        (&["stream", "info", NAME], 0, 14),
+        (&["stream", "info", NAME], 0, 15),
         (&["chunk", "inspect", "a\u{202e}b\u{1b}[2J\nerror: forged"], 1, 1),
     ];
     for (arguments, expected_code, line_count) in cases {
