@@ -21,7 +21,7 @@ include e2e/tools/tools.mk
 include e2e/release/release.mk
 
 .DEFAULT_GOAL := help
-.PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
+.PHONY: help demo-programs demo demo-ha check fmt lint audit docs reference build programs images test-images \
 	examples examples-all generate test test-crates test-servers test-cli test-processes sim torture fuzz canaries \
 	monitoring-test stores-test clients-test kafka-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
 	bench bench-publish bench-failover bench-handover bench-history bench-soak bench-operator
@@ -46,7 +46,7 @@ demo: demo-programs ## send orders through a Writer and a pusher to the sample a
 		'  pyramid stream create orders' \
 		'  echo hello | pyramid stream append orders' \
 		'  pyramid stream read orders' '' \
-		'`make demo-ha` shows a failover, and docs/quickstart-local.md adds your own consumer.'
+		'`make demo-ha` shows a failover, and docs/start/tutorial.md adds your own consumer.'
 
 demo-ha: demo-programs ## send orders through three replicas while leaders are killed and a disk is wiped, and check the result
 	docs/examples/orders/demo-ha.sh
@@ -62,7 +62,7 @@ check: ## check the format, and run the unit and crate tests affected by a chang
 fmt: ## format the code
 	$(CARGO) fmt --all
 
-lint: tools ## check format, lints, documentation, workflows and dependencies; changes nothing
+lint: tools docs ## check format, lints, documentation, workflows and dependencies; changes nothing
 	.tools/buf lint dataplane/protocol/proto
 	e2e/bench/table.py --check
 	.tools/actionlint -shellcheck .tools/shellcheck .github/workflows/*.yml
@@ -75,12 +75,16 @@ lint: tools ## check format, lints, documentation, workflows and dependencies; c
 audit: tools ## check the dependencies for security advisories; needs the internet
 	.tools/cargo-deny --locked check advisories
 
-docs: ## build the API documentation
-	$(CARGO) doc --workspace --no-deps --document-private-items --locked
+# Links to source files point into this checkout, or to SOURCE_URL.
+docs: $(DOCS_TOOLS)/installed ## build the documentation site in target/book/site, and check all links and anchors
+	PATH="$(DOCS_TOOLS)/bin:$$PATH" docs/site/build.py $(TARGET)/book $(SOURCE_URL:%=--source-url %)
 
-# Each suite writes the table of its own program.
-metrics: ## regenerate the tables in docs/metrics.md
-	PYRAMID_WRITE_DOCS=1 $(CARGO) test --workspace --locked metrics_reference_is_current
+REFERENCE = $(PYTHON)/bin/python -B e2e/docs/reference/generate.py $(TARGET)/debug
+
+# The tests of each server write its section of the metrics page. `make test` checks all pages.
+reference: build tools $(PYTHON) ## regenerate the reference pages of the CLI, CRDs, chart, APIs and metrics
+	$(REFERENCE)
+	PYRAMID_WRITE_DOCS=1 $(CARGO) test --workspace --locked --lib --test it metrics_reference_is_current
 
 ##@ Build
 
@@ -133,7 +137,7 @@ generate: tools $(TS_PROTO) ## generate code with protoc and with buf for Python
 			--template "{version: v1, plugins: [{plugin: $$generator, out: $$generator}]}" || exit 1; \
 	done
 
-##@ Tests (see docs/testing.md for what each needs)
+##@ Tests (see docs/internals/testing.md for what each needs)
 
 TEST := $(CARGO) test --workspace --locked --no-fail-fast
 
@@ -141,6 +145,7 @@ TEST := $(CARGO) test --workspace --locked --no-fail-fast
 # crash tests need real time and much CPU, so they run alone.
 test: build examples generate api-tools ## run every suite that needs no cluster
 	code=0; \
+	$(REFERENCE) --check || code=1; \
 	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync test-crates test-servers || code=1; \
 	$(MAKE) --no-print-directory --keep-going --jobs=1 test-cli test-processes || code=1; \
 	exit $$code
@@ -248,7 +253,7 @@ bench-handover: programs build cluster-tools ## measure the pause of 20 planned 
 		$(CARGO) test --workspace --locked --test cluster -- --ignored --nocapture planned_handovers
 
 bench-history: programs $(PYTHON) ## measure memory, objects and replay with a long history, and redraw the plots
-	$(PYTHON)/bin/python e2e/bench/history.py $(DIST) --plots docs
+	$(PYTHON)/bin/python e2e/bench/history.py $(DIST) --plots docs/images
 
 bench-soak: programs ## load three replicas for MINUTES (default 70), and plot memory, open files, disk and latency
 	e2e/bench/soak.py $(DIST) --minutes $(or $(MINUTES),70) --plot $(TARGET)/soak.svg

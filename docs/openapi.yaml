@@ -2,7 +2,7 @@ openapi: 3.1.0
 info:
   title: Pyramid
   version: "1"
-  description: The HTTP API of the pusher, and the push that it sends to an application. See http.md.
+  description: The HTTP API of the pusher, and the push that it sends to an application. See docs/reference/http-conventions.md.
   license: {name: Apache 2.0, identifier: Apache-2.0}
 servers:
   - url: http://127.0.0.1:7410
@@ -118,7 +118,7 @@ paths:
       summary: Wait until all subscriptions of this pusher have applied a position.
       parameters:
         - {name: position, in: query, required: true, schema: {$ref: "#/components/schemas/Position"}}
-        - {name: timeout_ms, in: query, schema: {type: integer, minimum: 0, maximum: 60000, default: 10000}}
+        - {name: timeout_ms, in: query, schema: {type: integer, minimum: 0, maximum: 60000, default: 10000}, description: The longest time to wait in milliseconds.}
         - {name: key, in: query, schema: {type: string}, description: Wait only for the shard of this key. An empty one waits for all.}
       responses:
         "200":
@@ -158,7 +158,7 @@ components:
       content: {application/problem+json: {schema: {$ref: "#/components/schemas/Problem"}}}
   schemas:
     Position: {type: string, pattern: "^[0-9]+:[0-9]+:[0-9]+$", description: "A position, as STREAM_ID:EPOCH:OFFSET. Store it unchanged and compare it for equality."}
-    OptionalPosition: {type: [string, "null"]}
+    OptionalPosition: {type: [string, "null"], description: "A position, or null if there is none."}
     Record:
       type: object
       description: Reads and pushes have all fields, but a key only if the record has one. An append needs only the value.
@@ -169,13 +169,13 @@ components:
       then: {not: {required: [value_base64]}}
       else: {required: [value_base64]}
       properties:
-        offset: {type: integer}
+        offset: {type: integer, description: The number of the record in its stream.}
         time_ms: {type: integer, description: The Unix time of the append in milliseconds.}
         next: {$ref: "#/components/schemas/Position"}
         key: {type: string, description: At most 256 bytes. Records with equal keys stay in order.}
-        key_base64: {type: string, contentEncoding: base64}
-        value: {type: string}
-        value_base64: {type: string, contentEncoding: base64}
+        key_base64: {type: string, contentEncoding: base64, description: Replaces `key` if that is not UTF-8 or has control characters.}
+        value: {type: string, description: The value as text.}
+        value_base64: {type: string, contentEncoding: base64, description: Replaces `value` if that is not UTF-8 or has control characters.}
         headers: {type: array, maxItems: 64, items: {$ref: "#/components/schemas/Header"}}
     Header:
       type: object
@@ -186,8 +186,8 @@ components:
       else: {required: [value_base64]}
       properties:
         name: {type: string}
-        value: {type: string}
-        value_base64: {type: string, contentEncoding: base64}
+        value: {type: string, description: The value as text.}
+        value_base64: {type: string, contentEncoding: base64, description: Replaces `value` if that is not UTF-8 or has control characters.}
     JsonValue: {type: object, description: The value of one record. It is stored unchanged.}
     CloudEvent:
       type: object
@@ -205,32 +205,33 @@ components:
         name: {type: string}
         first: {$ref: "#/components/schemas/Position"}
         next: {$ref: "#/components/schemas/Position"}
-        first_offset: {type: integer}
-        next_offset: {type: integer}
-        closed: {type: boolean}
+        first_offset: {type: integer, description: The offset of the oldest retained record. `first` is its position.}
+        next_offset: {type: integer, description: The offset that the next record will get. `next` is its position.}
+        closed: {type: boolean, description: Whether the stream is closed for appends.}
     Appended:
       type: object
       description: The offsets and `next` are null for an empty batch of CloudEvents without a cursor, and for a duplicate that is older than the producer's last 16 appends.
       required: [first_offset, next_offset, next, duplicate]
       properties:
-        first_offset: {type: [integer, "null"]}
-        next_offset: {type: [integer, "null"]}
+        first_offset: {type: [integer, "null"], description: The offset of the first appended record.}
+        next_offset: {type: [integer, "null"], description: The offset after the last one. `next` is its position.}
         next: {$ref: "#/components/schemas/OptionalPosition"}
-        duplicate: {type: boolean}
+        duplicate: {type: boolean, description: Whether the producer had already written these records.}
         position: {type: [string, "null"], description: "Only with a cursor: its value, or null if it does not exist."}
     Producer:
       type: object
       required: [producer, next_sequence, known]
       properties:
-        producer: {type: string}
+        producer: {type: string, description: The value to send in the header `Pyramid-Producer`.}
         next_sequence: {type: integer, description: The number of records that this name has written.}
         known: {type: boolean}
     Push:
       type: object
+      description: The records from `base`, the position that the application last reported, up to `next`.
       required: [subscription, stream, cursor, base, next, positions, stream_next_offset, records]
       properties:
-        subscription: {type: string}
-        stream: {type: string}
+        subscription: {type: string, description: The name of the subscription.}
+        stream: {type: string, description: The name of the stream.}
         cursor: {type: string, description: "The name of the stored position to compare with `base`: the stream, or a shard such as `orders#5/32`."}
         base: {$ref: "#/components/schemas/OptionalPosition"}
         next: {$ref: "#/components/schemas/Position"}
@@ -238,7 +239,7 @@ components:
           type: object
           description: The positions to insert or replace, by cursor. This is only `next` under `cursor`, unless the push is a split.
           additionalProperties: {$ref: "#/components/schemas/Position"}
-        stream_next_offset: {type: integer}
+        stream_next_offset: {type: integer, description: The current end of the stream.}
         records: {type: array, description: "The pusher sends at most 4,096.", items: {$ref: "#/components/schemas/Record"}}
         omitted:
           type: object
@@ -249,6 +250,7 @@ components:
             position: {$ref: "#/components/schemas/Position"}
     Stored:
       type: object
+      description: The position that is stored.
       required: [position]
       properties:
         position: {$ref: "#/components/schemas/OptionalPosition"}
@@ -256,21 +258,21 @@ components:
       type: object
       required: [offset, reason]
       properties:
-        offset: {type: integer}
-        reason: {type: string}
+        offset: {type: integer, description: The offset of the first record that cannot be processed.}
+        reason: {type: string, description: The cause to show in the status of the subscription.}
     Problem:
       type: object
       required: [title, status, detail, reason, effect, retry]
       properties:
         title: {type: string}
-        status: {type: integer}
+        status: {type: integer, description: The HTTP status.}
         detail: {type: string, description: What to do. Do not parse it.}
-        reason: {type: string, description: One of the reasons in errors.md.}
+        reason: {type: string, description: One of the reasons in docs/reference/errors.md.}
         effect: {enum: [NO_EFFECT, UNKNOWN], description: With UNKNOWN the records may have been written.}
         retry: {type: boolean, description: Whether it is safe and useful to send the same request again.}
-        first_offset: {type: integer}
-        next_offset: {type: integer}
-        safe_offset: {type: integer}
-        expected_sequence: {type: integer}
+        first_offset: {type: integer, description: For TRIMMED. The offset of the oldest retained record.}
+        next_offset: {type: integer, description: For BEYOND_NEXT and WRONG_OFFSET it is the end of the stream. After lost records it is the offset at which a read can continue.}
+        safe_offset: {type: integer, description: For EPOCH_CHANGED. The highest offset at which an older position is still valid.}
+        expected_sequence: {type: integer, description: For OUT_OF_ORDER. The sequence number to continue with.}
         wait_for: {$ref: "#/components/schemas/Position"}
         position: {type: [string, "null"], description: "Only for WRONG_CURSOR: the stored value, or null if there is none."}

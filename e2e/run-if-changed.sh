@@ -18,7 +18,7 @@ state() {
         # The second form is that of macOS and the BSDs.
         [ ! -f "$file" ] || stat -c '%s %y' "$file" 2>/dev/null || stat -f '%z %Fm' "$file"
     done
-    { LC_ALL=C grep -aoE '\.\./docs/[a-z-]+\.md' "$program" || true; } | while read -r file; do
+    { LC_ALL=C grep -aoE '\.\./docs/[a-z0-9/-]+\.md' "$program" || true; } | while read -r file; do
         cksum "$root/${file#../}"
     done
     find "$root" \( -name .git -o -name .tools -o -name .pyramid -o -name .cluster -o -name target \

@@ -1,4 +1,4 @@
-# Publishes the version that a tag names. docs/releasing.md lists the variables and secrets.
+# Publishes the version that a tag names. docs/internals/releasing.md lists the variables and secrets.
 name: Release
 
 on:
@@ -89,4 +89,4 @@ jobs:
         run: |
           gh release create "$GITHUB_REF_NAME" target/publish/files/* --verify-tag \
             --prerelease=${{ contains(github.ref_name, '-') }} \
-            --notes "The chart is \`oci://$REGISTRY/charts/pyramid\`. See the [changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/docs/changelog.md)."
+            --notes "The chart is \`oci://$REGISTRY/charts/pyramid\`. See the [changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/docs/reference/changelog.md)."

@@ -26,7 +26,7 @@ from plot import plot
 from systems import Program, Pyramid, Tools, free_port
 
 HERE = Path(__file__).resolve().parent
-# The length of a checkpoint's header and of its hash; see docs/formats.md.
+# The length of a checkpoint's header and of its hash; see docs/internals/formats.md.
 HEADER_LEN, HASH_LEN = 72, 32
 PAGE_CHUNKS, CHUNK_RECORDS, CHUNK_BYTES = 900, 8_000, 8 << 20
 SLOW_STREAMS = 20

@@ -2,7 +2,7 @@
 """Benchmarks Pyramid against Kafka, NATS JetStream and another build of Pyramid.
 
 The medians are printed as Markdown tables. All runs are written to FILE, from which table.py updates
-docs/performance.md. If FILE is from the same clean commit and baseline, its other rows are kept.
+docs/reference/performance.md. If FILE is from the same clean commit and baseline, its other rows are kept.
 """
 
 import argparse

@@ -45,7 +45,7 @@ COUNTERS = ("chunks_shipped_total", "chunks_merged_total", "archive_objects_tota
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Follows the rule of docs/push-protocol.md, with its positions in memory."""
+    """Follows the rule of docs/reference/push-protocol.md, with its positions in memory."""
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True

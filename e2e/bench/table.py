@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Publishes the results of `make bench ROWS=all`: in docs/performance.md, its chart, README.md and results.json.
+"""Publishes the results of `make bench ROWS=all`: in the performance page, its chart, README.md and results.json.
 
 It replaces the text between each `<!-- bench: NAME -->` and the next `<!-- end -->`.
 """
@@ -16,8 +16,8 @@ from rows import DURABLE_PEERS, GROUPS, OURS, PEERS, ROWS, medians, runs_of
 from summary import NOISE, lead
 
 ROOT = Path(__file__).resolve().parents[2]
-RESULTS, CHART = ROOT / "e2e/bench/results.json", ROOT / "docs/performance.svg"
-PAGES = (ROOT / "docs/performance.md", ROOT / "README.md")
+RESULTS, CHART = ROOT / "e2e/bench/results.json", ROOT / "docs/images/performance.svg"
+PAGES = (ROOT / "docs/reference/performance.md", ROOT / "README.md")
 
 
 def missing(results):
@@ -64,6 +64,13 @@ def summary(results):
             f"Against the better of synced Kafka and synced NATS, Pyramid is {standing} of the {len(rows)} main workloads.")
 
 
+def readme(results):
+    """Describes the speed in one sentence with a link."""
+    row = GROUPS["main"][0]
+    latency = row.format(row.main_figure, medians(results, row, row.main_figure)[OURS])
+    return f"In [our benchmarks](docs/reference/performance.md), a synced append to three replicas takes {latency}."
+
+
 def machine(results):
     found = results["machine"]
     steal = max(row["steal"] for row in results["rows"].values())
@@ -75,7 +82,7 @@ def machine(results):
 
 def files(results):
     """Returns the published files by path."""
-    parts = {"summary": summary(results), "machine": machine(results)}
+    parts = {"summary": summary(results), "readme": readme(results), "machine": machine(results)}
     parts |= {group: table(results, rows) for group, rows in GROUPS.items()}
     pages = {page: re.sub(r"(?s)(<!-- bench: (\S+) -->).*?(<!-- end -->)", lambda it: f"{it[1]}\n\n{parts[it[2]]}\n\n{it[3]}",
                           page.read_text(encoding="utf-8")) for page in PAGES}

@@ -7,7 +7,7 @@ The clients for Go and JavaScript turn a JSON array on standard input into one o
     post URL        sizes into the statuses of appends of that size
 
 An event is its attributes, and its data as Base64. In the mode `binary`, these clients convert the
-headers as docs/http.md advises. In the mode `unencoded`, they leave that to their SDK.
+headers as docs/reference/http-conventions.md advises. In the mode `unencoded`, they leave that to their SDK.
 """
 
 import importlib

@@ -236,7 +236,7 @@ class Console(TestCase):
         for count, more in [(11, ["1 more subscription with a problem"]), (10, [])]:
             report(count, lag_records=5, lag_seconds=61)
             expect(titles).to_have_text(lagging + more)
-        self.shows("A slow handler")
+        self.shows("docs/guides/scale-a-consumer.md#a-slow-handler")
         expect(self.main.locator("td .badge.warn")).to_have_text(["lagging"] * 10)
         report(lag_records=5, lag_seconds=60)
         expect(titles).to_have_text(["Everything is well"])

@@ -62,7 +62,7 @@ class Recipes(TestCase):
     def test_commands_of_the_http_guide(self):
         self.start_dev(PUSH_OVER_HTTP)
         self.start_python(RECIPES / "consumer.py")
-        blocks = re.findall("(?s)```sh\n(.*?)```", (ROOT / "docs/http.md").read_text())
+        blocks = re.findall("(?s)```sh\n(.*?)```", (ROOT / "docs/guides/use-http.md").read_text())
         result = self.run_command("bash", "-eo", "pipefail", "-c", "".join(blocks))
         self.assertEqual(result.returncode, 0, result)
         self.assertEqual(len(self.records("orders")), 10)
@@ -173,7 +173,7 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         self.assertEqual(db.execute("SELECT * FROM missed").fetchall(), [])
 
     def test_sql_computes_the_shards_of_the_test_vectors(self):
-        section = (ROOT / "docs/formats.md").read_text().partition("### The hash of a key")[2]
+        section = (ROOT / "docs/internals/formats.md").read_text().partition("### The hash of a key")[2]
         vectors = re.findall(r'^\| `"(.*)"` \| `(0x\w+)` \| (\d+) \|$', section, re.MULTILINE)
         query, db = re.search("```sql\n(.*)", section)[1], self.database()
         self.assertEqual(len(vectors), 4)
@@ -266,7 +266,7 @@ print(db.execute("SELECT FROM invoices").rowcount)'"""
                      [blank | header for header in it["headers"]])
                     for it in map(json.loads, self.api.get("/streams/orders/records").content.splitlines())]
         self.assertEqual((len(expected), exported()), (len(ORDERS) + len(odd), expected))
-        query = re.search("(?s)```sql\n(SELECT[^`]*parquet[^`]*)```", (ROOT / "docs/recipes.md").read_text())[1]
+        query = re.search("(?s)```sql\n(SELECT[^`]*parquet[^`]*)```", (ROOT / "docs/guides/export-records.md").read_text())[1]
         totals = duckdb.execute(query.replace("'lake/", f"'{self.directory}/lake/")).fetchall()
         self.assertEqual(sum(cents for _, cents in totals), sum(json.loads(it)["cents"] for it in ORDERS))
 

@@ -98,7 +98,7 @@ class Splits(Database):
         self.assert_exact_and_in_order()
 
     def test_replay_of_the_guide_is_exact_despite_an_open_push(self):
-        replay = (ROOT / "docs/scaling.md").read_text().split("```sql")[1].split("```")[0].replace("shop/", "")
+        replay = (ROOT / "docs/guides/replay-a-stream.md").read_text().split("```sql")[1].split("```")[0].replace("shop/", "")
         self.start_python("-c", HANDLER)
         self.until("the stream has a position", lambda: self.db.execute("SELECT to_regclass('invoices')").fetchone()[0] and self.offsets())
         with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as db, ThreadPoolExecutor() as pool:

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests the alerts that the chart renders and the alert of the restore drill, and checks that each
-# has a test and a runbook.
+# has a test and links to its runbook. `make docs` checks that the runbook exists.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 work="$(mktemp -d)"
@@ -13,7 +13,7 @@ sed '1,/^  groups:/d' docs/examples/restore-drill/alert.yaml >>"$work/all.yaml"
 
 for alert in $(sed -n 's/^ *- alert: //p' "$work/all.yaml"); do
     grep -q "alertname: $alert$" e2e/monitoring/alerts.yaml || { echo "$alert has no test" >&2; exit 1; }
-    grep -qx "## $alert" docs/runbooks.md || { echo "$alert has no runbook" >&2; exit 1; }
+    grep -qi "runbook_url: .*#$alert$" "$work/all.yaml" || { echo "$alert has no runbook" >&2; exit 1; }
 done
 
 # Annotations are ignored, because promtool would compare them verbatim.

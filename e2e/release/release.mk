@@ -1,4 +1,4 @@
-# Builds and publishes a release. The top-level Makefile includes this file, and docs/releasing.md
+# Builds and publishes a release. The top-level Makefile includes this file, and docs/internals/releasing.md
 # describes the variables.
 
 ARCHS := amd64 arm64
@@ -7,7 +7,7 @@ RELEASE = OUT="$(OUT)" REGISTRY="$(REGISTRY)" PLAIN_HTTP="$(PLAIN_HTTP)" e2e/rel
 
 .PHONY: release release-check release-linux release-macos release-files release-push release-test demo-arm64
 
-##@ Release (see docs/releasing.md)
+##@ Release (see docs/internals/releasing.md)
 
 # The checks come first, because the build takes up to an hour.
 release: release-check tools $(SYFT)/installed ## build the images for ARCHS and the chart, and push them to REGISTRY

@@ -33,6 +33,7 @@ REQUIREMENTS := docs/examples/orders-python/requirements.txt docs/examples/chunk
 	docs/examples/recipes/requirements.txt e2e/http/requirements.txt
 
 CONDA := $(PYRAMID_TOOLS)/conda-$(call checksum,e2e/tools/environment.yml)
+DOCS_TOOLS := $(PYRAMID_TOOLS)/docs-$(call checksum,e2e/tools/docs.yml)
 ETCD := $(PYRAMID_TOOLS)/etcd-$(call checksum,e2e/tools/etcd/go.mod)/etcd
 COREDNS := $(PYRAMID_TOOLS)/coredns-$(call checksum,e2e/tools/coredns/*)/coredns
 PYTHON := $(PYRAMID_TOOLS)/python-$(call checksum,$(REQUIREMENTS))
@@ -89,8 +90,9 @@ cluster-packages:
 # their result, so that an interrupted installation never looks complete.
 $(CONDA)/installed: ENVIRONMENT := environment.yml
 $(STORES)/installed: ENVIRONMENT := stores.yml
-$(CONDA)/installed $(STORES)/installed:
-	$(call require,micromamba,the test tools come from conda-forge. Install micromamba$(comma) a single program \
+$(DOCS_TOOLS)/installed: ENVIRONMENT := docs.yml
+$(CONDA)/installed $(STORES)/installed $(DOCS_TOOLS)/installed:
+	$(call require,micromamba,the tools come from conda-forge. Install micromamba$(comma) a single program \
 		(brew install micromamba$(comma) or see https://mamba.readthedocs.io). make demo and make check do not need it)
 	rm -rf $(@D)
 	micromamba create --yes --quiet --override-channels --channel conda-forge \

@@ -5,30 +5,38 @@
 #     spec:
 #       objectStorage:
 #         bucket: my-events
+#
+# `make reference` generates docs/reference/chart.md from the comment above each value.
 
 # Labels added to all objects of the chart.
 commonLabels: {}
 
+# The location of all images, and the image of the operator.
 image:
   # The registry and path that hold pyramid-operator, pyramid-writer, pyramid-pusher and pyramid,
   # such as "registry.example.com/pyramid". A chart that `make release` pushed defaults to its own
   # registry.
   # "localhost" only works on nodes that have the images preloaded.
   registry: localhost
-  # The remaining fields apply to the operator image. The tag defaults to the chart's appVersion.
+  # The tag of the operator image. If empty, it is the chart's appVersion.
   tag: ""
-  # An image digest such as "sha256:...". Takes precedence over the tag.
+  # The digest of the operator image, such as "sha256:...". Takes precedence over the tag.
   digest: ""
+  # The pull policy of the operator image.
   pullPolicy: IfNotPresent
 
-# Pull Secrets for the operator and Writer images, for example [{name: registry}].
+# Pull Secrets for the operator and Writer images, for example `[{name: registry}]`.
 imagePullSecrets: []
 
+# Settings for the Pods of all Writers.
 writer:
   # The image for Writers that do not specify one.
   image:
+    # The tag of the Writer image. If empty, it is the chart's appVersion.
     tag: ""
+    # The digest of the Writer image. Takes precedence over the tag.
     digest: ""
+    # The pull policy of the Writer image.
     pullPolicy: IfNotPresent
   # The security context of Writer Pods. "runAsNonRoot" and "seccompProfile" are always set. On
   # OpenShift, which assigns the group itself, set fsGroup to null. Changing this restarts Writers.
@@ -37,17 +45,21 @@ writer:
     fsGroup: 65532
     fsGroupChangePolicy: OnRootMismatch
 
+# Settings for the pusher, which is injected into the Pods of applications.
 pusher:
   # The image of the injected pusher container.
   image:
+    # The tag of the pusher image. If empty, it is the chart's appVersion.
     tag: ""
+    # The digest of the pusher image. Takes precedence over the tag.
     digest: ""
+    # The pull policy of the pusher image.
     pullPolicy: IfNotPresent
   # Pull Secrets added to each injected Pod. They must exist in the Pod's namespace.
   imagePullSecrets: []
   # A log level, or a filter such as "pyramid_pusher=debug,warn".
   logLevel: info
-  # Additional environment variables, for example [{name: HTTPS_PROXY, value: "http://proxy:3128"}].
+  # Additional environment variables, such as `[{name: HTTPS_PROXY, value: "http://proxy:3128"}]`.
   extraEnv: []
   # Default resources. A Pod can override them with the annotations
   # pyramid.dev/pusher-{cpu,memory}-{request,limit}.
@@ -58,52 +70,65 @@ pusher:
     limits:
       memory: 128Mi
 
+# The operator's service account.
 serviceAccount:
   # Annotations for the operator's service account.
   annotations: {}
 
+# The operator's Deployment.
 operator:
-  # Every replica serves the webhook and issues certificates. The leader also runs the controllers.
+  # The number of replicas. Every replica serves the webhook and issues certificates. The leader
+  # also runs the controllers.
   replicas: 2
   # A log level, or a filter such as "pyramid_operator=debug,warn".
   logLevel: info
   # "text" for humans, or "json" for log collectors.
   logFormat: text
-  # Each replica caches all Streams and Subscriptions. Set the memory limit to at least 128 MiB plus
-  # 8 KiB per object: 256Mi is enough for 16,000 objects, and 1Gi for 100,000.
+  # The resources of each replica, which caches all Streams and Subscriptions. Set the memory limit
+  # to at least 128 MiB plus 8 KiB per object: 256Mi is enough for 16,000 objects, and 1Gi for
+  # 100,000.
   resources:
     requests:
       cpu: 50m
       memory: 64Mi
     limits:
       memory: 256Mi
-  # Consider "system-cluster-critical", because Pods that request a pusher are refused while no
-  # replica is running.
+  # The PriorityClass of the Pods. Consider "system-cluster-critical", because Pods that request a
+  # pusher are refused while no replica is running.
   priorityClassName: ""
+  # The labels that a node must have to run the operator.
   nodeSelector: {}
+  # The tolerations of the Pods.
   tolerations: []
+  # The node and Pod affinity of the Pods.
   affinity: {}
-  # By default, replicas are spread across nodes and zones where possible.
+  # How the Pods are spread. If empty, they are spread across nodes and zones where possible.
   topologySpreadConstraints: []
+  # Additional labels of the Pods.
   podLabels: {}
+  # Additional annotations of the Pods.
   podAnnotations: {}
+  # The security context of the Pods.
   podSecurityContext:
     runAsNonRoot: true
     seccompProfile:
       type: RuntimeDefault
-  # Additional environment variables, for example [{name: TZ, value: Europe/Stockholm}].
+  # Additional environment variables, for example `[{name: TZ, value: Europe/Stockholm}]`.
   extraEnv: []
   # Use the host network. Enable this if the API server can reach nodes but not Pods, such as on EKS
   # with a Calico or Cilium overlay network. The namespace must admit such Pods, and the ports must
   # be free on the nodes.
   hostNetwork: false
-  # Defaults to ClusterFirst, or to ClusterFirstWithHostNet with hostNetwork.
+  # The DNS policy of the Pods. If empty, it is ClusterFirst, or ClusterFirstWithHostNet with
+  # hostNetwork.
   dnsPolicy: ""
   # The ports that the operator listens on.
   ports:
-    # 0 selects 10250, or 10260 with hostNetwork.
+    # The port of the admission webhook. 0 selects 10250, or 10260 with hostNetwork.
     webhook: 0
+    # The port of the certificate issuer.
     issuer: 8443
+    # The port of the health probes and metrics.
     ops: 8444
 
 # Namespaces in which Writers may run, in addition to the release namespace. The operator can manage
@@ -111,16 +136,17 @@ operator:
 # equivalent to cluster-admin: the operator could read any Secret and run Pods as any service
 # account.
 writerNamespaces: []
-# The entries of writerNamespaces that the chart should create, for example [events]. All others
+# The entries of writerNamespaces that the chart should create, for example `[events]`. All others
 # must exist before installation; do not list existing namespaces here. Created namespaces are kept
 # when the release is uninstalled or when they are removed from this list.
 createNamespaces: []
 
 # The Writer "default" in the release namespace, which hosts the Streams that reference no Writer.
 defaultWriter:
-  # The Writer, its volumes and its key are kept if you disable this or uninstall the release.
+  # Create the Writer. The Writer, its volumes and its key are kept if you disable this or uninstall
+  # the release.
   create: true
-  # Additional annotations, for example {pyramid.dev/backed-up-keys: FINGERPRINT}.
+  # Additional annotations, for example `{pyramid.dev/backed-up-keys: FINGERPRINT}`.
   annotations: {}
   # The Writer's spec; see "kubectl explain writer.spec". objectStorage.bucket is required. Here,
   # replicas defaults to 3, and allowedStreams to {from: All}.
@@ -128,6 +154,7 @@ defaultWriter:
 
 # Pusher injection for Pods annotated with pyramid.dev/subscriptions or pyramid.dev/append.
 injector:
+  # Install the webhook that injects pushers.
   enabled: true
   # With Fail, annotated Pods are refused while the operator is unavailable, because they could not
   # consume anything without a pusher. With Ignore, they start without one and nothing is enforced.
@@ -152,10 +179,12 @@ pki:
   # The trust domain of all identities (spiffe://<trust domain>/...). It cannot be changed later.
   # Defaults to the cluster domain with a random suffix, which is chosen at the first start.
   trustDomain: ""
-  # Lifetimes are at least 360 seconds. The root needs an hour plus ten times the longest of the
-  # operator, pod and unbound lifetimes. The operator rotates it after two thirds of its lifetime.
+  # The lifetime of the root certificate. It must be at least an hour plus ten times the longest of
+  # the operator, pod and unbound lifetimes. The operator rotates the root after two thirds of it.
   rootLifetimeSeconds: 157680000
+  # The lifetime of Writer certificates.
   writerLifetimeSeconds: 2592000
+  # The lifetime of the operator's certificate.
   operatorLifetimeSeconds: 86400
   # The lifetime of pusher certificates.
   podLifetimeSeconds: 86400
@@ -184,52 +213,60 @@ waits:
 # The DNS domain of the cluster, used in the host names of the operator and of Writers.
 clusterDomain: cluster.local
 
+# Metrics, alerts and a dashboard.
 monitoring:
-  # PodMonitors for the operator, Writers and pushers. Requires the Prometheus operator.
   podMonitor:
+    # Create PodMonitors for the operator, Writers and pushers. Requires the Prometheus operator.
     enabled: false
     # The labels that your Prometheus selects PodMonitors by.
     labels: {}
-  # Alerting rules, as a PrometheusRule.
   rules:
+    # Create the alerting rules, as a PrometheusRule.
     enabled: false
+    # The labels that your Prometheus selects rules by.
     labels: {}
-    # The URL of docs/runbooks.md. Each alert links to its section in "runbook_url".
-    runbooks: docs/runbooks.md
+    # The URL of docs/reference/alerts.md. Each alert links to its section in "runbook_url".
+    runbooks: docs/reference/alerts.md
     # PyramidSubscriptionLagging fires when the oldest unread record is older than this.
     lagSeconds: 600
-  # A Grafana dashboard, as a ConfigMap. It uses the metrics that the PodMonitors collect.
   dashboard:
+    # Create a Grafana dashboard, as a ConfigMap. It uses the metrics that the PodMonitors collect.
     enabled: false
     # The labels that your Grafana sidecar selects dashboards by.
     labels:
       grafana_dashboard: "1"
 
+# The NetworkPolicies of the operator and the Writers.
 networkPolicy:
   # Create NetworkPolicies for the operator and for each Writer.
   enabled: true
   # The API server's ports as seen from the operator's Pods: the Service port and the target port.
   apiServerPorts: [443, 6443]
-  # The API server's addresses, for example ["10.0.0.1/32"]. Empty allows any address.
+  # The API server's addresses, for example `["10.0.0.1/32"]`. Empty allows any address.
   apiServerCIDRs: []
-  # The NetworkPolicy peers from which the API server calls the webhook, for example [{ipBlock:
-  # {cidr: 10.0.0.0/24}}]. Empty allows any source, including Pods.
+  # The NetworkPolicy peers from which the API server calls the webhook, for example
+  # `[{ipBlock: {cidr: 10.0.0.0/24}}]`. Empty allows any source, including Pods.
   webhookFrom: []
   # The DNS ports. On OpenShift, policies apply to the target port, 5353.
   dnsPorts: [53, 5353]
   # The NetworkPolicy peers that may reach the metrics and health endpoints. Empty allows all.
   metricsFrom: []
 
+# Settings for `helm test`.
 selfTest:
   # An existing namespace with injection enabled. `helm test` creates a Pod there as a dry run.
   # Nothing is stored, and the test's permissions are removed afterwards.
   namespace: default
   # The image of the CLI, which `helm test` runs.
   image:
+    # The tag of the CLI image. If empty, it is the chart's appVersion.
     tag: ""
+    # The digest of the CLI image. Takes precedence over the tag.
     digest: ""
+    # The pull policy of the CLI image.
     pullPolicy: IfNotPresent
 
+# The custom resource definitions.
 crds:
   # Upgrade the three CRDs in `helm upgrade`. Helm never rolls them back or deletes them. To manage
   # them yourself, disable this, install with --skip-crds, and apply the output of `helm show crds`

@@ -1,4 +1,4 @@
-//! The operator's metrics. `docs/metrics.md` is generated from the registry in this module.
+//! The operator's metrics. `docs/reference/metrics.md` is generated from this registry.
 
 pub(crate) mod objects;
 
@@ -374,13 +374,13 @@ mod tests {
     #[test]
     fn metrics_reference_is_current() {
         let text = scrape(&Metrics::default());
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
         let written = std::fs::read_to_string(path).unwrap();
         let current = metrics::update_reference(&written, "Operator", &text);
         if std::env::var_os("PYRAMID_WRITE_DOCS").is_some() {
             std::fs::write(path, current).unwrap();
         } else {
-            assert!(written == current, "docs/metrics.md is out of date: make metrics");
+            assert!(written == current, "the metrics page is out of date; run `make reference`");
         }
     }
 

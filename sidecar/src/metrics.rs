@@ -1,4 +1,4 @@
-//! The pusher's metrics. The table in `docs/metrics.md` is generated from these definitions.
+//! The pusher's metrics. `docs/reference/metrics.md` is generated from these definitions.
 
 use std::collections::BTreeMap;
 use std::fmt;

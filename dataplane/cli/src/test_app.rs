@@ -121,7 +121,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             "Without --count-command, it is also not visible whether records were applied at all.",
         );
     }
-    ensure!(failed == 0, "{} failed; see docs/push-protocol.md", pluralize(failed, "rule"));
+    let rules = pluralize(failed, "rule");
+    ensure!(failed == 0, "{rules} failed; see docs/guides/write-a-consumer.md");
     Ok(())
 }
 

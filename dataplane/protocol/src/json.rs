@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Text is written as `value`, and anything else as `value_base64`. The same holds for the key,
-//! which is left out if it is empty. `docs/http.md` describes the form for users.
+//! which is left out if it is empty. `docs/reference/http-conventions.md` describes the form.
 
 use std::collections::BTreeMap;
 use std::io;

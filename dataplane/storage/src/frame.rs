@@ -609,7 +609,7 @@ mod tests {
         }
     }
 
-    /// This test covers invariants I3 and I5 of `docs/security.md`.
+    /// This test covers invariants I3 and I5 of `docs/internals/security.md`.
     #[test]
     fn frame_is_bound_to_its_position_and_keys() {
         let (keys, other) = (keys(1), keys(2));
@@ -633,7 +633,7 @@ mod tests {
         assert_ne!(opened, Ok(plain.bytes.to_vec()));
     }
 
-    /// This test covers invariant I8 of `docs/security.md`.
+    /// This test covers invariant I8 of `docs/internals/security.md`.
     #[test]
     fn rows_round_trip_and_invalid_rows_are_rejected() {
         let keys = keys(1);
@@ -689,8 +689,8 @@ mod tests {
         (row, ciphertext)
     }
 
-    /// This test covers invariant I7 of `docs/security.md`. Only the correct one of the 256
-    /// possible final bytes is accepted, and all others produce the same error.
+    /// This test covers invariant I7 of `docs/internals/security.md`. Only the correct one of the
+    /// 256 possible final bytes is accepted, and all others produce the same error.
     #[test]
     fn all_padding_errors_are_indistinguishable() {
         let keys = keys(1);
@@ -721,8 +721,8 @@ mod tests {
         }
     }
 
-    /// This test covers invariant I7 of `docs/security.md`. A modified IV or block produces the
-    /// same error, before any decryption.
+    /// This test covers invariant I7 of `docs/internals/security.md`. A modified IV or block
+    /// produces the same error, before any decryption.
     #[test]
     fn modified_iv_or_ciphertext_is_rejected() {
         let keys = keys(1);

@@ -218,7 +218,7 @@ mod tests {
         assert!(u64::try_from(bytes.len()).unwrap() <= KEY_OBJECT_BYTES_MAX);
     }
 
-    /// This test covers invariants I1 and I2 of `docs/security.md`.
+    /// This test covers invariants I1 and I2 of `docs/internals/security.md`.
     #[test]
     fn flipped_bits_and_truncation_are_detected() {
         let (object, keks) = (sealed_key_object(7), keks(1));
@@ -232,7 +232,7 @@ mod tests {
         }
     }
 
-    /// This test covers invariant I6 of `docs/security.md`.
+    /// This test covers invariant I6 of `docs/internals/security.md`.
     #[test]
     fn each_kek_error_suggests_a_fix() {
         let line = |id: &str, seed| {

@@ -721,7 +721,8 @@ mod tests {
         assert_eq!(digest.as_bytes(), derive(&key, "pyramid digest v1").as_bytes());
     }
 
-    /// This test covers invariant I6 of `docs/security.md` for wrapped keys in the Writer's state.
+    /// This test covers invariant I6 of `docs/internals/security.md` for wrapped keys in the
+    /// Writer's state.
     #[test]
     fn newest_kek_wraps_and_all_keks_unwrap() {
         let entropy = SeededEntropy::new(1);

@@ -432,7 +432,7 @@ mod tests {
         assert!(!seal(&vec![0; (64 << 10) + 1]));
     }
 
-    /// This test covers invariants I1 and I2 of `docs/security.md`.
+    /// This test covers invariants I1 and I2 of `docs/internals/security.md`.
     #[test]
     fn flipped_bits_and_length_changes_are_detected() {
         let (object, keks) = (sealed_object(&NAME, b"authenticated content"), keks());
@@ -450,7 +450,7 @@ mod tests {
         }
     }
 
-    /// This test covers invariant I4 of `docs/security.md`.
+    /// This test covers invariant I4 of `docs/internals/security.md`.
     #[test]
     fn object_is_bound_to_its_name() {
         let object = sealed_object(&NAME, b"content");
@@ -474,7 +474,7 @@ mod tests {
         }
     }
 
-    /// This test covers invariant I6 of `docs/security.md`.
+    /// This test covers invariant I6 of `docs/internals/security.md`.
     #[test]
     fn wrong_or_unknown_kek_is_rejected() {
         let object = sealed_object(&NAME, b"content");
@@ -486,7 +486,7 @@ mod tests {
         assert_eq!(open(&NAME, &object, &other_id), Err(unknown));
     }
 
-    /// This test covers invariants I3 and I5 of `docs/security.md`.
+    /// This test covers invariants I3 and I5 of `docs/internals/security.md`.
     #[test]
     fn swapped_wrapped_keys_and_frames_are_detected() {
         let content = vec![0; 600_000];
@@ -509,7 +509,7 @@ mod tests {
         assert_eq!(open(&name, &swapped, &keks()), Err(OpenError::Damaged));
     }
 
-    /// This test covers invariant I8 of `docs/security.md`.
+    /// This test covers invariant I8 of `docs/internals/security.md`.
     #[test]
     fn header_with_oversized_fields_is_rejected() {
         let object = sealed_object(&NAME, b"content");

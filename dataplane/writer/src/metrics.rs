@@ -1,7 +1,7 @@
 //! The counters and histograms that components update directly, with one or two atomic operations.
 //!
 //! Gauges that can be derived from the state are computed at scrape time in [`ops`](crate::ops).
-//! The table in `docs/metrics.md` is generated from the names and help texts.
+//! `docs/reference/metrics.md` is generated from the names and help texts.
 
 use std::time::Duration;
 

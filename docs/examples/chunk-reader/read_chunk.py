@@ -1,7 +1,7 @@
 """Prints the records of a chunk, one JSON object per line.
 
 It needs the chunk, the key object of its stream and the key file of the Writer, and no other part
-of Pyramid. docs/formats.md describes each step.
+of Pyramid. docs/internals/formats.md describes each step.
 """
 
 import argparse

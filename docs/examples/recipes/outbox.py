@@ -25,7 +25,7 @@ while True:
     base = response.json()["position"] or ""
     last = db.execute("SELECT number FROM outbox WHERE mark = %s", [base]).fetchone() if base else [0]
     if not last:
-        raise SystemExit(f"no row has the mark {base}; was the database restored? See the outbox in docs/recipes.md")
+        raise SystemExit(f"no row has the mark {base}; was the database restored? See docs/guides/outbox.md")
     db.execute("UPDATE outbox SET sent = now() WHERE sent IS NULL AND number <= %s", last)
     db.execute(EXPIRE, last)
     db.execute(NUMBER)

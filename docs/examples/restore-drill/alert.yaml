@@ -17,4 +17,4 @@ spec:
             severity: warning
           annotations:
             summary: No restore drill has succeeded for 30 hours; a lost Writer may not be recoverable.
-            runbook_url: docs/runbooks.md#pyramidrestoredrillfailed
+            runbook_url: docs/reference/alerts.md#pyramidrestoredrillfailed

@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/quickstart-kubernetes.md` verbatim.
+//! Runs the commands of `docs/start/kubernetes.md` verbatim.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use pyramid_e2e::process::{DEADLINE, log_line};
 use crate::scenarios::replicas::ReplicatedWriter;
 use crate::scenarios::shop::Shop;
 
-const QUICKSTART_DOC: &str = include_str!("../../../docs/quickstart-kubernetes.md");
+const QUICKSTART_DOC: &str = include_str!("../../../docs/start/kubernetes.md");
 
 /// The number of orders that the Job appends.
 const JOB_ORDERS: u64 = 2;

@@ -1,5 +1,5 @@
 //! Tests the Python chunk reader, which shares no code with the Writer and follows only
-//! `docs/formats.md`.
+//! `docs/internals/formats.md`.
 
 use bytes::Bytes;
 use pyramid_e2e::process::{capture_stdout, program};

@@ -1,4 +1,5 @@
-//! Runs the commands of `docs/replication.md` verbatim, as one script, and makes mistakes with them.
+//! Runs the commands of the guides for replicas without Kubernetes verbatim, as one script, and
+//! makes mistakes with them.
 
 use std::fs::{self, File};
 use std::process::Stdio;
@@ -9,7 +10,10 @@ use pyramid_e2e::process::{TestDir, program};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-const GUIDE: &str = include_str!("../../../docs/replication.md");
+const GUIDE: &str = concat!(
+    include_str!("../../../docs/guides/run-without-kubernetes.md"),
+    include_str!("../../../docs/guides/change-replicas-without-kubernetes.md"),
+);
 
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(300);
 

@@ -52,6 +52,13 @@ async fn wrong_handlers_fail_the_conformance_test() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn tutorial_works_as_documented() {
+    if network::isolate().await.unwrap() {
+        run_python("test_tutorial", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn dev_reads_and_reloads_manifests() {
     if network::isolate().await.unwrap() {
         run_python("test_manifests", "").await;

@@ -1,5 +1,5 @@
-//! Runs the commands of `docs/on-call.md` verbatim against `pyramid dev --replicas 3`, while the
-//! pusher and the leader are killed.
+//! Runs the commands of `docs/guides/fix-a-halted-subscription.md` verbatim against
+//! `pyramid dev --replicas 3`, while the pusher and the leader are killed.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use pyramid_e2e::network;
 
 use crate::guide::{blocks, run_script};
 
-const GUIDE: &str = include_str!("../../../docs/on-call.md");
+const GUIDE: &str = include_str!("../../../docs/guides/fix-a-halted-subscription.md");
 
 /// The blocks of the guide become shell functions with these names.
 const STEPS: [&str; 6] = ["find_problem", "show_record", "retry", "skip", "read_parked", "pause"];

@@ -1,5 +1,5 @@
-//! Links, file names, code blocks, error messages and metric names in the documentation and
-//! comments must match the repository.
+//! File names, code blocks, error messages and metric names in the documentation and comments must
+//! match the repository. `make docs` checks links, and the names of Markdown files.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,71 +8,10 @@ use crate::{RepoFile, assert_no_problems, checkout};
 
 /// The extensions of source files. Files that programs write at runtime, such as JSON, are
 /// excluded.
-const SOURCE_EXTENSIONS: [&str; 9] = ["go", "java", "md", "proto", "py", "rs", "sh", "toml", "ts"];
+const SOURCE_EXTENSIONS: [&str; 8] = ["go", "java", "proto", "py", "rs", "sh", "toml", "ts"];
 
 /// The marker that declares the following code block to be a copy of a file.
 const EMBED_MARKER: (&str, &str) = ("<!-- file: ", " -->");
-
-/// Returns the relative links in documents whose targets do not exist.
-fn dead_links(files: &[RepoFile]) -> Vec<String> {
-    let mut existing: BTreeSet<String> = BTreeSet::new();
-    for file in files {
-        let mut path = file.path.as_str();
-        existing.insert(path.to_owned());
-        while let Some((dir, _)) = path.rsplit_once('/') {
-            existing.insert(dir.to_owned());
-            path = dir;
-        }
-    }
-    let mut problems = Vec::new();
-    for file in files.iter().filter(|file| file.has_extension(&["md"])) {
-        for (number, line) in prose_lines(file.text()) {
-            for target in link_targets(line) {
-                if !existing.contains(&resolve(&file.path, target)) {
-                    problems.push(format!("{}:{number} links to {target}", file.path));
-                }
-            }
-        }
-    }
-    problems
-}
-
-/// Returns the lines outside code blocks, numbered from 1.
-fn prose_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let mut in_block = false;
-    (1..).zip(text.lines()).filter(move |(_, line)| {
-        let fence = line.trim_start().starts_with("```");
-        in_block ^= fence;
-        !in_block && !fence
-    })
-}
-
-/// Returns the relative link targets in a line, without their anchors.
-fn link_targets(line: &str) -> impl Iterator<Item = &str> {
-    line.match_indices("](").filter_map(|(index, found)| {
-        let rest = &line[index + found.len()..];
-        let target = &rest[..rest.find(')')?];
-        let target = target.split('#').next()?;
-        (!target.is_empty() && !target.contains("://") && !target.starts_with("mailto:"))
-            .then_some(target)
-    })
-}
-
-/// Resolves a link to a path from the root of the checkout.
-fn resolve(document: &str, target: &str) -> String {
-    let mut parts: Vec<&str> = document.split('/').collect();
-    parts.pop();
-    for part in target.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => {
-                parts.pop();
-            }
-            part => parts.push(part),
-        }
-    }
-    parts.join("/")
-}
 
 /// Returns the number of file names in comments, and those that do not exist.
 fn unknown_files(files: &[RepoFile]) -> (usize, Vec<String>) {
@@ -138,24 +77,6 @@ fn stale_embedded_files(files: &[RepoFile]) -> (usize, Vec<String>) {
 }
 
 #[test]
-fn relative_links_are_valid() {
-    assert_no_problems(&dead_links(&checkout()));
-}
-
-#[test]
-fn dead_link_is_detected() {
-    let document = "[a](architecture.md#words) [b](../README.md) [c](gone.md)\n\
-                    [d](https://example.org/x) [e](#here) [f](examples/)\n```\n[g](code)\n```\n[h](/x)";
-    let files = [
-        RepoFile::new("docs/a.md", document),
-        RepoFile::new("docs/architecture.md", ""),
-        RepoFile::new("docs/examples/x.rs", "[no](document)"),
-        RepoFile::new("README.md", ""),
-    ];
-    assert_eq!(dead_links(&files), ["docs/a.md:1 links to gone.md", "docs/a.md:6 links to /x"]);
-}
-
-#[test]
 fn files_named_in_comments_exist() {
     let (named, problems) = unknown_files(&checkout());
     assert_no_problems(&problems);
@@ -167,13 +88,10 @@ fn embedded_code_matches_its_source() {
     let files = checkout();
     let (printed, problems) = stale_embedded_files(&files);
     assert_no_problems(&problems);
-    assert_eq!(
-        printed, 14,
-        "documents print four handlers, a producer and nine recipes, each after {EMBED_MARKER:?}"
-    );
+    assert_eq!(printed, 5, "the number of files that documents print after {EMBED_MARKER:?}");
 }
 
-const ERRORS_PAGE: &str = "docs/errors.md";
+const ERRORS_PAGE: &str = "docs/reference/errors.md";
 /// The file that defines the refusal reasons.
 const REASONS_PROTO: &str = "dataplane/protocol/proto/pyramid/v1/types.proto";
 /// The placeholder for a name or number in a quoted message.
@@ -184,7 +102,7 @@ const FRAGMENT_LEN_MIN: usize = 6;
 /// Returns the quoted messages with their line numbers.
 fn quoted_messages(document: &str) -> impl Iterator<Item = (usize, &str)> {
     (1..).zip(document.lines()).filter_map(|(number, line)| {
-        let (message, _) = line.strip_prefix("| `")?.split_once("` |")?;
+        let (message, _) = line.strip_prefix("- `")?.split_once("`: ")?;
         Some((number, message))
     })
 }
@@ -265,7 +183,7 @@ fn documented_messages_exist() {
 }
 
 /// The metrics reference, which is generated from the code and verified by each program's tests.
-const METRICS_PAGE: &str = "docs/metrics.md";
+const METRICS_PAGE: &str = "docs/reference/metrics.md";
 
 /// The suffixes of a histogram's series.
 const HISTOGRAM_SUFFIXES: [&str; 3] = ["_bucket", "_sum", "_count"];
@@ -281,8 +199,8 @@ fn metric_names(text: &str) -> impl Iterator<Item = &str> {
 /// Returns the number of metric names that are mentioned, and those that do not exist.
 fn unknown_metrics(files: &[RepoFile]) -> (usize, Vec<String>) {
     let document = files.iter().find(|file| file.path == METRICS_PAGE).map_or("", RepoFile::text);
-    let rows = document.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
-    let known: BTreeSet<&str> = rows.map(|(name, _)| name).collect();
+    let names = document.lines().filter_map(|line| line.strip_prefix("### `")?.strip_suffix('`'));
+    let known: BTreeSet<&str> = names.collect();
     let is_known = |name: &str| {
         let of_histogram = HISTOGRAM_SUFFIXES.iter().find_map(|end| name.strip_suffix(end));
         known.contains(name) || of_histogram.is_some_and(|name| known.contains(name))

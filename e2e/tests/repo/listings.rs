@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{RepoFile, assert_no_problems, checkout};
 
 /// The document that lists attacks and the tests that attempt them.
-const SECURITY_DOC: &str = "docs/security.md";
+const SECURITY_DOC: &str = "docs/internals/security.md";
 /// The document that explains condition reasons and events.
-const OPERATIONS_DOC: &str = "docs/kubernetes.md";
+const CONDITIONS_DOC: &str = "docs/reference/conditions.md";
 /// The file that defines the condition reasons.
 const CONDITION_SOURCE: &str = "crds/src/condition.rs";
 /// The sources that emit events.
@@ -94,10 +94,10 @@ fn reasons(files: &[RepoFile]) -> BTreeSet<&str> {
 /// Returns undocumented reasons, and documented ones that do not exist.
 fn reason_mismatches(files: &[RepoFile]) -> Vec<String> {
     let reasons = reasons(files);
-    let explained = first_column(file_text(files, OPERATIONS_DOC), "## Conditions");
+    let explained = first_column(file_text(files, CONDITIONS_DOC), "## Conditions");
     let missing = reasons.difference(&explained).map(|name| format!("{name} is not explained"));
     let stale = explained.difference(&reasons).map(|name| format!("{name} is not a reason"));
-    missing.chain(stale).map(|problem| format!("{OPERATIONS_DOC}: {problem}")).collect()
+    missing.chain(stale).map(|problem| format!("{CONDITIONS_DOC}: {problem}")).collect()
 }
 
 /// Returns undocumented events, and documented ones that the operator never emits.
@@ -111,7 +111,7 @@ fn event_mismatches(files: &[RepoFile]) -> Vec<String> {
         }
     }
     let reasons = reasons(files);
-    let explained = first_column(file_text(files, OPERATIONS_DOC), "## Events");
+    let explained = first_column(file_text(files, CONDITIONS_DOC), "## Events");
     let is_emitted = |name: &str| {
         let literal = format!("\"{name}\"");
         reasons.contains(name) || sources().any(|source| source.text().contains(&literal))
@@ -121,7 +121,7 @@ fn event_mismatches(files: &[RepoFile]) -> Vec<String> {
         .iter()
         .filter(|name| !is_emitted(name))
         .map(|name| format!("{name} is not an event"));
-    missing.chain(stale).map(|problem| format!("{OPERATIONS_DOC}: {problem}")).collect()
+    missing.chain(stale).map(|problem| format!("{CONDITIONS_DOC}: {problem}")).collect()
 }
 
 #[test]
@@ -143,6 +143,6 @@ fn every_condition_reason_is_documented() {
 fn every_event_is_documented() {
     let files = checkout();
     assert_no_problems(&event_mismatches(&files));
-    let count = first_column(file_text(&files, OPERATIONS_DOC), "## Events").len();
+    let count = first_column(file_text(&files, CONDITIONS_DOC), "## Events").len();
     assert!(count > 15, "{count} events are explained");
 }

@@ -54,13 +54,13 @@ fn passed_test_reruns_after_each_kind_of_change() {
 
     // A program that contains the path of a page depends on that page.
     let mut reader = fs::read("/bin/sh").unwrap();
-    reader.extend(b"../docs/metrics.md");
+    reader.extend(b"../docs/reference/metrics.md");
     fs::write(at("target/reader"), reader).unwrap();
     let install = [at("target/reader"), at("target/deps/it-2")];
     assert!(Command::new("install").args(install).status().unwrap().success());
-    fs::create_dir(at("docs")).unwrap();
+    fs::create_dir_all(at("docs/reference")).unwrap();
     let ran = [("metrics", "1"), ("other", "1"), ("metrics", "2")].map(|(page, text)| {
-        fs::write(at(&format!("docs/{page}.md")), text).unwrap();
+        fs::write(at(&format!("docs/reference/{page}.md")), text).unwrap();
         run_as("it-2", script, None)
     });
     assert_eq!(ran, [true, false, true].map(|ran| (Some(0), ran)));

@@ -1,7 +1,7 @@
 //! Misconfigured object stores produce errors that name the fix and contain no secrets.
 //!
 //! Most causes are tested on the store alone. For two of them, a Writer must keep serving and
-//! report an error from `docs/errors.md`.
+//! report an error from `docs/reference/errors.md`.
 
 use pyramid_e2e::process::{log_line, wait_until};
 use pyramid_e2e::seaweed::Credentials;

@@ -45,7 +45,7 @@ const SMALL_NAMESPACE_LEN: usize = 100;
 /// The Stream of another tenant, whose access list keeps changing.
 const OTHER_STREAM: &str = "/apis/pyramid.dev/v1alpha1/namespaces/bank/streams/payments";
 
-/// The limits that docs/kubernetes.md states.
+/// The limits that docs/reference/limits.md and docs/reference/permissions.md state.
 const REVOCATION_MAX: Duration = Duration::from_secs(60);
 const BASE_BYTES: u64 = 128 << 20;
 const OBJECT_BYTES: u64 = 8 << 10;

@@ -1,4 +1,4 @@
-//! Pushes to the application's HTTP handler, as described in `docs/http.md`.
+//! Pushes to the application's HTTP handler, as described in `docs/reference/push-protocol.md`.
 //!
 //! A status alone never counts, because frameworks return 200, 409 and 422 for their own reasons.
 //! The body must name a position or an offset.

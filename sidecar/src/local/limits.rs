@@ -1,4 +1,4 @@
-//! The memory of the local port. `docs/configuration.md` shows the same sum.
+//! The memory of the local port. `docs/reference/limits.md` shows the same sum.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! An application with an in-memory transactional database, served on the fake network.
 //!
-//! It follows `docs/push-protocol.md` unless a test injects an [`ApplicationFault`]. It also
-//! validates the pusher: [`FakeApplication::check`] fails if the pusher violated the protocol.
+//! It follows `docs/reference/push-protocol.md` unless a test injects an [`ApplicationFault`]. It
+//! also validates the pusher: [`FakeApplication::check`] fails if the pusher violated the protocol.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -252,13 +252,13 @@ async fn retried_append_is_reported_until_it_succeeds() {
 async fn metrics_reference_is_current() {
     let (_writer, _application, pusher) = start_all().await;
     let (_, text) = get(pusher.ops, "/metrics").await;
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
     let written = std::fs::read_to_string(path).unwrap();
     let current = pyramid_telemetry::metrics::update_reference(&written, "Pusher", &text);
     if std::env::var_os("PYRAMID_WRITE_DOCS").is_some() {
         std::fs::write(path, current).unwrap();
     } else {
-        assert!(written == current, "docs/metrics.md is out of date; run `make metrics`");
+        assert!(written == current, "the metrics page is out of date; run `make reference`");
     }
     pusher.stop().await;
 }

@@ -80,20 +80,18 @@ function failure(subscription, row, record) {
   ];
 }
 
-const recipe = (title) => `see “${title}” in docs/recipes.md.`;
-
 function advice(it) {
   const [name, failing] = [[fullName(it)], it.streams.find(isFailing)];
   const loss = expiring(it) > 0 && h("p", h("strong", `Retention has removed or will soon remove ${count(expiring(it), "unread record")}.`), " Raise it first.");
   if (failing) return [loss, failure(it, failing), !hasBadRecord(failing) && command("sub status", name)];
   if (it.state === "PAUSED") return [loss, command("sub resume", name)];
   if (problem(it) === parked(it)) {
-    return [h("p", it.message), h("p", "To apply the copies, ", recipe("Parked records, exactly once"), " This notice stays for a day, even if you do."),
+    return [h("p", it.message), h("p", "To apply the copies, see docs/guides/apply-parked-records.md. This notice stays for a day, even if you do."),
       it.park_to && command("stream read", [it.park_to], { output: "json" })];
   }
   const texts = {
     NO_PUSHER: `No pusher is attached. ${it.namespace ? "Start the application." : "Start one, or pass --subscribe to `pyramid dev` again."}`,
-    DELIVERING: isLagging(it) && `The application is replaying, or is slower than the producers. To speed it up, add shards (docs/scaling.md), or ${recipe("A slow handler")}`,
+    DELIVERING: isLagging(it) && "The application is replaying, or is slower than the producers. To speed it up, add shards, or see docs/guides/scale-a-consumer.md#a-slow-handler.",
   };
   return [loss, h("p", texts[it.state] || it.message), command("sub status", name)];
 }

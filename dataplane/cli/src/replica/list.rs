@@ -265,7 +265,8 @@ fn problems(own: Option<&pb::GetInfoResponse>, peer: Option<&pb::PeerInfo>) -> V
     }
     if peer.diverged {
         problems.push(
-            "its state differs from the leader's; see PyramidReplicasDiverged in the runbooks"
+            "its state differs from the leader's; see \
+             docs/reference/alerts.md#pyramidreplicasdiverged"
                 .to_owned(),
         );
     }

@@ -1,4 +1,5 @@
-//! The rules of `docs/push-protocol.md`. Each one uses new streams, so that they fail separately.
+//! The rules of `docs/reference/push-protocol.md`. Each one uses new streams, so that they fail
+//! separately.
 
 use std::cell::Cell;
 use std::process::Stdio;

@@ -7,8 +7,9 @@ use nix::sys::signal::Signal;
 use crate::cursors::{assert_fails, cursors, stream};
 use crate::harness::{CommandOutput, DevProcess, path_str, run, shell};
 
-/// The commands on this page are run verbatim.
-const RECOVERY_DOC: &str = include_str!("../../../../docs/disaster-recovery.md");
+/// The commands on these pages are run verbatim.
+const DRILL_DOC: &str = include_str!("../../../../docs/guides/test-a-recovery.md");
+const RESTORE_DOC: &str = include_str!("../../../../docs/guides/restore-to-a-time.md");
 
 /// The restore drill is run with the arguments in this manifest.
 const CRON_JOB: &str = include_str!("../../../../docs/examples/restore-drill/cronjob.yaml");
@@ -129,9 +130,9 @@ fn restore_drill_names_a_damaged_chunk() {
     assert!(outcome.stdout.lines().any(is_finding), "{outcome:?}");
 }
 
-/// Returns the shell blocks in a section of the page.
-fn shell_blocks(heading: &str) -> Vec<String> {
-    let section = RECOVERY_DOC.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
+/// Returns the shell blocks in a section of a page.
+fn shell_blocks(page: &str, heading: &str) -> Vec<String> {
+    let section = page.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
     let blocks = section.split("```sh\n").skip(1);
     blocks.map(|block| block.split("```").next().unwrap().to_owned()).collect()
 }
@@ -143,7 +144,7 @@ fn run_script(directory: &Path, script: &str) -> CommandOutput {
 
 #[test]
 fn documented_recovery_commands_work() {
-    let blocks = shell_blocks("Recover a Writer");
+    let blocks = shell_blocks(DRILL_DOC, "Practice a recovery");
     let [before, recover, after] = &blocks[..] else { panic!("expected three blocks") };
     for replicas in ["1", "3"] {
         let mut dev = DevProcess::start_with(&["--replicas", replicas]).with_flags(&[]);
@@ -161,7 +162,7 @@ fn documented_recovery_commands_work() {
 
 #[test]
 fn documented_commands_undo_a_removal_and_a_trim() {
-    let blocks = shell_blocks("Undo a mistake");
+    let blocks = shell_blocks(RESTORE_DOC, "Restore one stream");
     let [undo] = &blocks[..] else { panic!("expected one block") };
     for mistake in [&["rm", "orders", "--yes"][..], &["trim", "orders", "2", "--yes"][..]] {
         let dev = DevProcess::start().with_orders(&["tea"]);

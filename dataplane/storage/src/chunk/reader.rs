@@ -507,7 +507,7 @@ mod tests {
         }
     }
 
-    /// This test covers invariant I2 of `docs/security.md` through the streaming reader.
+    /// This test covers invariant I2 of `docs/internals/security.md` through the streaming reader.
     #[tokio::test]
     async fn truncated_chunk_is_reported_as_damaged() {
         let stored = StoredChunk::new(MemoryStore::new()).await;
@@ -524,8 +524,8 @@ mod tests {
         }
     }
 
-    /// This test covers invariant I2 of `docs/security.md`. A missing object is reported as a store
-    /// error, not as damage.
+    /// This test covers invariant I2 of `docs/internals/security.md`. A missing object is reported
+    /// as a store error, not as damage.
     #[tokio::test]
     async fn store_errors_reach_the_reader() {
         let stored = StoredChunk::new(MemoryStore::new()).await;
@@ -543,7 +543,7 @@ mod tests {
         assert_eq!(stored.store.faults_injected(), 2);
     }
 
-    /// This test covers invariant I8 of `docs/security.md`.
+    /// This test covers invariant I8 of `docs/internals/security.md`.
     #[tokio::test]
     async fn oversized_head_is_rejected_before_any_request() {
         let stored = StoredChunk::new(MemoryStore::new()).await;

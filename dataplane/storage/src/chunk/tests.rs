@@ -71,7 +71,7 @@ async fn small_chunk() -> (ChunkOpeners, Bytes) {
     (readers, sealed.bytes().clone())
 }
 
-/// This test covers invariant I1 of `docs/security.md`.
+/// This test covers invariant I1 of `docs/internals/security.md`.
 #[tokio::test]
 async fn every_flipped_bit_is_detected() {
     let (readers, bytes) = small_chunk().await;
@@ -82,7 +82,7 @@ async fn every_flipped_bit_is_detected() {
     }
 }
 
-/// This test covers invariant I2 of `docs/security.md`, including the empty object.
+/// This test covers invariant I2 of `docs/internals/security.md`, including the empty object.
 #[tokio::test]
 async fn truncation_and_trailing_bytes_are_detected() {
     let (readers, bytes) = small_chunk().await;
@@ -117,8 +117,8 @@ async fn with_equal_frames() -> (ChunkOpeners, Vec<Bytes>) {
     (ChunkOpeners::new(stream, &sealed).await, parts)
 }
 
-/// This test covers invariant I3 of `docs/security.md`. The header counts the frames, so no
-/// last-frame flag is needed.
+/// This test covers invariant I3 of `docs/internals/security.md`. The header counts the frames, so
+/// no last-frame flag is needed.
 #[tokio::test]
 async fn swapped_dropped_or_duplicated_frames_are_detected() {
     let (readers, parts) = with_equal_frames().await;
@@ -140,9 +140,9 @@ async fn swapped_dropped_or_duplicated_frames_are_detected() {
     readers.assert_rejected(&swapped, "swapped with their rows");
 }
 
-/// This test covers invariant I3 of `docs/security.md`. Frames are moved, duplicated or dropped
-/// together with their rows, and the header is adjusted to match. The MAC cannot be recomputed
-/// without the key.
+/// This test covers invariant I3 of `docs/internals/security.md`. Frames are moved, duplicated or
+/// dropped together with their rows, and the header is adjusted to match. The MAC cannot be
+/// recomputed without the key.
 #[tokio::test]
 async fn frames_moved_with_their_rows_are_detected() {
     let (readers, parts) = with_equal_frames().await;
@@ -177,8 +177,8 @@ async fn frames_moved_with_their_rows_are_detected() {
     }
 }
 
-/// This test covers invariant I4 of `docs/security.md` for offsets, streams, generations, clusters,
-/// epochs, intents and histories.
+/// This test covers invariant I4 of `docs/internals/security.md` for offsets, streams, generations,
+/// clusters, epochs, intents and histories.
 #[tokio::test]
 async fn chunk_cannot_be_substituted_for_another() {
     let (readers, own) = small_chunk().await;
@@ -225,7 +225,7 @@ async fn chunk_cannot_be_substituted_for_another() {
     }
 }
 
-/// This test covers invariant I4 of `docs/security.md`.
+/// This test covers invariant I4 of `docs/internals/security.md`.
 #[tokio::test]
 async fn old_generation_is_rejected() {
     let (readers, old) = small_chunk().await;
@@ -237,8 +237,8 @@ async fn old_generation_is_rejected() {
     assert!(Chunk::open_location(&expected, &old).is_err());
 }
 
-/// This test covers invariant I5 of `docs/security.md`, both for keys that are unwrapped on open
-/// and for the keys in a location, which were unwrapped before the swap.
+/// This test covers invariant I5 of `docs/internals/security.md`, both for keys that are unwrapped
+/// on open and for the keys in a location, which were unwrapped before the swap.
 #[tokio::test]
 async fn swapped_or_unrelated_keys_are_rejected() {
     let (readers, bytes) = small_chunk().await;
@@ -279,7 +279,7 @@ async fn swapped_or_unrelated_keys_are_rejected() {
     assert!(opened.is_err(), "cipher key");
 }
 
-/// This test covers invariant I10 of `docs/security.md`.
+/// This test covers invariant I10 of `docs/internals/security.md`.
 #[tokio::test]
 async fn reader_cannot_forge_a_chunk() {
     let (readers, bytes) = small_chunk().await;
@@ -312,7 +312,7 @@ async fn reader_cannot_forge_a_chunk() {
     }
 }
 
-/// This test covers invariant I11 of `docs/security.md`.
+/// This test covers invariant I11 of `docs/internals/security.md`.
 #[test]
 fn leaked_generation_reveals_nothing_about_later_chunks() {
     let stream = TestStream::new(1);
@@ -330,7 +330,7 @@ fn leaked_generation_reveals_nothing_about_later_chunks() {
     assert!(!new.bytes().windows(guess.len()).any(|window| window == guess));
 }
 
-/// This test covers invariant I12 of `docs/security.md`, which documents a limitation.
+/// This test covers invariant I12 of `docs/internals/security.md`, which documents a limitation.
 #[test]
 fn compressed_size_confirms_a_guess() {
     let stream = TestStream::new(1);
@@ -427,7 +427,8 @@ fn well_formed_forged_chunk_opens() {
     );
 }
 
-/// This test covers invariant I9 of `docs/security.md` for decompression bombs with a valid MAC.
+/// This test covers invariant I9 of `docs/internals/security.md` for decompression bombs with a
+/// valid MAC.
 #[test]
 fn decompression_bomb_is_rejected() {
     let bomb = zstd(&vec![0; 64 << 20]);
@@ -439,8 +440,8 @@ fn decompression_bomb_is_rejected() {
     }
 }
 
-/// This test covers invariant I9 of `docs/security.md` for dictionaries, skippable frames and
-/// garbage with a valid MAC.
+/// This test covers invariant I9 of `docs/internals/security.md` for dictionaries, skippable frames
+/// and garbage with a valid MAC.
 #[test]
 fn only_a_single_plain_zstd_frame_is_accepted() {
     let plain = encode_plaintext(&batches());
@@ -474,7 +475,7 @@ fn only_a_single_plain_zstd_frame_is_accepted() {
     }
 }
 
-/// This test covers invariant I8 of `docs/security.md`.
+/// This test covers invariant I8 of `docs/internals/security.md`.
 #[test]
 fn row_that_contradicts_its_frame_is_rejected() {
     let plain_len = valid_frame().plain_len;
@@ -509,7 +510,7 @@ fn row_that_contradicts_its_frame_is_rejected() {
     }
 }
 
-/// This test covers invariant I8 of `docs/security.md` for headers with a valid MAC.
+/// This test covers invariant I8 of `docs/internals/security.md` for headers with a valid MAC.
 #[test]
 fn header_that_contradicts_its_table_is_rejected() {
     type HeaderMutation = fn(&mut ChunkHeader);
@@ -533,8 +534,9 @@ fn header_that_contradicts_its_table_is_rejected() {
     }
 }
 
-/// This test covers invariant I8 of `docs/security.md`. Huge counts, lengths and offsets are
-/// rejected before a table of that size is read, even if the object ends right after the header.
+/// This test covers invariant I8 of `docs/internals/security.md`. Huge counts, lengths and offsets
+/// are rejected before a table of that size is read, even if the object ends right after the
+/// header.
 #[test]
 fn header_with_oversized_fields_is_rejected() {
     let stream = TestStream::new(1);
@@ -612,8 +614,8 @@ fn decreasing_times_within_a_frame_are_rejected() {
     assert_eq!([run(999), run(1_002)], [Err(()), Err(())]);
 }
 
-/// This test covers invariant I3 of `docs/security.md` for frames with valid MACs, where only
-/// offsets and times reveal the problem.
+/// This test covers invariant I3 of `docs/internals/security.md` for frames with valid MACs, where
+/// only offsets and times reveal the problem.
 #[test]
 fn non_contiguous_frames_are_rejected() {
     let [first, second] = batches();

@@ -1,36 +1,40 @@
-//! Generates the metric tables in `docs/metrics.md`.
+//! Generates the lists of metrics in `docs/reference/metrics.md`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Returns `document` with the table for `program` regenerated from its metrics
+/// The start of a metric's entry, up to its name.
+const ENTRY_START: &str = "\n### `";
+
+/// Returns `document` with the section of `program` regenerated from its metrics
 /// [`text`](super::text()).
 ///
-/// The last column is written by hand and is preserved for as long as the metric exists.
+/// The text after the first paragraph of an entry is written by hand, and is preserved for as long
+/// as the metric exists.
 #[must_use]
 pub fn update_reference(document: &str, program: &str, text: &str) -> String {
     let heading = format!("\n## {program}\n");
     let start = document.find(&heading).map_or(document.len(), |start| start + heading.len());
     let (before, rest) = document.split_at(start);
     let (section, after) = rest.split_at(rest.find("\n## ").unwrap_or(rest.len()));
-    let (introduction, table) =
-        section.split_at(section.find("\n|").map_or(section.len(), |newline| newline + 1));
-    let advice: BTreeMap<&str, &str> = table.lines().filter_map(advice_column).collect();
-    let mut rows: Vec<String> = descriptors(text)
+    let mut parts = section.split(ENTRY_START);
+    let introduction = parts.next().unwrap_or_default();
+    let advice: BTreeMap<&str, &str> = parts.filter_map(name_and_advice).collect();
+    let metrics: BTreeSet<_> = descriptors(text).collect();
+    let entries: Vec<String> = metrics
+        .into_iter()
         .map(|(name, kind, help)| {
-            let cell = advice.get(name.as_str()).copied().unwrap_or_default();
-            format!("| `{name}` | {kind} | {help} | {cell}|\n")
+            let advice = advice.get(name.as_str()).copied().unwrap_or_default();
+            format!("{ENTRY_START}{name}`\n\n{help}. Type: {kind}.\n{advice}")
         })
         .collect();
-    rows.sort_unstable();
-    let header = "| metric | kind | what it is | what to do |\n| --- | --- | --- | --- |\n";
-    [before, introduction, header, &rows.concat(), after].concat()
+    [before, introduction, &entries.concat(), after].concat()
 }
 
-/// Returns the metric name and the last cell of a row, including the cell's trailing space.
-fn advice_column(row: &str) -> Option<(&str, &str)> {
-    let (name, cells) = row.strip_prefix("| `")?.split_once('`')?;
-    let (_, last) = cells.strip_suffix('|')?.rsplit_once("| ")?;
-    Some((name, last))
+/// Returns the metric name of an entry, and the lines after its generated paragraph.
+fn name_and_advice(entry: &str) -> Option<(&str, &str)> {
+    let (name, paragraphs) = entry.split_once("`\n\n")?;
+    let (_generated, advice) = paragraphs.split_once('\n')?;
+    Some((name, advice))
 }
 
 /// Returns the queryable name, the type and the help text of each metric.
@@ -56,16 +60,17 @@ mod tests {
                         # HELP p_age_seconds Age of the oldest.\n# TYPE p_age_seconds gauge\n# EOF\n";
 
     #[test]
-    fn regeneration_preserves_the_advice_column() {
-        let document = "# Metrics\n\n## Other\n\n| `p_age_seconds` | no |\n\n## P\n\nWords.\n\n\
-                        | metric | kind | what it is | what to do |\n| --- | --- | --- | --- |\n\
-                        | `p_gone` | gauge | Gone | weep |\n\
-                        | `p_turns_total` | gauge | Old | turn it `on` |\n\n## Last\n";
-        let expected = "# Metrics\n\n## Other\n\n| `p_age_seconds` | no |\n\n## P\n\nWords.\n\n\
-                        | metric | kind | what it is | what to do |\n| --- | --- | --- | --- |\n\
-                        | `p_age_seconds` | gauge | Age of the oldest | |\n\
-                        | `p_build_info` | info | The version | |\n\
-                        | `p_turns_total` | counter | Turns taken | turn it `on` |\n\n## Last\n";
+    fn regeneration_preserves_the_advice() {
+        let document = "# Metrics\n\n## Other\n\n### `p_age_seconds`\n\nAge.\n\nNo.\n\n\
+                        ## P\n\nWords.\n\n\
+                        ### `p_gone`\n\nGone. Type: gauge.\n\nWeep.\n\n\
+                        ### `p_turns_total`\n\nOld. Type: gauge.\n\nTurn it `on`.\n\n## Last\n";
+        let expected = "# Metrics\n\n## Other\n\n### `p_age_seconds`\n\nAge.\n\nNo.\n\n\
+                        ## P\n\nWords.\n\n\
+                        ### `p_age_seconds`\n\nAge of the oldest. Type: gauge.\n\n\
+                        ### `p_build_info`\n\nThe version. Type: info.\n\n\
+                        ### `p_turns_total`\n\nTurns taken. Type: counter.\n\nTurn it `on`.\n\n\
+                        ## Last\n";
         assert_eq!(update_reference(document, "P", TEXT), expected);
         assert_eq!(update_reference(expected, "P", TEXT), expected);
     }

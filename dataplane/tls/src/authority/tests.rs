@@ -318,8 +318,8 @@ fn damaged_ca_is_not_reported_as_missing() {
     assert!(matches!(Authority::load(&path), Err(Error::File { .. })));
 }
 
-/// This test covers attack A12 of `docs/security.md`: the CSR requests the operator's identity and
-/// a CA certificate.
+/// This test covers attack A12 of `docs/internals/security.md`: the CSR requests the operator's
+/// identity and a CA certificate.
 #[test]
 fn only_the_key_of_a_csr_is_used() {
     let key = KeyPair::generate().unwrap();
@@ -342,8 +342,8 @@ fn only_the_key_of_a_csr_is_used() {
     assert_eq!(public, key.public_key_raw());
 }
 
-/// This test covers attack A12 of `docs/security.md`: the CSR contains a key that its sender does
-/// not hold.
+/// This test covers attack A12 of `docs/internals/security.md`: the CSR contains a key that its
+/// sender does not hold.
 #[test]
 fn csr_must_be_signed_by_its_own_key() {
     let key = KeyPair::generate().unwrap();

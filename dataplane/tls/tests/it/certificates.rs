@@ -31,7 +31,7 @@ async fn client_is_identified_by_its_certificate() {
     server.refused(&[]).await;
 }
 
-/// This test covers attack A1 of `docs/security.md`.
+/// This test covers attack A1 of `docs/internals/security.md`.
 #[tokio::test]
 async fn client_without_certificate_is_refused() {
     let pki = TestPki::new();
@@ -42,7 +42,7 @@ async fn client_without_certificate_is_refused() {
     assert_eq!(pki.raw_handshake(&server, pki.client_cert()).await.unwrap(), user_id().as_str());
 }
 
-/// This test covers attack A2 of `docs/security.md`.
+/// This test covers attack A2 of `docs/internals/security.md`.
 #[tokio::test]
 async fn client_from_another_ca_is_refused() {
     let pki = TestPki::new();
@@ -61,7 +61,7 @@ async fn client_from_another_ca_is_refused() {
     identity_seen_by_server(&pki.user(), &server).await;
 }
 
-/// This test covers attack A2 of `docs/security.md`.
+/// This test covers attack A2 of `docs/internals/security.md`.
 #[tokio::test]
 async fn server_from_another_ca_is_refused() {
     let pki = TestPki::new();
@@ -78,7 +78,7 @@ async fn server_from_another_ca_is_refused() {
     identity_seen_by_server(&other.user(), &server).await;
 }
 
-/// This test covers attack A2 of `docs/security.md`.
+/// This test covers attack A2 of `docs/internals/security.md`.
 #[tokio::test]
 async fn self_signed_client_is_refused() {
     let pki = TestPki::new();
@@ -89,7 +89,7 @@ async fn self_signed_client_is_refused() {
     assert_eq!(pki.raw_handshake(&server, forge.leaf(|_| {})).await.unwrap(), user_id().as_str());
 }
 
-/// This test covers attack A2 of `docs/security.md`.
+/// This test covers attack A2 of `docs/internals/security.md`.
 #[tokio::test]
 async fn ca_with_same_name_and_other_key_is_refused() {
     let pki = TestPki::new();
@@ -100,8 +100,8 @@ async fn ca_with_same_name_and_other_key_is_refused() {
     assert_eq!(pki.raw_handshake(&server, forge.leaf(|_| {})).await.unwrap(), user_id().as_str());
 }
 
-/// This test covers attack A2 of `docs/security.md`: a certificate is public, so the client must
-/// prove that it holds the key.
+/// This test covers attack A2 of `docs/internals/security.md`: a certificate is public, so the
+/// client must prove that it holds the key.
 #[tokio::test]
 async fn stolen_certificate_without_key_is_refused() {
     let pki = TestPki::new();
@@ -113,7 +113,7 @@ async fn stolen_certificate_without_key_is_refused() {
     assert_eq!(pki.raw_handshake(&server, stolen).await.unwrap(), user_id().as_str());
 }
 
-/// This test covers attack A4 of `docs/security.md`.
+/// This test covers attack A4 of `docs/internals/security.md`.
 #[tokio::test]
 async fn wrong_host_error_lists_the_server_names() {
     let pki = TestPki::new();
@@ -146,7 +146,7 @@ async fn wildcard_matches_exactly_one_label() {
     }
 }
 
-/// This test covers attack A4 of `docs/security.md`.
+/// This test covers attack A4 of `docs/internals/security.md`.
 #[tokio::test]
 async fn server_with_client_certificate_is_refused() {
     let pki = TestPki::new();
@@ -161,7 +161,7 @@ async fn server_with_client_certificate_is_refused() {
     }
 }
 
-/// This test covers attack A4 of `docs/security.md`.
+/// This test covers attack A4 of `docs/internals/security.md`.
 #[tokio::test]
 async fn client_without_client_usage_is_refused() {
     let pki = TestPki::new();
@@ -291,7 +291,7 @@ async fn server_without_identity_is_refused() {
     assert!(matches!(error, pyramid_tls::Error::Identity { source: LeafError::NoUri, .. }));
 }
 
-/// This test covers attack A5 of `docs/security.md`.
+/// This test covers attack A5 of `docs/internals/security.md`.
 #[tokio::test]
 async fn intermediate_must_be_a_ca() {
     let pki = TestPki::new();
@@ -309,7 +309,7 @@ async fn intermediate_must_be_a_ca() {
     server.refused(&[(RefusalReason::Untrusted, 2)]).await;
 }
 
-/// This test covers attack A5 of `docs/security.md`.
+/// This test covers attack A5 of `docs/internals/security.md`.
 #[tokio::test]
 async fn intermediate_path_length_is_enforced() {
     let pki = TestPki::new();
@@ -326,7 +326,7 @@ async fn intermediate_path_length_is_enforced() {
     server.refused(&[(RefusalReason::Untrusted, 1)]).await;
 }
 
-/// This test covers attack A5 of `docs/security.md`.
+/// This test covers attack A5 of `docs/internals/security.md`.
 #[tokio::test]
 async fn intermediate_name_constraints_are_enforced() {
     let pki = TestPki::new();
@@ -347,7 +347,7 @@ async fn intermediate_name_constraints_are_enforced() {
     server.refused(&[(RefusalReason::Untrusted, 1)]).await;
 }
 
-/// This test covers attack A5 of `docs/security.md`.
+/// This test covers attack A5 of `docs/internals/security.md`.
 #[tokio::test]
 async fn chain_has_at_most_4_intermediates() {
     let pki = TestPki::new();
@@ -366,7 +366,7 @@ async fn chain_has_at_most_4_intermediates() {
     server.refused(&[(RefusalReason::Identity, 1)]).await;
 }
 
-/// This test covers attack A5 of `docs/security.md`.
+/// This test covers attack A5 of `docs/internals/security.md`.
 #[tokio::test]
 async fn certificate_has_at_most_64_names() {
     let pki = TestPki::new();
@@ -385,7 +385,7 @@ async fn certificate_has_at_most_64_names() {
     pki.raw_handshake(&server, with(NAMES_MAX)).await.unwrap();
 }
 
-/// This test covers attack A5 of `docs/security.md`.
+/// This test covers attack A5 of `docs/internals/security.md`.
 #[tokio::test]
 async fn certificate_has_at_most_16_kib() {
     let pki = TestPki::new();

@@ -27,7 +27,7 @@ use crate::test_pki::{
     read_greeting, user_id, with_paused_clock, writer_id, writer_request,
 };
 
-/// This test covers attack A1 of `docs/security.md`.
+/// This test covers attack A1 of `docs/internals/security.md`.
 #[tokio::test]
 async fn tls_1_2_is_refused() {
     let pki = TestPki::new();
@@ -42,8 +42,8 @@ async fn tls_1_2_is_refused() {
     }
 }
 
-/// This test covers attack A1 of `docs/security.md`: the client sends a `ClientHello` that offers
-/// nothing newer than TLS 1.1.
+/// This test covers attack A1 of `docs/internals/security.md`: the client sends a `ClientHello`
+/// that offers nothing newer than TLS 1.1.
 #[tokio::test]
 async fn tls_1_0_and_1_1_are_refused() {
     let pki = TestPki::new();
@@ -67,7 +67,7 @@ async fn tls_1_0_and_1_1_are_refused() {
     identity_seen_by_server(&pki.user(), &server).await;
 }
 
-/// This test covers attack A1 of `docs/security.md`.
+/// This test covers attack A1 of `docs/internals/security.md`.
 #[tokio::test]
 async fn plaintext_and_noise_are_refused() {
     let pki = TestPki::new();
@@ -87,8 +87,8 @@ async fn plaintext_and_noise_are_refused() {
     identity_seen_by_server(&pki.user(), &server).await;
 }
 
-/// This test covers attack A1 of `docs/security.md`: the server belongs to another program, or is a
-/// Pyramid server that runs without TLS.
+/// This test covers attack A1 of `docs/internals/security.md`: the server belongs to another
+/// program, or is a Pyramid server that runs without TLS.
 #[tokio::test]
 async fn plaintext_server_is_reported_as_not_tls() {
     let pki = TestPki::new();

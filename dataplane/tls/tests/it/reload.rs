@@ -77,7 +77,8 @@ async fn new_leaf_applies_only_to_new_connections() {
     assert_eq!(watched.stop().await.reloads, 1);
 }
 
-/// This test covers attack A6 of `docs/security.md` by performing the steps of a CA rotation.
+/// This test covers attack A6 of `docs/internals/security.md` by performing the steps of a CA
+/// rotation.
 #[tokio::test]
 async fn ca_rotation_trusts_both_roots_then_only_the_new() {
     let pki = TestPki::new();
@@ -123,7 +124,7 @@ async fn ca_rotation_trusts_both_roots_then_only_the_new() {
     server.refused(&[(RefusalReason::Untrusted, 2)]).await;
 }
 
-/// This test covers attack A6 of `docs/security.md`: clients reload just like servers.
+/// This test covers attack A6 of `docs/internals/security.md`: clients reload just like servers.
 #[tokio::test]
 async fn client_trusts_a_newly_added_root() {
     let pki = TestPki::new();
@@ -141,7 +142,8 @@ async fn client_trusts_a_newly_added_root() {
     identity_seen_by_server(&watched.tls, &server).await;
 }
 
-/// This test covers attack A7 of `docs/security.md`: the files are replaced one at a time.
+/// This test covers attack A7 of `docs/internals/security.md`: the files are replaced one at a
+/// time.
 #[tokio::test]
 async fn partial_update_keeps_the_old_certificate() {
     let pki = TestPki::new();
@@ -237,7 +239,7 @@ impl SkewFixture {
     }
 }
 
-/// This test covers attack A3 of `docs/security.md`.
+/// This test covers attack A3 of `docs/internals/security.md`.
 #[tokio::test]
 async fn expired_client_certificate_is_refused() {
     let pki = TestPki::new();
@@ -250,7 +252,7 @@ async fn expired_client_certificate_is_refused() {
     clocks.greeter.refused(&[(RefusalReason::Expired, 1)]).await;
 }
 
-/// This test covers attack A3 of `docs/security.md`.
+/// This test covers attack A3 of `docs/internals/security.md`.
 #[tokio::test]
 async fn expired_server_certificate_error_shows_both_times() {
     let pki = TestPki::new();
@@ -263,7 +265,7 @@ async fn expired_server_certificate_error_shows_both_times() {
     );
 }
 
-/// This test covers attack A3 of `docs/security.md`.
+/// This test covers attack A3 of `docs/internals/security.md`.
 #[tokio::test]
 async fn not_yet_valid_certificates_are_refused_by_both_sides() {
     let pki = TestPki::new();
@@ -301,7 +303,7 @@ async fn not_yet_valid_certificates_are_refused_by_both_sides() {
     identity_seen_by_server(&user_of_tomorrow, &server).await;
 }
 
-/// This test covers attack A3 of `docs/security.md`: a small clock skew is tolerated.
+/// This test covers attack A3 of `docs/internals/security.md`: a small clock skew is tolerated.
 #[tokio::test]
 async fn clock_skew_of_five_minutes_is_tolerated() {
     let pki = TestPki::new();
@@ -316,7 +318,7 @@ async fn clock_skew_of_five_minutes_is_tolerated() {
     }
 }
 
-/// This test covers attack A3 of `docs/security.md`.
+/// This test covers attack A3 of `docs/internals/security.md`.
 #[tokio::test]
 async fn directory_outside_its_validity_is_not_loaded() {
     let pki = TestPki::new();
@@ -339,8 +341,8 @@ async fn directory_outside_its_validity_is_not_loaded() {
     open(NOW_MS - 300_000).unwrap();
 }
 
-/// This test covers attack A3 of `docs/security.md`: session resumption would skip the certificate
-/// check.
+/// This test covers attack A3 of `docs/internals/security.md`: session resumption would skip the
+/// certificate check.
 #[tokio::test]
 async fn returning_client_is_verified_again() {
     let pki = TestPki::new();

@@ -1,4 +1,4 @@
-//! Counts the deletions that are later than `docs/configuration.md` promises.
+//! Counts the deletions that are later than `docs/reference/limits.md` promises.
 //!
 //! No count depends on a task reporting its failure, so they also rise if one is stuck, or if no
 //! snapshot can be published.

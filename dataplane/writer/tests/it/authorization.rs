@@ -65,9 +65,9 @@ async fn start_with_stream_a(tasks: &'static [Task]) -> (Machine, Writer, Tenant
     (machine, writer, tenants)
 }
 
-/// This test covers attack A8 of `docs/security.md`: for an outsider, every response about B's
-/// stream or subscription is byte for byte the same as before it existed. The responses differ for
-/// B, and for A once it is authorized.
+/// This test covers attack A8 of `docs/internals/security.md`: for an outsider, every response
+/// about B's stream or subscription is byte for byte the same as before it existed. The responses
+/// differ for B, and for A once it is authorized.
 #[tokio::test(start_paused = true)]
 async fn unauthorized_stream_looks_nonexistent() {
     let (_machine, mut writer, tenants) = start_with_stream_a(&[Shipper]).await;
@@ -137,8 +137,8 @@ async fn read_reason(tenant: &mut Tenant, request: pb::ReadRequest) -> Reason {
     if let Item::Refused(refusal) = first { refusal.reason() } else { Reason::Unspecified }
 }
 
-/// This test covers attack A8 of `docs/security.md`: A learns nothing when its stream's name is
-/// reused by B. If A reuses it, A gets the new id.
+/// This test covers attack A8 of `docs/internals/security.md`: A learns nothing when its stream's
+/// name is reused by B. If A reuses it, A gets the new id.
 #[tokio::test(start_paused = true)]
 async fn reused_name_is_hidden_from_previous_owner() {
     for (new, expected) in [(TENANT_B, Reason::NotFound), (TENANT_A, Reason::StreamRecreated)] {
@@ -218,8 +218,8 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
     ]
 }
 
-/// This test covers attack A9 of `docs/security.md`: only the operator may call the Admin service,
-/// and it needs no stream permissions for that.
+/// This test covers attack A9 of `docs/internals/security.md`: only the operator may call the Admin
+/// service, and it needs no stream permissions for that.
 #[tokio::test(start_paused = true)]
 async fn admin_service_is_restricted_to_the_operator() {
     let (_machine, writer, tenants) = start_with_stream_a(&[]).await;
@@ -249,8 +249,8 @@ async fn init_producer(
     tenant.calls.init_producer(request).await.map(Response::into_inner).map_err(refusal)
 }
 
-/// This test covers attack A9 of `docs/security.md`: a refusal names the missing permission, and
-/// granting it makes the call succeed.
+/// This test covers attack A9 of `docs/internals/security.md`: a refusal names the missing
+/// permission, and granting it makes the call succeed.
 #[tokio::test(start_paused = true)]
 async fn reader_may_not_append_or_manage() {
     let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
@@ -283,8 +283,8 @@ async fn reader_may_not_append_or_manage() {
     writer.stop().await;
 }
 
-/// This test covers attack A9 of `docs/security.md`: a producer's name and id belong to the
-/// identity that created it.
+/// This test covers attack A9 of `docs/internals/security.md`: a producer's name and id belong to
+/// the identity that created it.
 #[tokio::test(start_paused = true)]
 async fn producers_are_scoped_by_identity() {
     let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
@@ -666,8 +666,8 @@ fn permanent_refusal(reason: Reason) -> (Reason, Effect, bool) {
     (reason, Effect::NoEffect, false)
 }
 
-/// This test covers attack A11 of `docs/security.md`: each of the four long-lived calls ends for
-/// the revoked stream and continues for the other.
+/// This test covers attack A11 of `docs/internals/security.md`: each of the four long-lived calls
+/// ends for the revoked stream and continues for the other.
 #[tokio::test(start_paused = true)]
 async fn revocation_ends_only_the_affected_calls() {
     let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
@@ -731,8 +731,8 @@ async fn revocation_ends_only_the_affected_calls() {
     writer.stop().await;
 }
 
-/// This test covers attack A11 of `docs/security.md`: a read that a subscription authorizes ends
-/// when the subscription drops the stream or is deleted.
+/// This test covers attack A11 of `docs/internals/security.md`: a read that a subscription
+/// authorizes ends when the subscription drops the stream or is deleted.
 #[tokio::test(start_paused = true)]
 async fn deleted_subscription_ends_dependent_reads() {
     let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
@@ -758,8 +758,8 @@ async fn deleted_subscription_ends_dependent_reads() {
     writer.stop().await;
 }
 
-/// This test covers attack A11 of `docs/security.md`: the subscription is unchanged, and the stream
-/// in another namespace revokes access.
+/// This test covers attack A11 of `docs/internals/security.md`: the subscription is unchanged, and
+/// the stream in another namespace revokes access.
 #[tokio::test(start_paused = true)]
 async fn cross_namespace_subscription_needs_stream_grant() {
     let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
@@ -780,8 +780,8 @@ async fn cross_namespace_subscription_needs_stream_grant() {
     writer.stop().await;
 }
 
-/// This test covers attack A11 of `docs/security.md`: a caller that keeps another permission learns
-/// which one was revoked.
+/// This test covers attack A11 of `docs/internals/security.md`: a caller that keeps another
+/// permission learns which one was revoked.
 #[tokio::test(start_paused = true)]
 async fn partial_revocation_names_the_missing_permission() {
     let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
@@ -856,8 +856,8 @@ async fn pipeline_appends(writer: &mut Writer, a: &mut Tenant, revoke: bool) -> 
     (written, refused)
 }
 
-/// This test covers attack A11 of `docs/security.md`: every append in flight during a revocation
-/// gets an accurate response, in order.
+/// This test covers attack A11 of `docs/internals/security.md`: every append in flight during a
+/// revocation gets an accurate response, in order.
 #[tokio::test(start_paused = true)]
 async fn in_flight_appends_get_accurate_responses_on_revocation() {
     for revoke in [false, true] {
@@ -918,8 +918,8 @@ async fn grant_takes_effect_without_reconnecting() {
     writer.stop().await;
 }
 
-/// This test covers attack A11 of `docs/security.md`: a namespace-wide permission is revoked as
-/// promptly as that of a single identity.
+/// This test covers attack A11 of `docs/internals/security.md`: a namespace-wide permission is
+/// revoked as promptly as that of a single identity.
 #[tokio::test(start_paused = true)]
 async fn namespace_grant_and_revocation_apply_to_open_calls() {
     const ALL_SERVICE_ACCOUNTS: &str = "spiffe://td/ns/a/sa/*";

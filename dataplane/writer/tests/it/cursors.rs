@@ -142,7 +142,7 @@ async fn malformed_cursor_appends_are_invalid() {
     writer.stop().await;
 }
 
-/// This test covers attack A9 of `docs/security.md`.
+/// This test covers attack A9 of `docs/internals/security.md`.
 #[tokio::test(start_paused = true)]
 async fn only_the_owner_uses_a_cursor() {
     let machine = Machine::new(&[]);

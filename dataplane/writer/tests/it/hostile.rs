@@ -68,8 +68,8 @@ async fn request_succeeds(raw: &mut RawConnection, path: &str, stream: u32, more
     raw.first(HEADERS, stream).is_some_and(|headers| headers.payload.first() == Some(&STATUS_200))
 }
 
-/// This test covers attack A17 of `docs/security.md`: a client opens thousands of calls and resets
-/// them immediately.
+/// This test covers attack A17 of `docs/internals/security.md`: a client opens thousands of calls
+/// and resets them immediately.
 #[tokio::test(flavor = "multi_thread")]
 async fn rapid_reset_closes_the_connection() {
     const RESETS: u32 = 50_000;
@@ -106,8 +106,8 @@ async fn rapid_reset_closes_the_connection() {
     process.check(RSS_GROWTH_KIB_MAX);
 }
 
-/// This test covers attack A17 of `docs/security.md`: a client sends unbounded headers, as one list
-/// or as a flood of frames.
+/// This test covers attack A17 of `docs/internals/security.md`: a client sends unbounded headers,
+/// as one list or as a flood of frames.
 #[tokio::test(flavor = "multi_thread")]
 async fn header_size_and_frame_count_are_limited() {
     let dir = TestDir::new();
@@ -148,7 +148,7 @@ async fn header_size_and_frame_count_are_limited() {
     process.check(RSS_GROWTH_KIB_MAX);
 }
 
-/// This test covers attack A17 of `docs/security.md`: a connection may have at most 4,096
+/// This test covers attack A17 of `docs/internals/security.md`: a connection may have at most 4,096
 /// concurrent calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_beyond_4096_per_connection_are_refused() {
@@ -180,8 +180,8 @@ async fn calls_beyond_4096_per_connection_are_refused() {
     process.check(RSS_GROWTH_KIB_MAX);
 }
 
-/// This test covers attack A17 of `docs/security.md`: a stalled reader pins only the data that is
-/// in flight to it.
+/// This test covers attack A17 of `docs/internals/security.md`: a stalled reader pins only the data
+/// that is in flight to it.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_readers_do_not_block_other_clients() {
     let dir = TestDir::new();
@@ -229,8 +229,8 @@ async fn stalled_readers_do_not_block_other_clients() {
     process.check(RSS_GROWTH_KIB_MAX);
 }
 
-/// This test covers attack A17 of `docs/security.md`: a client sends maximum-size requests without
-/// their last byte.
+/// This test covers attack A17 of `docs/internals/security.md`: a client sends maximum-size
+/// requests without their last byte.
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_requests_are_refused_and_use_only_received_bytes() {
     /// Together these calls would need 400 MiB.
@@ -264,8 +264,8 @@ async fn partial_requests_are_refused_and_use_only_received_bytes() {
     drop(connections);
 }
 
-/// This test covers attack A17 of `docs/security.md`: a client keeps calls open after a large
-/// request.
+/// This test covers attack A17 of `docs/internals/security.md`: a client keeps calls open after a
+/// large request.
 #[tokio::test(flavor = "multi_thread")]
 async fn open_calls_release_request_memory() {
     const CALLS: usize = 100;
@@ -291,8 +291,8 @@ async fn open_calls_release_request_memory() {
     drop(sessions);
 }
 
-/// This test covers attack A17 of `docs/security.md`: a client does not read its responses, so the
-/// Writer stops reading requests.
+/// This test covers attack A17 of `docs/internals/security.md`: a client does not read its
+/// responses, so the Writer stops reading requests.
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_requests_stay_within_their_memory_share() {
     const CONNECTIONS: usize = 40;
@@ -342,8 +342,8 @@ async fn unread_requests_stay_within_their_memory_share() {
     drop(connections);
 }
 
-/// This test covers attack A19 of `docs/security.md`: a client sends random bytes, from the start
-/// of the connection or after a valid preface.
+/// This test covers attack A19 of `docs/internals/security.md`: a client sends random bytes, from
+/// the start of the connection or after a valid preface.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_bytes_do_no_harm() {
     let dir = TestDir::new();
@@ -456,8 +456,8 @@ fn random_message(random: &mut StdRng, depth: u32) -> Vec<u8> {
     bytes
 }
 
-/// This test covers attack A19 of `docs/security.md`: a client sends random well-formed messages to
-/// every method, one or more per call.
+/// This test covers attack A19 of `docs/internals/security.md`: a client sends random well-formed
+/// messages to every method, one or more per call.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_messages_on_every_method_do_no_harm() {
     const MESSAGES: u32 = 50;

@@ -349,13 +349,13 @@ async fn metrics_reference_is_current() {
     let machine = Machine::new(&[]);
     let writer = machine.bootstrap(&[]).await;
     let (_, text) = get(&writer.ops, "/metrics").await.unwrap();
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
     let written = std::fs::read_to_string(path).unwrap();
     let current = pyramid_telemetry::metrics::update_reference(&written, "Writer", &text);
     if std::env::var_os("PYRAMID_WRITE_DOCS").is_some() {
         std::fs::write(path, current).unwrap();
     } else {
-        assert!(written == current, "docs/metrics.md is out of date: make metrics");
+        assert!(written == current, "the metrics page is out of date; run `make reference`");
     }
     writer.stop().await;
 }

@@ -153,8 +153,9 @@ async fn skips_and_retries_reach_an_attached_pusher() {
     writer.stop().await;
 }
 
-/// This test covers attacks A8 and A11 of `docs/security.md`: parking stops when the target gets a
-/// reader that the source lacks, and a stream that is hidden from the pusher changes nothing.
+/// This test covers attacks A8 and A11 of `docs/internals/security.md`: parking stops when the
+/// target gets a reader that the source lacks, and a stream that is hidden from the pusher changes
+/// nothing.
 #[tokio::test(start_paused = true)]
 async fn parking_follows_permissions_and_subscriptions() {
     const AUDITOR: &str = "spiffe://td/ns/b/sa/auditor";

@@ -1,8 +1,9 @@
 //! A sample application that copies a stream into a `SQLite` table, each record exactly once.
 //!
 //! The pusher calls [`service`], which passes the request to [`consumer::push`]. That function is
-//! all that an application needs, and `docs/push-protocol.md` explains it. Rows and position stay
-//! consistent across a crash, and a push that starts at another position gets `WrongOffset`.
+//! all that an application needs, and `docs/guides/write-a-consumer.md` explains it. Rows and
+//! position stay consistent across a crash, and a push that starts at another position gets
+//! `WrongOffset`.
 //!
 //! In addition, [`produce`] appends numbered orders through the pod's pusher, and [`check`]
 //! verifies what was received.

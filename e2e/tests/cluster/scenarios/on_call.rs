@@ -1,4 +1,5 @@
-//! Tests the commands of `docs/on-call.md` and the runbooks, and the lag without consumers.
+//! Tests the commands of `docs/guides/fix-a-halted-subscription.md` and the runbooks, and the lag
+//! without consumers.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use super::faults::kill_writer;
 use super::metrics::PodMetrics;
 use super::shop::{CONSUMER_DEPLOYMENT, Shop, example};
 
-const RUNBOOKS: &str = include_str!("../../../../docs/runbooks.md");
+const RUNBOOKS: &str = include_str!("../../../../docs/reference/alerts.md");
 const NAMESPACE: &str = "on-call";
 const NAME: &str = "orders-projector";
 const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";

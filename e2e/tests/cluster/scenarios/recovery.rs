@@ -1,4 +1,4 @@
-//! Recovers a Writer from its bucket with the commands of `docs/disaster-recovery.md`.
+//! Recovers a Writer from its bucket with the commands of `docs/guides/recover-a-writer.md`.
 //!
 //! Each scenario removes the whole installation, so it has its own cluster.
 
@@ -18,8 +18,8 @@ use super::replicas::ReplicatedWriter;
 use super::shop::{CONSUMER_DEPLOYMENT, Shop, dedicated_writer, example, is_complete, orders};
 use crate::quickstart::shell_blocks;
 
-const RECOVERY_DOC: &str = include_str!("../../../../docs/disaster-recovery.md");
-const CONFIGURATION_DOC: &str = include_str!("../../../../docs/configuration.md");
+const RECOVERY_DOC: &str = include_str!("../../../../docs/guides/recover-a-writer.md");
+const KEYS_DOC: &str = include_str!("../../../../docs/guides/rotate-keys.md");
 
 const STREAM: &str = "streams.pyramid.dev/orders";
 const WRITER: &str = "writers.pyramid.dev/default";
@@ -100,9 +100,8 @@ struct Guide {
 }
 
 fn guide() -> anyhow::Result<Guide> {
-    let blocks =
-        shell_blocks(RECOVERY_DOC).into_iter().filter(|step| step.heading == "On Kubernetes");
-    let blocks: Vec<String> = blocks.map(|step| step.lines).collect();
+    let backup = shell_blocks(KEYS_DOC).into_iter().filter(|it| it.heading == "Back up the key");
+    let blocks: Vec<String> = backup.chain(shell_blocks(RECOVERY_DOC)).map(|it| it.lines).collect();
     let [keep, install, approve, declare, forget_ca, restart_pushers] =
         <[String; 6]>::try_from(blocks)
             .map_err(|found| anyhow!("expected six blocks: {found:?}"))?;
@@ -111,8 +110,8 @@ fn guide() -> anyhow::Result<Guide> {
 
 /// Rotates the key by the guide and ends the recovery window, so that a recovery needs the new key.
 async fn rotate_key(user: &ShellUser<'_>) -> anyhow::Result<()> {
-    for block in shell_blocks(CONFIGURATION_DOC) {
-        if block.heading == "Rotating keys" {
+    for block in shell_blocks(KEYS_DOC) {
+        if block.heading == "Rotate the key" {
             user.shell(&block.lines).await?;
         }
     }

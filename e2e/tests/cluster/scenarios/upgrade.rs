@@ -18,11 +18,11 @@ helm upgrade pyramid helm/pyramid --namespace pyramid-system --wait --timeout 60
   --set writer.image.tag=next --set pusher.image.tag=next
 ";
 
-const OPERATIONS_DOC: &str = include_str!("../../../../docs/kubernetes.md");
+const UPGRADE_DOC: &str = include_str!("../../../../docs/guides/upgrade.md");
 
-/// Runs the command that the operations guide gives for the wait after `helm upgrade`.
+/// Runs the command that the upgrade guide gives for the wait after `helm upgrade`.
 async fn wait_as_documented(cluster: &Cluster) -> anyhow::Result<String> {
-    let (_, section) = OPERATIONS_DOC.split_once("\n## Upgrade\n").context("no Upgrade section")?;
+    let (_, section) = UPGRADE_DOC.split_once("\n## Upgrade\n").context("no Upgrade section")?;
     let arguments = section.lines().find_map(|line| line.strip_prefix("$ pyramid "));
     let arguments = arguments.context("the Upgrade section has no wait")?;
     cluster.shell(&format!("{} {arguments}", program("pyramid")?.display())).await

@@ -156,7 +156,7 @@ impl Consensus {
                         replica,
                         index,
                         "another replica has a different state after the same log entry; see \
-                         PyramidReplicasDiverged in docs/runbooks.md"
+                         docs/reference/alerts.md#pyramidreplicasdiverged"
                     );
                 }
                 record.is_diverged = is_diverged;

@@ -78,7 +78,7 @@ fn ignored(report: &RecoveryReport) -> BTreeSet<&ObjectKey> {
     report.ignored_objects.iter().map(|object| &object.key).collect()
 }
 
-/// This test covers invariant I11 of `docs/security.md`.
+/// This test covers invariant I11 of `docs/internals/security.md`.
 #[tokio::test(start_paused = true)]
 async fn leaked_keys_open_no_chunk_after_a_rotation() {
     let flags = ["--url-lifetime-seconds", "1"];
@@ -143,7 +143,7 @@ async fn recovery_needs_the_keys_of_its_snapshot_and_archive() {
     }
 }
 
-/// This test covers invariant I11 of `docs/security.md`.
+/// This test covers invariant I11 of `docs/internals/security.md`.
 #[tokio::test(start_paused = true)]
 async fn recovery_ignores_forged_chunks() {
     let (mut machine, mut writer) = Machine::with_stream_a(ROTATION_TASKS, &FLAGS).await;

@@ -28,7 +28,7 @@ const OBSERVATION_PERIOD: Duration = Duration::from_secs(20);
 const SHIPPING_DELAY_MAX: Duration = Duration::from_secs(45);
 
 /// How long a Writer acknowledges appends after a recovery has fenced it, if its replicas reach the
-/// object store. Each one finds that out by itself; see "Fencing" in docs/replication.md.
+/// object store. Each one finds that out by itself; see "Fencing" in docs/internals/replication.md.
 const FENCE_DELAY_MAX: Duration = Duration::from_secs(6);
 
 /// The size of the record with which the Writer is probed. It needs a large packet.

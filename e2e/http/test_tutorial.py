@@ -1,0 +1,52 @@
+"""Follows `docs/start/tutorial.md` in one shell: saves its programs, runs its commands and compares their output."""
+
+import os
+import re
+import signal
+import sys
+from pathlib import Path
+from subprocess import PIPE
+
+from harness import ROOT, TestCase
+
+PAGE = (ROOT / "docs/start/tutorial.md").read_text()
+# The commands before this heading only install the packages that the tests already have.
+STEPS = PAGE[PAGE.index("\n## Start Pyramid\n"):]
+BLOCK = re.compile(r"(?s)(?:Save this as `(\S+)`:\n\n)?```(\w+)\n(.*?)```(?:\n\n```text\n(.*?)```)?")
+
+
+def matches(expected, output):
+    """Compares the whole output, ignoring spaces. An ellipsis stands for any text."""
+    expected, output = ("".join(text.split()) for text in (expected, output))
+    return re.fullmatch(".*".join(map(re.escape, expected.split("…"))), output)
+
+
+class Tutorial(TestCase):
+    def test_commands_print_what_the_page_shows(self):
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        shell = self.start("bash", "-eu", stdin=PIPE, stdout=PIPE, text=True, env=os.environ | {"PATH": path}, start_new_session=True)
+        self.addCleanup(os.killpg, shell.pid, signal.SIGKILL)
+
+        def run(commands):
+            print(f"{{ {commands}\n}} >output </dev/null; echo done", file=shell.stdin, flush=True)
+            is_done = shell.stdout.readline()
+            output = (self.directory / "output").read_text()
+            self.assertTrue(is_done, f"{commands}{output}{self.logged()}")
+            return output
+
+        compared = 0
+        for name, language, text, expected in BLOCK.findall(STEPS):
+            if name:
+                (self.directory / name).write_text(text)
+            elif expected:
+                # A command with an output only reads, so it can be repeated until the servers have caught up.
+                self.until(f"{text} prints {expected}", lambda: matches(expected, run(f"{text.strip()} || true")))
+                compared += 1
+            elif language == "sh":
+                run(text)
+        self.assertEqual(compared, 7)
+
+    def test_manifests_are_valid(self):
+        (self.directory / "app.yaml").write_text(re.search("(?s)```yaml\n(.*?)```", PAGE)[1])
+        self.start_dev("-f", "app.yaml")
+        self.assertIn("totals", self.pyramid("sub", "ls"))
