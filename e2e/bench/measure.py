@@ -97,7 +97,7 @@ class Recorder:
             self.results["rows"][str(row.number)] = {"title": row.title, "steal": 0, "columns": {}}
             contestants = {it.name: (it, tools) for it in row.systems if can_run(it) and not it.is_reused}
             if baseline:
-                contestants[BASELINE] = (row.systems[0], replace(tools, server=baseline / "pyramid"))
+                contestants[BASELINE] = (row.systems[0], replace(tools, pyramid=baseline / "pyramid"))
             with timed(f"row {row.number}"):
                 self.run_in_rotation(row, contestants)
         for system in dict.fromkeys(it for row in rows for it in row.systems if can_run(it) and it.is_reused):

@@ -10,6 +10,7 @@ import resource
 import shutil
 import signal
 import socket
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -39,8 +40,6 @@ class Tools:
     slow_sync: Path | None = None
     kafka: Path | None = None
     nats: Path | None = None
-    # Another build of `pyramid`, to run as the server. The client stays the same, and so does the load.
-    server: Path | None = None
 
 
 class Program:
@@ -186,7 +185,7 @@ class Pyramid(System):
     def program(self):
         ports = (f"--{port}=127.0.0.1:0" for port in ("listen", "admin-listen", "local-listen"))
         options = [f"--replicas={self.replicas}", *ports, *self.options, *(self.start_s3() if self.s3_slowdown else ())]
-        return Program(self.on_volume(self.tools.server or self.tools.pyramid, "dev", *options),
+        return Program(self.on_volume(self.tools.pyramid, "dev", *options),
                        r"(?m)^ready|pyramid stream", self.directory)
 
     def start_s3(self):
@@ -261,6 +260,13 @@ class PyramidReplicated(Pyramid):
     """Three replicas as processes that share this machine and its disk, with TLS between them."""
 
     replicas = 3
+
+    def follower_bytes(self):
+        """Returns how many bytes the open connections of one follower have received, including TLS and HTTP/2."""
+        sockets = subprocess.run(["ss", "-HOtinp"], stdout=subprocess.PIPE, text=True, check=True).stdout
+        received = (sum(map(int, re.findall(rf"pid={pid},.* bytes_received:(\d+)", sockets))) for pid in self.pids()[1:])
+        # The leader also receives the responses of the followers, so the median is a follower.
+        return statistics.median(received)
 
 
 class PyramidInProduction(Production, Pyramid):

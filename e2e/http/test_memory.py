@@ -2,7 +2,9 @@
 
 import asyncio
 import collections
+import itertools
 import json
+import os
 import resource
 import subprocess
 import threading
@@ -16,11 +18,13 @@ PORT = 7420
 HEADERS = b" HTTP/1.1\r\nHost: localhost\r\nPyramid-Version: 1\r\n"
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 BACKLOGS = [f"backlog-{number}" for number in range(8)]
+# The pusher cannot compress these bytes, so they keep their size in every buffer.
+NOISE = os.urandom(1_000_000)
 
 
 def post(size, sent=None):
     head = b"POST /v1/streams/load/records" + HEADERS + b"Content-Length: %d\r\n\r\n" % size
-    return head + b"x" * (size if sent is None else sent)
+    return head + NOISE[: size if sent is None else sent]
 
 
 def stalled_grpc_append():
@@ -74,8 +78,9 @@ class Memory(harness.TestCase):
         self.start_dev()
         for stream in ["load", *BACKLOGS]:
             self.pyramid("stream", "create", stream)
-        for stream in BACKLOGS * 8:
-            self.api.post(f"/streams/{stream}/records", content=bytes(1_000_000)).raise_for_status()
+        # Zeros arrive compressed and grow most in JSON. Noise fills the connection to the Writer.
+        for stream, content in zip(BACKLOGS * 8, itertools.cycle([bytes(len(NOISE)), NOISE])):
+            self.api.post(f"/streams/{stream}/records", content=content).raise_for_status()
         self.pyramid("sub", "create", "s", "--allow=pusher", *(f"--stream={stream}" for stream in BACKLOGS))
         self.start_stalled_application()
         self.pusher = self.start(

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use pyramid_protocol::Records;
+use pyramid_protocol::limits::COMPRESSED_APPEND_BYTES_MIN;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::refusal::Detail;
@@ -41,6 +42,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// and handles further ones differently, so shorter delays would make simulations depend on the
 /// speed of the machine.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
+
+/// One in this many appends gets a header that makes it large enough to be compressed.
+const PADDED_ONE_IN: u64 = 31;
 
 /// The size limits of generated appends.
 #[derive(Clone, Debug)]
@@ -358,7 +362,7 @@ impl Appender {
     }
 
     fn request(&self, item: &PendingAppend) -> AppendRequest {
-        AppendRequest {
+        let mut request = AppendRequest {
             stream: self.stream.clone(),
             stream_id: None,
             records: item.records.clone(),
@@ -369,10 +373,15 @@ impl Appender {
                 epoch,
                 sequence: item.sequence,
             }),
-            records_crc32c: None,
-            unchanged_since: None,
-            cursor: None,
+            ..AppendRequest::default()
+        };
+        // A retry must be recognized in either form.
+        if !self.sessions.is_multiple_of(3) {
+            request.compress();
         }
+        let is_compressed = !request.compressed_records.is_empty();
+        self.load.compressed_appends.fetch_add(is_compressed.into(), Ordering::Relaxed);
+        request
     }
 
     fn invoke(&self, item: &PendingAppend) -> u64 {
@@ -608,6 +617,8 @@ pub struct LoadGenerator {
     /// The number of producer appends that were written but lost their response. They are detected
     /// when the producer retries or is initialized again.
     pub responses_lost: AtomicU64,
+    /// The number of appends that were sent compressed.
+    pub compressed_appends: AtomicU64,
     /// The number of appends that were refused because the WAL was full.
     pub wal_full_refusals: watch::Sender<u64>,
     pub stop: CancellationToken,
@@ -624,6 +635,7 @@ impl LoadGenerator {
             record_permits: Semaphore::new(0),
             acknowledged: watch::Sender::new(0),
             responses_lost: AtomicU64::new(0),
+            compressed_appends: AtomicU64::new(0),
             wal_full_refusals: watch::Sender::new(0),
             stop: CancellationToken::new(),
         })
@@ -634,7 +646,11 @@ impl LoadGenerator {
         let first = self.next_number.fetch_add(count, Ordering::Relaxed);
         let numbers: Vec<u64> = (first..first + count).collect();
         let mut length = || rng.random_range(self.sizes.value_bytes.clone());
-        let records: Vec<_> = numbers.iter().map(|it| numbered_record(*it, length())).collect();
+        let mut records: Vec<_> = numbers.iter().map(|it| numbered_record(*it, length())).collect();
+        if let Some(record) = records.last_mut().filter(|_| first.is_multiple_of(PADDED_ONE_IN)) {
+            let value = vec![b'.'; COMPRESSED_APPEND_BYTES_MIN].into();
+            record.headers.push(pb::Header { name: "padding".to_owned(), value });
+        }
         (numbers, Records::encode(&records).expect("the append is within all limits"))
     }
 

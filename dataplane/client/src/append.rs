@@ -14,6 +14,9 @@
 //! - This includes an append with a cursor or a condition. The caller may resend it in a new session,
 //!   where a refusal can mean that the first attempt was written.
 //!
+//! A large append is [compressed](pb::AppendRequest::compress) on the caller's task. All limits count
+//! its plain size.
+//!
 //! Connection age limits do not interrupt appends; see [`Options::call_age`].
 //!
 //! An append that times out fails with whatever is known about it at that point. Each successful
@@ -171,8 +174,9 @@ pub(crate) struct AppendReservation<'a> {
 }
 
 impl AppendReservation<'_> {
-    /// Queues the append without waiting.
-    pub(crate) fn append(self, request: pb::AppendRequest) -> PendingAppend {
+    /// Compresses and queues the append, without waiting.
+    pub(crate) fn append(self, mut request: pb::AppendRequest) -> PendingAppend {
+        request.compress();
         let (result, pending) = oneshot::channel();
         let has_producer = request.producer.is_some();
         let deadline = Instant::now() + self.session.options.timeout;

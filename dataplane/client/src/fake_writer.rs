@@ -144,8 +144,14 @@ pub struct FakeWriterState {
     pub leader_checks: usize,
     /// The number of `Read` calls.
     pub reads: usize,
-    /// The total size of the batches that reads have sent.
+    /// The total plain size of the batches that reads have sent.
     pub sent_bytes: usize,
+    /// The total size of the same batches as they were sent, which may be compressed.
+    pub sent_wire_bytes: usize,
+    /// If set, reads send no frames, as if no records compressed. Batches then fill HTTP/2 windows.
+    pub sends_only_plain: bool,
+    /// The number of appends that have arrived compressed.
+    pub compressed_appends: usize,
     /// The number of chunk locations served.
     pub locations: usize,
     /// The start offsets of the reads that have reported a failed chunk.

@@ -110,6 +110,7 @@ impl Producer {
             records_crc32c: Some(records.crc32c()),
             unchanged_since: None,
             cursor: None,
+            compressed_records: bytes::Bytes::new(),
         })
     }
 }

@@ -36,7 +36,7 @@ use tonic::Streaming;
 use crate::budget::{BudgetShare, BytePermit, ChunkPermit};
 use crate::connection::{Client, ReplicaHandle};
 pub use crate::read::options::{Options, Start};
-use crate::read::progress::{BatchVerdict, ReadProgress, ReadProtocolViolation};
+use crate::read::progress::{BatchVerdict, ReadProgress, ReadProtocolViolation, decode_batches};
 use crate::read::window::{Window, WindowRequest};
 use crate::retry::Retry;
 
@@ -359,16 +359,10 @@ impl ReadDriver {
                 .await
             }
             Some(PbItem::Batches(pb::ReadBatches { batches })) => {
-                if batches.is_empty() {
-                    return Err(protocol_violation(ReadProtocolViolation::Empty));
-                }
-                let bytes = batches.iter().map(bytes::Bytes::len).sum();
-                let batches = batches
-                    .into_iter()
-                    .map(Batch::decode)
-                    .collect::<Result<_, _>>()
-                    .map_err(|error| protocol_violation(error.into()))?;
+                let (stored, bytes) = decode_batches(batches).map_err(protocol_violation)?;
                 let permit = messages.window.take(&self.share, bytes).await;
+                let batches = stored.into_iter().map(|it| it.to_plain()).collect::<Result<_, _>>();
+                let batches = batches.map_err(|error| protocol_violation(error.into()))?;
                 self.deliver_batches(Batches { batches, permit, origin: BatchOrigin::Writer }).await
             }
             Some(PbItem::Chunk(location)) => {

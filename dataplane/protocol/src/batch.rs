@@ -8,11 +8,12 @@
 //! ```
 //!
 //! This is the protobuf encoding of `RecordBatch`, with the four fixed fields always written and
-//! in the order of their numbers.
+//! in the order of their numbers. A [`StoredBatch`] may have `32 len frame` instead of the records.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::checksum::crc32c;
+use crate::compression::{Frame, StoredRecords};
 use crate::offset::Offset;
 use crate::pb::v1 as pb;
 use crate::records::{self, Records};
@@ -24,6 +25,7 @@ const BASE_OFFSET_TAG: u8 = 1 << 3 | 1;
 const APPEND_TIME_TAG: u8 = 2 << 3 | 1;
 const RECORD_COUNT_TAG: u8 = 3 << 3 | 5;
 const RECORDS_CRC_TAG: u8 = 4 << 3 | 5;
+const COMPRESSED_RECORDS_TAG: u8 = 6 << 3 | 2;
 
 /// The records of exactly one append. Readers and applications may receive a partial batch; see
 /// [`Batch::skip_to`] and [`Batch::keep_before`].
@@ -231,6 +233,111 @@ impl Batch {
     }
 }
 
+/// A whole batch in the form in which the log holds it. Applications only get a [`Batch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredBatch {
+    /// The offset of the first record.
+    pub base_offset: Offset,
+    /// The log time of the append, in milliseconds since the Unix epoch.
+    pub append_time_ms: u64,
+    /// The number of records, at least 1.
+    pub record_count: u32,
+    /// The CRC-32C of the plain records.
+    pub records_crc32c: u32,
+    /// The encoded records, which may be compressed.
+    pub records: StoredRecords,
+}
+
+impl StoredBatch {
+    /// Decodes a batch from a read with `accept_compressed`. The records are neither verified nor
+    /// copied.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Malformed`] if the fixed fields or the structure of the frame are invalid.
+    pub fn decode(bytes: Bytes) -> Result<Self, Error> {
+        let batch = Batch::decode(bytes)?;
+        let mut rest: &[u8] = &batch.records;
+        let Some(frame) = records::take_field(&mut rest, COMPRESSED_RECORDS_TAG) else {
+            return Ok(batch.into());
+        };
+        let frame = Frame::parse(batch.records.slice_ref(frame)).ok().filter(|_| rest.is_empty());
+        let records = StoredRecords::Compressed(frame.ok_or(Error::Malformed)?);
+        Ok(Self { records, ..batch.into() })
+    }
+
+    /// Encodes the batch for a read with `accept_compressed`, copying the records.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let records = self.records.bytes();
+        let mut bytes = Vec::with_capacity(FIXED_LEN + records.len() + size_of::<u64>());
+        bytes.put_slice(&self.encode_fixed());
+        if self.is_compressed() {
+            bytes.put_u8(COMPRESSED_RECORDS_TAG);
+            prost::encoding::encode_varint(records.len() as u64, &mut bytes);
+        }
+        bytes.put_slice(records);
+        bytes.into()
+    }
+
+    /// Encodes only the fixed fields.
+    #[must_use]
+    pub fn encode_fixed(&self) -> [u8; FIXED_LEN] {
+        self.with_records(Bytes::new()).encode_fixed()
+    }
+
+    /// Returns the batch with plain records. Their checksum is not verified.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Damaged`] if the frame cannot be decompressed.
+    pub fn to_plain(&self) -> Result<Batch, Error> {
+        let records = match &self.records {
+            StoredRecords::Plain(records) => Ok(records.clone()),
+            StoredRecords::Compressed(frame) => frame.decompress(),
+        };
+        let damaged = |_| Error::Damaged { base_offset: self.base_offset.get() };
+        Ok(self.with_records(records.map_err(damaged)?))
+    }
+
+    /// Returns whether the records are a frame.
+    #[must_use]
+    pub fn is_compressed(&self) -> bool {
+        matches!(self.records, StoredRecords::Compressed(_))
+    }
+
+    /// Returns the encoded length of the batch with plain records, in bytes.
+    #[must_use]
+    pub fn plain_len(&self) -> usize {
+        FIXED_LEN + self.records.plain_len()
+    }
+
+    /// Returns the offset after the last record.
+    #[must_use]
+    pub fn next_offset(&self) -> Offset {
+        Offset::new(self.base_offset.get().saturating_add(u64::from(self.record_count)))
+    }
+
+    fn with_records(&self, records: Bytes) -> Batch {
+        let Self { base_offset, append_time_ms, record_count, records_crc32c, .. } = *self;
+        Batch { base_offset, append_time_ms, record_count, records_crc32c, records }
+    }
+}
+
+impl From<Batch> for StoredBatch {
+    fn from(batch: Batch) -> Self {
+        let Batch { base_offset, append_time_ms, record_count, records_crc32c, records } = batch;
+        let records = StoredRecords::Plain(records);
+        Self { base_offset, append_time_ms, record_count, records_crc32c, records }
+    }
+}
+
+impl From<&Batch> for StoredBatch {
+    fn from(batch: &Batch) -> Self {
+        batch.clone().into()
+    }
+}
+
 fn tagged_u64(bytes: &mut Bytes, tag: u8) -> Option<u64> {
     (bytes.try_get_u8().ok()? == tag).then(|| bytes.try_get_u64_le().ok())?
 }
@@ -318,6 +425,7 @@ mod tests {
                 record_count: 3,
                 records_crc32c: batch().records_crc32c,
                 records: vec![record("a"), record("bb"), record("ccc")],
+                compressed_records: Vec::new(),
             }]
         );
     }

@@ -61,11 +61,11 @@ pub fn without_shard(name: &str) -> &str {
 }
 
 impl AppendRequest {
-    /// Returns the bytes of the records and the cursor, which count against the limits on bytes in
-    /// flight.
+    /// Returns the bytes of the plain records and the cursor, which count against the limits on
+    /// bytes in flight.
     #[must_use]
     pub fn payload_len(&self) -> usize {
-        self.records.len() + self.cursor.as_ref().map_or(0, CursorUpdate::encoded_len)
+        self.records_len() + self.cursor.as_ref().map_or(0, CursorUpdate::encoded_len)
     }
 }
 

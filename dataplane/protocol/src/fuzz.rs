@@ -3,11 +3,16 @@
 //! `make fuzz` searches for inputs that make a target panic. A regression test replays the inputs
 //! saved in `tests/corpus`.
 
+use std::io::Read as _;
+
 use bytes::Bytes;
+use ruzstd::decoding::StreamingDecoder;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 
 use crate::bootstrap::Bootstrap;
 use crate::checksum::crc32c;
+use crate::compression::Frame;
+use crate::limits::APPEND_BYTES_MAX;
 use crate::offset::Offset;
 use crate::pb::v1::Refusal;
 use crate::{Batch, Grantee, Records, SpiffeId, StreamName, records, refusal};
@@ -16,12 +21,28 @@ use crate::{Batch, Grantee, Records, SpiffeId, StreamName, records, refusal};
 pub type FuzzTarget = fn(&[u8]);
 
 /// The targets of this crate, named after their corpus directories.
-pub const TARGETS: [(&str, FuzzTarget); 4] = [
+pub const TARGETS: [(&str, FuzzTarget); 5] = [
+    ("frame", fuzz_frame),
     ("records", fuzz_records),
     ("batch", fuzz_batch),
     ("names", fuzz_names),
     ("refusal", fuzz_refusal),
 ];
+
+/// Checks that all decoders read the same content from an accepted frame: libzstd as a chunk reader
+/// uses it, on several frames at once, and an independent implementation.
+pub(crate) fn fuzz_frame(bytes: &[u8]) {
+    let Ok(frame) = Frame::parse(Bytes::copy_from_slice(bytes)) else { return };
+    let Ok(content) = frame.decompress() else { return };
+    assert!((bytes.len() + 1..=APPEND_BYTES_MAX).contains(&content.len()), "the size is invalid");
+    let in_chunk = zstd::bulk::decompress(&bytes.repeat(2), 2 * content.len());
+    assert!(in_chunk.is_ok_and(|it| it == content.repeat(2)), "a chunk reader disagrees");
+    let mut other = Vec::new();
+    let mut decoder = StreamingDecoder::new(bytes).expect("ruzstd must accept the header");
+    decoder.read_to_end(&mut other).expect("ruzstd must accept the blocks");
+    assert!(other == content, "ruzstd reads other content");
+    fuzz_records(&content);
+}
 
 /// Checks that validated records decode to the same count and keys, and pass validation again.
 fn fuzz_records(bytes: &[u8]) {

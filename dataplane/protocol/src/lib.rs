@@ -4,7 +4,8 @@
 //! offset to a stream id and epoch. A producer appends [`Records`]. The Writer turns them into a
 //! [`Batch`], which reaches the application without being decoded. External input is validated
 //! once, when it is parsed into these types. [`limits`] lists the limits that clients and servers
-//! share, and [`json`] is the form of a record outside of gRPC.
+//! share, and [`json`] is the form of a record outside of gRPC. Between Pyramid's programs, large
+//! appends are [compressed](compression).
 //!
 //! ```
 //! use pyramid_protocol::{Batch, Offset, Records, pb::v1::Record};
@@ -34,6 +35,7 @@ pub mod batch;
 pub mod bootstrap;
 mod canary;
 pub mod checksum;
+pub mod compression;
 pub mod cursor;
 mod exit_code;
 #[cfg(any(test, feature = "fuzz"))]
@@ -50,8 +52,9 @@ pub mod shard;
 mod spiffe_id;
 pub mod stream_name;
 
-pub use batch::Batch;
+pub use batch::{Batch, StoredBatch};
 pub use canary::Canary;
+pub use compression::StoredRecords;
 pub use exit_code::ExitCode;
 pub use log_id::LogId;
 pub use offset::{Offset, Position, PositionToken, StreamId};

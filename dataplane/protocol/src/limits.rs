@@ -10,8 +10,15 @@ pub const MEMBERS_MAX: usize = 2 * VOTERS_MAX;
 /// The maximum size of an encoded `Record`, including its key and headers.
 pub const RECORD_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum size of an append's encoded `records` field, including tags.
+/// The maximum size of an append's encoded `records` field, including tags, without compression.
 pub const APPEND_BYTES_MAX: usize = 2 << 20;
+
+/// The size of the smallest append that is sent and stored compressed.
+pub const COMPRESSED_APPEND_BYTES_MIN: usize = 8 << 10;
+
+/// A compressed append may have one zstd block per this many bytes of records, rounded up. Each
+/// block can make every decoder build new tables.
+pub const FRAME_BYTES_PER_BLOCK_MIN: usize = 1 << 10;
 
 /// The maximum number of records in one append.
 pub const APPEND_RECORDS_MAX: u32 = 4096;

@@ -1,11 +1,13 @@
 //! [`Records`]: the records of one append, validated once on admission.
 //!
-//! After validation, the bytes are passed unchanged to the log, the chunks and the application.
+//! After validation, the bytes are passed unchanged to the log, the chunks and the application. If
+//! they arrived compressed, the log and the chunks get that frame instead.
 
 use bytes::{Buf, Bytes};
 use prost::Message;
 
 use crate::checksum::crc32c;
+use crate::compression::{self, Frame, StoredRecords};
 use crate::limits::{
     APPEND_BYTES_MAX, APPEND_RECORDS_MAX, HEADER_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX,
     RECORD_BYTES_MAX, RESERVED_HEADER_PREFIX,
@@ -31,6 +33,8 @@ pub struct Records {
     bytes: Bytes,
     count: u32,
     crc32c: u32,
+    /// The frame in which they arrived, if it is worth keeping.
+    frame: Option<Frame>,
 }
 
 /// The records of an append are invalid. The producer must correct them.
@@ -94,6 +98,12 @@ pub enum Error {
         /// The zero-based index of the record.
         record: u32,
     },
+    /// The compressed records are not an acceptable frame.
+    #[error("compressed_records is invalid: {0}; send the records without compression")]
+    Frame(compression::Error),
+    /// The append has records in both forms.
+    #[error("an append must not have both records and compressed_records")]
+    BothForms,
 }
 
 impl Records {
@@ -121,7 +131,18 @@ impl Records {
             return Err(Error::Empty);
         }
         let crc32c = crc32c(&bytes);
-        Ok(Self { bytes, count, crc32c })
+        Ok(Self { bytes, count, crc32c, frame: None })
+    }
+
+    /// Decompresses a zstd frame, and validates its content like [`Records::check`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the first violation found.
+    pub fn check_compressed(bytes: Bytes) -> Result<Self, Error> {
+        let frame = Frame::parse(bytes).map_err(Error::Frame)?;
+        let records = Self::check(frame.decompress().map_err(Error::Frame)?)?;
+        Ok(Self { frame: Some(frame).filter(Frame::is_worth_keeping), ..records })
     }
 
     /// Encodes and validates records.
@@ -168,6 +189,13 @@ impl Records {
         &self.bytes
     }
 
+    /// Returns the form in which the log stores the records.
+    #[must_use]
+    pub fn to_stored(&self) -> StoredRecords {
+        let plain = || StoredRecords::Plain(self.bytes.clone());
+        self.frame.clone().map_or_else(plain, StoredRecords::Compressed)
+    }
+
     /// Returns the number of records, from 1 to [`APPEND_RECORDS_MAX`].
     #[must_use]
     pub fn count(&self) -> u32 {
@@ -184,6 +212,46 @@ impl Records {
     #[must_use]
     pub fn crc32c(&self) -> u32 {
         self.crc32c
+    }
+}
+
+impl pb::AppendRequest {
+    /// Returns whether the request has records in either form.
+    #[must_use]
+    pub fn has_records(&self) -> bool {
+        !self.records.is_empty() || !self.compressed_records.is_empty()
+    }
+
+    /// Returns the length of the records without compression, in bytes. An invalid frame counts
+    /// with at least its own length.
+    #[must_use]
+    pub fn records_len(&self) -> usize {
+        let frame = &self.compressed_records;
+        self.records.len() + compression::declared_len(frame).unwrap_or(0).max(frame.len())
+    }
+
+    /// Replaces the records with a frame, if that is worth it. The request then carries their
+    /// checksum, with which the Writer detects a fault of the compression.
+    pub fn compress(&mut self) {
+        if self.compressed_records.is_empty()
+            && let Some(frame) = Frame::compress(&self.records)
+        {
+            self.records_crc32c.get_or_insert_with(|| crc32c(&self.records));
+            (self.records, self.compressed_records) = (Bytes::new(), frame.bytes().clone());
+        }
+    }
+
+    /// Validates the records, in whichever form the request has them.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first violation found.
+    pub fn check_records(&self) -> Result<Records, Error> {
+        match (self.records.is_empty(), self.compressed_records.is_empty()) {
+            (_, true) => Records::check(self.records.clone()),
+            (true, false) => Records::check_compressed(self.compressed_records.clone()),
+            (false, false) => Err(Error::BothForms),
+        }
     }
 }
 
@@ -256,7 +324,7 @@ pub(crate) fn take_key<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Consumes one length-delimited field with the given one-byte tag.
-fn take_field<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
+pub(crate) fn take_field<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
     let (&first, mut after) = rest.split_first()?;
     if first != tag {
         return None;

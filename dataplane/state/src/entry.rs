@@ -6,7 +6,7 @@
 //! every payload      0 2 kind    2 2 version (1)    4 4 zero
 //! 1 BATCH            8 8 term   16 8 number   24 8 time_ms   32 8 running_ms
 //!                   40 4 op_count   44 4 data_len
-//!                   48 op_count ops of 64 bytes, then data: the record bytes of each op in order,
+//!                   48 op_count ops of 72 bytes, then data: the records or the frame of each op in order,
 //!                      then the protobuf stored.v1.CursorMove of each op that has one, in order
 //! 2 CONTROL          8 8 term   16 8 number   24 8 time_ms   32 8 running_ms
 //!                   40 protobuf stored.v1.Command
@@ -17,7 +17,8 @@
 //!     16 8 expected_offset (all ones: none)
 //!     24 8 producer_id (0: none)  32 4 producer_epoch  36 4 cursor_len (0: none)
 //!     40 8 first_sequence
-//!     48 4 record_count    52 4 records_crc32c   56 4 data_pos (from the start of data)  60 4 data_len
+//!     48 4 record_count    52 4 records_crc32c   56 4 data_pos (from the start of data)  60 4 records_len
+//!     64 4 frame_len (0: not compressed)   68 4 frame_crc32c (of the plain records, then the frame)
 //! ```
 //!
 //! Every payload has exactly one encoding: the records of the ops are contiguous in `data`, unused
@@ -30,10 +31,11 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
-use pyramid_protocol::checksum::crc32c;
+use pyramid_protocol::checksum::{crc32c, crc32c_append};
+use pyramid_protocol::compression::Frame;
 use pyramid_protocol::limits::ID_MAX;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::{Offset, Records, StreamId};
+use pyramid_protocol::{Offset, Records, StoredRecords, StreamId};
 
 /// The only format version that this program reads and writes.
 pub const VERSION: u16 = 1;
@@ -60,7 +62,8 @@ pub fn is_known_feature_level(level: u32) -> bool {
     (1..=FEATURE_LEVEL_MAX).contains(&level)
 }
 
-/// The maximum size of an entry with several appends. A larger append gets an entry of its own.
+/// The maximum size of an entry with several appends, without compression. A larger append gets an
+/// entry of its own.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 
 /// The maximum number of appends in one entry.
@@ -72,7 +75,7 @@ const HEADER_LEN: usize = 8;
 pub const BATCH_HEADER_LEN: usize = 48;
 
 /// The number of bytes of one op.
-pub const OP_LEN: usize = 64;
+pub const OP_LEN: usize = 72;
 
 const KIND_BATCH: u16 = 1;
 const KIND_CONTROL: u16 = 2;
@@ -81,6 +84,9 @@ const KIND_MEMBERSHIP: u16 = 4;
 
 /// Encodes "no expectation" in an op. No stream ever ends at this offset.
 const NO_OFFSET: u64 = u64::MAX;
+
+/// Encodes "not compressed" in an op.
+const NO_FRAME: FrameInfo = FrameInfo { len: 0, crc32c: 0 };
 
 /// The ordering and time information that the appender adds to each of its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -138,12 +144,24 @@ pub struct Op {
     pub cursor_len: u32,
     /// The number of records. Only an append with a cursor may have none.
     pub record_count: u32,
-    /// The CRC-32C of the record bytes.
+    /// The CRC-32C of the plain records.
     pub records_crc32c: u32,
     /// The byte position of the records within the entry's data.
     pub data_pos: u32,
-    /// The length of the records in bytes.
-    pub data_len: u32,
+    /// The length of the plain records in bytes.
+    pub records_len: u32,
+    /// If set, the entry's data has this zstd frame in place of the records.
+    pub frame: Option<FrameInfo>,
+}
+
+/// Describes the frame of a compressed append.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FrameInfo {
+    /// The length of the frame in bytes, which is less than that of the records.
+    pub len: u32,
+    /// The CRC-32C of the plain records followed by the frame. It covers the frame and the op's
+    /// checksum of the records, and can be verified without decompression.
+    pub crc32c: u32,
 }
 
 /// The end of the stream that a conditional append expects.
@@ -246,18 +264,48 @@ pub enum Error {
 pub struct StoredAppend {
     /// The metadata of the append.
     pub op: Op,
-    /// The record bytes, as a slice of the payload.
-    pub records: Bytes,
+    /// The records, as a slice of the payload.
+    pub records: StoredRecords,
 }
 
 impl Op {
-    /// Returns the op's record bytes from the entry's data.
+    /// Returns the number of bytes that the records take in the entry's data.
+    #[must_use]
+    pub fn stored_len(&self) -> u32 {
+        self.frame.map_or(self.records_len, |frame| frame.len)
+    }
+
+    /// Returns the op's records from the entry's data.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Malformed`] if they are not within `data`.
-    pub fn records(&self, data: &Bytes) -> Result<Bytes, Error> {
-        slice(data, self.data_pos, self.data_len)
+    /// Returns [`Error::Malformed`] if they are not within `data`, or if a frame is invalid.
+    pub fn records(&self, data: &Bytes) -> Result<StoredRecords, Error> {
+        self.parse_records(slice(data, self.data_pos, self.stored_len())?)
+    }
+
+    /// Takes the op's records from the start of `rest`, and verifies their checksum.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Malformed`] if they are cut off or damaged.
+    pub fn take_verified_records(&self, rest: &mut Bytes) -> Result<StoredRecords, Error> {
+        let bytes = slice(rest, 0, self.stored_len())?;
+        rest.advance(bytes.len());
+        let is_intact = match self.frame {
+            Some(frame) => crc32c_append(self.records_crc32c, &bytes) == frame.crc32c,
+            None => crc32c(&bytes) == self.records_crc32c,
+        };
+        if is_intact { self.parse_records(bytes) } else { Err(malformed("checksum of records")) }
+    }
+
+    fn parse_records(&self, bytes: Bytes) -> Result<StoredRecords, Error> {
+        if self.frame.is_none() {
+            return Ok(StoredRecords::Plain(bytes));
+        }
+        let records_len = to_usize(self.records_len)?;
+        let frame = Frame::parse(bytes).ok().filter(|it| it.content_len() == records_len);
+        frame.map(StoredRecords::Compressed).ok_or(malformed("the frame does not match its op"))
     }
 
     /// Takes the op's cursor from the start of `rest`, if it has one.
@@ -314,10 +362,16 @@ impl Op {
             record_count: u32_le(row)?,
             records_crc32c: u32_le(row)?,
             data_pos: u32_le(row)?,
-            data_len: u32_le(row)?,
+            records_len: u32_le(row)?,
+            frame: Some(FrameInfo { len: u32_le(row)?, crc32c: u32_le(row)? })
+                .filter(|frame| *frame != NO_FRAME),
         };
-        if op.record_count == 0 && (cursor_len == 0 || op.data_len != 0 || op.records_crc32c != 0) {
+        let is_empty = op.records_len == 0 && op.records_crc32c == 0;
+        if op.record_count == 0 && (cursor_len == 0 || !is_empty) {
             return Err(malformed("an append has no records"));
+        }
+        if op.frame.is_some_and(|frame| !(1..op.records_len).contains(&frame.len)) {
+            return Err(malformed("the length of a frame"));
         }
         Ok(op)
     }
@@ -339,7 +393,10 @@ impl Op {
         bytes.put_u32_le(self.record_count);
         bytes.put_u32_le(self.records_crc32c);
         bytes.put_u32_le(self.data_pos);
-        bytes.put_u32_le(self.data_len);
+        bytes.put_u32_le(self.records_len);
+        let frame = self.frame.unwrap_or(NO_FRAME);
+        bytes.put_u32_le(frame.len);
+        bytes.put_u32_le(frame.crc32c);
     }
 }
 
@@ -371,7 +428,8 @@ impl Entry {
                     if op.data_pos != data_pos {
                         return Err(malformed("the records of two appends are not contiguous"));
                     }
-                    data_pos = data_pos.checked_add(op.data_len).ok_or(malformed("data length"))?;
+                    data_pos =
+                        data_pos.checked_add(op.stored_len()).ok_or(malformed("data length"))?;
                     ops.push(op);
                 }
                 let data = slice(&rest, 0, data_pos)?;
@@ -490,12 +548,10 @@ pub fn read_appends(
     let rows_start = BATCH_HEADER_LEN + ops.start as usize * OP_LEN;
     let rows = read_before(data_start, rows_start, ops.len() * OP_LEN)?;
     let ops = rows.chunks_exact(OP_LEN).map(Op::decode).collect::<Result<Vec<_>, _>>().ok()?;
-    let data_len: usize = ops.iter().map(|op| op.data_len as usize).sum();
+    let data_len: usize = ops.iter().map(|op| op.stored_len() as usize).sum();
     let mut data = read_before(payload_len, data_start + ops.first()?.data_pos as usize, data_len)?;
-    let verify = |op: Op| {
-        let records = data.split_to(op.data_len as usize);
-        (crc32c(&records) == op.records_crc32c).then_some(StoredAppend { op, records })
-    };
+    let verify =
+        |op: Op| Some(StoredAppend { op, records: op.take_verified_records(&mut data).ok()? });
     ops.into_iter().map(verify).collect()
 }
 
@@ -621,14 +677,11 @@ pub struct Append {
 }
 
 impl Append {
-    /// Returns the number of bytes that the records and the cursor take in an entry.
+    /// Returns the bytes of the plain records and the cursor, which all limits count. A compressed
+    /// append takes less in an entry.
     #[must_use]
-    pub fn data_len(&self) -> usize {
-        self.record_bytes().len() + self.cursor_len()
-    }
-
-    fn record_bytes(&self) -> &[u8] {
-        self.records.as_ref().map(|records| &**records.bytes()).unwrap_or_default()
+    pub fn plain_len(&self) -> usize {
+        self.records.as_ref().map_or(0, |records| records.bytes().len()) + self.cursor_len()
     }
 
     fn cursor_len(&self) -> usize {
@@ -658,9 +711,15 @@ pub fn fits_one_entry(op_count: usize, data_len: usize) -> bool {
 #[must_use]
 pub fn encode_appends(stamp: Stamp, appends: Vec<Append>) -> Bytes {
     let to_u32 = |len: usize| u32::try_from(len).expect("an entry has less than 4 GiB");
-    let (mut ops, mut data_pos) = (Vec::with_capacity(appends.len()), 0);
+    let (mut ops, mut data) =
+        (Vec::with_capacity(appends.len()), Vec::with_capacity(appends.len()));
+    let mut data_pos = 0;
     for append in &appends {
         let &Append { stream_id, stream_revision, expectation, producer, ref records, .. } = append;
+        let records_crc32c = records.as_ref().map_or(0, Records::crc32c);
+        let stored =
+            records.as_ref().map_or(StoredRecords::Plain(Bytes::new()), Records::to_stored);
+        let len = to_u32(stored.bytes().len());
         ops.push(Op {
             stream_id,
             stream_revision,
@@ -668,17 +727,20 @@ pub fn encode_appends(stamp: Stamp, appends: Vec<Append>) -> Bytes {
             producer,
             cursor_len: to_u32(append.cursor_len()),
             record_count: records.as_ref().map_or(0, Records::count),
-            records_crc32c: records.as_ref().map_or(0, Records::crc32c),
+            records_crc32c,
             data_pos: to_u32(data_pos),
-            data_len: to_u32(append.record_bytes().len()),
+            records_len: to_u32(stored.plain_len()),
+            frame: matches!(stored, StoredRecords::Compressed(_))
+                .then(|| FrameInfo { len, crc32c: crc32c_append(records_crc32c, stored.bytes()) }),
         });
-        data_pos += append.record_bytes().len();
+        data_pos += stored.bytes().len();
+        data.push(stored);
     }
-    let data_len = appends.iter().map(Append::data_len).sum();
+    let data_len = data_pos + appends.iter().map(Append::cursor_len).sum::<usize>();
     let mut bytes = Vec::with_capacity(batch_len(ops.len(), data_len));
     encode_batch(&mut bytes, stamp, &ops, data_len);
-    for append in &appends {
-        bytes.put_slice(append.record_bytes());
+    for stored in data {
+        bytes.put_slice(stored.bytes());
     }
     for cursor in appends.into_iter().filter_map(|append| append.cursor) {
         bytes.put_slice(&cursor.encode_to_vec());

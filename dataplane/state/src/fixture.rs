@@ -189,7 +189,8 @@ pub fn op(stream: u64, record_count: u32) -> Op {
         record_count,
         records_crc32c: 0,
         data_pos: 0,
-        data_len: record_count * 10,
+        records_len: record_count * 10,
+        frame: None,
     }
 }
 

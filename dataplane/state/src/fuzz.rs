@@ -30,7 +30,7 @@ const BATCHES_MAX: usize = 1_000;
 fn entry(bytes: &[u8]) {
     let payload = Bytes::copy_from_slice(bytes);
     if let Ok(append) = entry::stored_append(&payload, 0) {
-        assert_eq!(u32::try_from(append.records.len()), Ok(append.op.data_len));
+        assert_eq!(u32::try_from(append.records.plain_len()), Ok(append.op.records_len));
     }
     let kind = EntryKind::of(&payload);
     let Ok(entry) = Entry::decode(&payload) else { return };
@@ -143,7 +143,8 @@ fn append(record_count: u32) -> Op {
         record_count,
         records_crc32c: 0,
         data_pos: 0,
-        data_len: 0,
+        records_len: 0,
+        frame: None,
     }
 }
 

@@ -166,7 +166,7 @@ impl State {
                     op: place,
                     base: first,
                     record_count: op.record_count,
-                    len_bytes: op.data_len,
+                    len_bytes: op.records_len,
                     time_ms,
                 });
                 ends.insert(op.stream_id, next);

@@ -52,7 +52,7 @@ pub struct LiveBatch {
     pub op: u32,
     /// The log time of the append, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The length of the encoded records.
+    /// The length of the encoded records without compression.
     pub len_bytes: u32,
 }
 

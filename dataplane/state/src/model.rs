@@ -202,7 +202,7 @@ impl StateModel {
             time_ms,
             index,
             op: op_number,
-            len: op.data_len,
+            len: op.records_len,
             crc32c: op.records_crc32c,
             producer,
         };

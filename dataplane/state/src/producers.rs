@@ -191,7 +191,7 @@ impl Producers {
         producer.next_sequence = batch.first_sequence.saturating_add(batch.record_count.into());
         producer.written_crc32c = producer
             .written_crc32c
-            .map(|before| checksum::combine(before, op.records_crc32c, op.data_len));
+            .map(|before| checksum::combine(before, op.records_crc32c, op.records_len));
         producer.last_used_ms = running_ms;
         producer.batches.push_back(batch);
     }

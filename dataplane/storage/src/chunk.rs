@@ -19,6 +19,8 @@
 //! A chunk deliberately exposes no unkeyed digest or checksum of the plaintext. Batches carry a
 //! CRC-32C, but it is encrypted with them.
 
+#[cfg(test)]
+mod compression_tests;
 mod decode;
 mod encode;
 #[cfg(test)]

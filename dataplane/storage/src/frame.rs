@@ -13,6 +13,9 @@
 //! tag        = BLAKE3(mac, ciphertext ‖ row without tag ‖ frame number (4) ‖ context ‖ "PYRF1")
 //! ```
 //!
+//! Compressed bytes are one or more zstd frames, whose contents together are the plaintext. A chunk
+//! thus keeps the zstd frames in which its appends arrived.
+//!
 //! BLAKE3 runs in keyed mode. The context identifies the object, so a frame cannot be moved
 //! elsewhere. Readers compare tags in constant time before decrypting, and take every length from a
 //! row that the MAC covers. Write access to the object store is therefore not enough to trigger a
@@ -21,11 +24,12 @@
 //! A compressed frame fits in a CPU core's cache. It is encrypted and authenticated before the next
 //! one is compressed, using buffers that all frames of an object share.
 
-use std::{mem, ops::Range};
+use std::{io::Cursor, mem, ops::Range};
 
 use blake3::Hasher;
 use bytes::{Buf, BufMut};
 use pyramid_cipher::{BLOCK_LEN, IV_LEN};
+use pyramid_protocol::compression::Frame as ZstdFrame;
 use pyramid_runtime::Entropy;
 use zeroize::Zeroize;
 use zstd::zstd_safe;
@@ -68,6 +72,9 @@ pub(crate) struct PlainFrame<'a> {
     pub(crate) first_time_ms: u64,
     pub(crate) batch_count: u32,
     pub(crate) bytes: &'a [u8],
+    /// Further plaintext that is already compressed, with its position in `bytes`, in ascending
+    /// order. Each must be worth keeping, which outweighs the headers of the zstd frames around it.
+    pub(crate) inserts: Vec<(usize, &'a ZstdFrame)>,
 }
 
 /// The position and keys that a frame's tag is bound to.
@@ -162,8 +169,13 @@ impl<'a> FrameSealer<'a> {
     ///
     /// Panics if the frame exceeds 4 GiB. Callers enforce much lower limits.
     pub(crate) fn push(&mut self, plain: &PlainFrame<'_>) {
-        let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a frame is below 4 GiB");
-        let packed = self.compressor.compress(plain.bytes);
+        let length = |len: usize| u32::try_from(len).expect("a frame is below 4 GiB");
+        let inserted_len: usize = plain.inserts.iter().map(|(_, it)| it.content_len()).sum();
+        let packed = if plain.inserts.is_empty() {
+            self.compressor.compress(plain.bytes)
+        } else {
+            Some(self.compressor.compress_around(plain.bytes, &plain.inserts))
+        };
         let packed_bytes = packed.unwrap_or(plain.bytes);
         let mut iv = [0; IV_LEN];
         self.entropy.fill(&mut iv);
@@ -171,8 +183,8 @@ impl<'a> FrameSealer<'a> {
             first_offset: plain.first_offset,
             first_time_ms: plain.first_time_ms,
             batch_count: plain.batch_count,
-            plain_len: length(plain.bytes),
-            packed_len: length(packed_bytes),
+            plain_len: length(plain.bytes.len() + inserted_len),
+            packed_len: length(packed_bytes.len()),
             compressed: packed.is_some(),
             iv,
             tag: [0; TAG_LEN],
@@ -446,12 +458,34 @@ impl Compressor {
     /// Compresses `plain` into one zstd frame that includes the content size. Returns `None` if
     /// that saves less than 5%.
     pub(crate) fn compress(&mut self, plain: &[u8]) -> Option<&[u8]> {
+        let packed = self.compress_around(plain, &[]);
+        (packed.len() < plain.len() - plain.len() / 20).then_some(packed)
+    }
+
+    /// Returns the `inserts` as they are, and one zstd frame for each part of `plain` between them.
+    fn compress_around(&mut self, plain: &[u8], inserts: &[(usize, &ZstdFrame)]) -> &[u8] {
         self.packed.clear();
+        let mut rest = plain;
+        for (position, frame) in inserts {
+            let before;
+            (before, rest) = rest.split_at(position - (plain.len() - rest.len()));
+            self.append(before);
+            self.packed.extend_from_slice(frame.bytes());
+        }
+        self.append(rest);
+        &self.packed
+    }
+
+    fn append(&mut self, plain: &[u8]) {
+        if plain.is_empty() {
+            return;
+        }
         self.packed.reserve(zstd_safe::compress_bound(plain.len()));
+        let mut end = Cursor::new(&mut self.packed);
+        end.set_position(end.get_ref().len() as u64);
         self.context
-            .compress_to_buffer(plain, &mut self.packed)
+            .compress_to_buffer(plain, &mut end)
             .expect("the buffer is sized for the worst case");
-        (self.packed.len() < plain.len() - plain.len() / 20).then_some(self.packed.as_slice())
     }
 }
 
@@ -475,19 +509,14 @@ impl Decompressor {
         opened
     }
 
-    /// Decompresses exactly one zstd frame that has no dictionary and exactly `plain_len` bytes of
-    /// content. Never allocates more than that, regardless of what the frame claims.
+    /// Decompresses zstd frames that together have exactly `plain_len` bytes of content. Never
+    /// allocates more than that, regardless of what they claim.
     pub(crate) fn decompress(
         &mut self,
         packed: &[u8],
         plain_len: u32,
     ) -> Result<Vec<u8>, CorruptError> {
-        let is_valid = packed.starts_with(&MAGIC)
-            && zstd_safe::get_dict_id_from_frame(packed).is_none()
-            && zstd_safe::find_frame_compressed_size(packed) == Ok(packed.len())
-            && zstd_safe::get_frame_content_size(packed)
-                .is_ok_and(|len| len == Some(u64::from(plain_len)));
-        if !is_valid {
+        if declared_len(packed) != Some(plain_len.into()) {
             return Err(CorruptError);
         }
         let plain_len = usize::try_from(plain_len).map_err(|_| CorruptError)?;
@@ -496,6 +525,21 @@ impl Decompressor {
             self.context.decompress_to_buffer(packed, &mut plain).map_err(|_| CorruptError)?;
         if written == plain_len && plain.len() == plain_len { Ok(plain) } else { Err(CorruptError) }
     }
+}
+
+/// Returns the sum of the content sizes, if `packed` has only standard zstd frames without a
+/// dictionary, each of which declares a size above zero.
+fn declared_len(mut packed: &[u8]) -> Option<u64> {
+    let mut len = 0_u64;
+    while !packed.is_empty() {
+        if !packed.starts_with(&MAGIC) || zstd_safe::get_dict_id_from_frame(packed).is_some() {
+            return None;
+        }
+        let content_len = zstd_safe::get_frame_content_size(packed).ok()?.filter(|len| *len > 0)?;
+        len = len.checked_add(content_len)?;
+        packed = packed.get(zstd_safe::find_frame_compressed_size(packed).ok()?..)?;
+    }
+    Some(len)
 }
 
 /// A possibly malformed frame for tests and fuzzing.
@@ -638,8 +682,13 @@ mod tests {
     fn rows_round_trip_and_invalid_rows_are_rejected() {
         let keys = keys(1);
         let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
-        let plain =
-            PlainFrame { bytes: &[0; 1000], first_offset: 5, first_time_ms: 6, batch_count: 7 };
+        let plain = PlainFrame {
+            bytes: &[0; 1000],
+            first_offset: 5,
+            first_time_ms: 6,
+            batch_count: 7,
+            inserts: Vec::new(),
+        };
         let (row, _) = sealed_frame(&plain, &binding);
         let encode = |row: &FrameRow| {
             let mut bytes = Vec::new();

@@ -89,7 +89,7 @@ impl ObjectKind {
     /// Returns whether content of this size can have this number of frames.
     fn allows_frames(self, frame_count: u32, plain_bytes: u64) -> bool {
         let full = plain_bytes.div_ceil(TARGET_LEN);
-        // A stream's section of an archive object has at least one row of 64 bytes.
+        // A stream's section of an archive object has at least one op, which exceeds 64 bytes.
         let most = if self == Self::Archive { full + plain_bytes / 64 } else { full };
         (full..=most).contains(&frame_count.into())
     }

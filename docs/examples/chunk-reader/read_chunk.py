@@ -102,7 +102,10 @@ def open_frames(data, header_len, frame_count, object_key, kind, context):
         check(hmac.compare_digest(tag, row.tag), f"frame {number} is damaged")
         packed = decrypt(encryption_key, row.iv, ciphertext)
         if not row.flags & NOT_COMPRESSED:
-            packed = zstandard.ZstdDecompressor().decompress(packed)
+            # There may be several zstd frames.
+            reader = zstandard.ZstdDecompressor().stream_reader(packed, read_across_frames=True)
+            packed = reader.readall()
+        check(len(packed) == row.plain_len, f"frame {number} has the wrong length")
         content.append(packed)
     check(position == len(data), "the length does not match the head")
     return b"".join(content)

@@ -82,7 +82,7 @@ async fn append(env: &TestEnv) -> anyhow::Result<()> {
             Record { key: "Zürich".into(), ..record(vec![]) },
             Record { key: Bytes::from_static(b"\xff\0"), ..record(b"jam".to_vec()) },
         ],
-        // These produce an uncompressed frame and an oversized one.
+        // These produce an uncompressed frame and an oversized one that the client compresses.
         vec![record(noise)],
         vec![record(b"long ".repeat(100_000))],
         vec![record(b"last".to_vec())],

@@ -27,6 +27,7 @@ use pyramid_protocol::pb::v1::raft_client::RaftClient;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{AppendEntriesRequest, Effect, Refusal, VoteRequest};
 use pyramid_runtime::net::channel;
+use pyramid_runtime::{Entropy, SystemEntropy};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep};
@@ -444,8 +445,11 @@ impl<'a> FaultInjector<'a> {
     }
 }
 
+/// Appends an incompressible record, which takes its full size in the log.
 async fn append_filler(producer: &mut Producer) -> anyhow::Result<()> {
-    let result = producer.append(&Records::from_values([vec![0; FILLER_BYTES]])?).await.await;
+    let mut noise = vec![0; FILLER_BYTES];
+    SystemEntropy.fill(&mut noise);
+    let result = producer.append(&Records::from_values([noise])?).await.await;
     ensure!(result.is_ok(), "{result:?}");
     Ok(())
 }

@@ -67,6 +67,7 @@ struct RunTotals {
     takeovers: u64,
     dead_applications: u64,
     reader_stalls: usize,
+    compressed_appends: u64,
     leader_changes: usize,
     protected_chunks: usize,
     disasters: usize,
@@ -96,6 +97,7 @@ impl RunTotals {
         self.takeovers += run.takeovers;
         self.dead_applications += u64::from(run.has_dead_application);
         self.reader_stalls += run.reader_stalls;
+        self.compressed_appends += run.compressed_appends;
         self.leader_changes += run.leader_changes;
         self.protected_chunks += run.protected_chunks;
         self.disasters += run.disasters;
@@ -167,6 +169,7 @@ fn assert_coverage(total: &RunTotals, faults: &[Fault]) {
         assert!(count >= (seeds / 20).max(1), "too quiet: {fault:?} occurred {count} times");
     }
     assert!(total.acknowledged >= 100 * seeds, "too quiet: {total:?}");
+    assert!(total.compressed_appends >= seeds, "too quiet: {total:?}");
     assert!(total.chunks >= seeds, "too quiet: {total:?}");
     let minimum = usize::try_from(seeds / 2).unwrap();
     assert!(total.checkpoints >= minimum, "too quiet: {total:?}");

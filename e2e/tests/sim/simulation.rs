@@ -54,6 +54,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::panic::{self, AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -152,6 +153,8 @@ pub(crate) struct RunReport {
     pub(crate) has_dead_application: bool,
     /// How often the local reader stopped reading.
     pub(crate) reader_stalls: usize,
+    /// The number of appends that were sent as a zstd frame.
+    pub(crate) compressed_appends: u64,
     /// How often another replica became the leader.
     pub(crate) leader_changes: usize,
     /// How often a leaked key was tried on a chunk from after its rotation.
@@ -194,6 +197,7 @@ pub(crate) fn simulate_with(
             scenario: env.scenario(),
             takeovers,
             has_dead_application: env.pod_faults.has_dead_application,
+            compressed_appends: env.load.compressed_appends.load(Ordering::Relaxed),
             reader_stalls: env.pod_faults.reader_stalls(),
             leader_changes: env.leader_changes(),
             protected_chunks: env.leaked.protected_chunks,

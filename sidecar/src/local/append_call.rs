@@ -181,7 +181,7 @@ fn decode(
         return Ok((stream, Err(refusal)));
     }
     let request = pb::AppendRequest::decode(message)?;
-    let has_records = !request.records.is_empty();
+    let has_records = request.has_records();
     let checked = request.cursor.as_ref().map_or(Ok(()), |cursor| cursor.validate(has_records));
     Ok((stream, checked.map(|()| request)))
 }

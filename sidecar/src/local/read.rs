@@ -220,6 +220,8 @@ fn read_options(request: pb::ReadRequest) -> Result<read::Options, Refusal> {
         // The application has neither a fetcher nor permissions on the object store.
         want_locations: _,
         chunk_failed: _,
+        // Applications get plain records.
+        accept_compressed: _,
         max_records,
         max_bytes,
         min_next_offset,

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_client::fake_network::FakeConnect;
-use pyramid_client::fake_writer::{DEADLINE, FakeWriter, request, value};
-use pyramid_protocol::Batch;
+use pyramid_client::fake_writer::{DEADLINE, FakeWriter, TIME_MS, records, request, value};
 use pyramid_protocol::limits::CURSOR_OTHERS_MAX;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
@@ -13,6 +12,7 @@ use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, PushState, Reason, Refusal};
+use pyramid_protocol::{Batch, Offset};
 use pyramid_pusher::Error;
 use pyramid_runtime::net::channel;
 use tokio::sync::oneshot;
@@ -269,6 +269,29 @@ async fn chunks_are_opened_for_a_local_reader() {
 async fn next(items: &mut Streaming<pb::ReadResponse>) -> Item {
     let next = timeout(DEADLINE, items.message()).await.expect("an item arrives");
     next.unwrap().unwrap().item.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_append_is_compressed_only_beyond_the_pusher() {
+    let (writer, application, pusher) = start_all().await;
+    let (mut local, large) = (local_client(&pusher), records(&["x".repeat(100_000)]));
+    assert_eq!(append(&mut local, vec![large.request("a")]).await, [Ok(40)]);
+    assert_eq!(writer.inspect(|state| state.compressed_appends), 1);
+    application.wait_for_values("a", &writer.values("a")).await;
+    application.check();
+
+    let read = pb::ReadRequest {
+        stream: "a".to_owned(),
+        start: Some(Start::Offset(40)),
+        accept_compressed: true,
+        ..pb::ReadRequest::default()
+    };
+    let mut items = local.read(read).await.unwrap().into_inner();
+    assert!(matches!(next(&mut items).await, Item::Start(_)));
+    let batches = vec![Batch::new(Offset::new(40), TIME_MS, &large).encode()];
+    assert!(next(&mut items).await == Item::Batches(pb::ReadBatches { batches }));
+    let (plain, wire) = writer.inspect(|state| (state.sent_bytes, state.sent_wire_bytes));
+    assert!(plain > 200_000 && wire < 10_000, "{plain} bytes were sent as {wire}");
 }
 
 /// Starts a following read of stream `a` at offset 38, and consumes it until it has caught up.

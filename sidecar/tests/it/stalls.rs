@@ -35,6 +35,8 @@ async fn writer_with_backlogs(count: usize, is_shipped: bool) -> (FakeWriter, Ve
     let backlogs: Vec<_> = (0..count).map(|number| format!("backlog-{number}")).collect();
     let names: Vec<_> = backlogs.iter().map(String::as_str).chain(["healthy"]).collect();
     let writer = FakeWriter::with_streams(&names).await;
+    // Compressed batches would never fill the connection to the Writer.
+    writer.change(|state| state.sends_only_plain = true);
     for name in &backlogs {
         fill(&writer, name, 1, 256 << 10);
         writer.change(|state| {

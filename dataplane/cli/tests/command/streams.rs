@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use nix::pty::openpty;
 use nix::sys::signal::Signal;
+use pyramid_protocol::limits::COMPRESSED_APPEND_BYTES_MIN;
 use serde_json::{Value, json};
 
 use crate::harness::{
@@ -287,7 +288,8 @@ fn interrupted_append_reports_pending_records() {
         let count = io.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap();
         count.parse::<usize>().unwrap()
     };
-    let (line, before) = ("m".repeat(100_000), written_bytes());
+    // This line is just too short to be compressed, so all of its bytes are sent.
+    let (line, before) = ("m".repeat(COMPRESSED_APPEND_BYTES_MIN - 100), written_bytes());
     writeln!(append.0.stdin.as_mut().unwrap(), "{line}").unwrap();
     wait_until("the append to be sent", || (written_bytes() >= before + line.len()).then_some(()));
     let output = OutputLines::new(append.0.stderr.take().unwrap());

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt, stream};
+use pyramid_protocol::compression::Frame;
 use pyramid_protocol::limits::{LOCATIONS_PER_READ_MAX, PRODUCER_BATCHES_MAX};
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::read_request::Start;
@@ -13,7 +14,7 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::writer_server::Writer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::shard::cursor_name;
-use pyramid_protocol::{Offset, Records};
+use pyramid_protocol::{Offset, Records, StoredBatch, StoredRecords};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -372,11 +373,12 @@ fn write_with_cursor(
 fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::Appended, Refusal> {
     ensure_leader(state)?;
     state.unchanged_since = request.unchanged_since;
+    state.compressed_appends += usize::from(!request.compressed_records.is_empty());
     if let Some(refusal) = state.refuse_appends.pop_front() {
         return Err(refusal);
     }
-    let has_records = !request.records.is_empty();
-    let records = Records::check(request.records).map_err(|_| refusal(Reason::Invalid));
+    let has_records = request.has_records();
+    let records = request.check_records().map_err(|_| refusal(Reason::Invalid));
     if let Some(update) = request.cursor {
         let records = has_records.then_some(records).transpose()?;
         let stream = state.streams.get_mut(&request.stream).ok_or(refusal(Reason::NotFound))?;
@@ -469,11 +471,12 @@ impl ReadCall {
         }
     }
 
-    /// Returns the next live batches, as far as they fit in the window.
-    fn send_batches(&mut self, stream: &FakeStream, cursor: u64) -> ReadStep {
+    /// Returns the next live batches, as far as their plain size fits in the window.
+    fn send_batches(&mut self, stream: &FakeStream, cursor: u64, may_compress: bool) -> ReadStep {
         let unsent = stream.batches.iter().filter(|batch| cursor < batch.next_offset().get());
         let mut batches = Vec::new();
         for batch in unsent.take(BATCHES_PER_MESSAGE) {
+            let is_whole = cursor <= batch.base_offset.get();
             let batch = batch.skip_to(batch.base_offset.max(Offset::new(cursor))).unwrap();
             let (bytes, window_bytes) = (batch.encoded_len() as u64, self.request.window_bytes);
             if window_bytes > 0 && self.sent_bytes + bytes > window_bytes {
@@ -486,7 +489,14 @@ impl ReadCall {
             self.sent_bytes += bytes;
             self.records += u64::from(batch.record_count);
             self.cursor = Some((stream.id, batch.next_offset().get()));
-            batches.push(batch.encode());
+            let mut stored = StoredBatch::from(&batch);
+            if may_compress
+                && is_whole
+                && let Some(frame) = Frame::compress(&batch.records)
+            {
+                stored.records = StoredRecords::Compressed(frame);
+            }
+            batches.push(stored.encode());
         }
         ReadStep::Item(Item::Batches(pb::ReadBatches { batches }))
     }
@@ -541,9 +551,12 @@ impl ReadCall {
             return Ok(ReadStep::Item(Item::Chunk(chunk)));
         }
         if cursor < stream.next() {
-            let step = self.send_batches(stream, cursor);
+            let may_compress = self.request.accept_compressed && !state.sends_only_plain;
+            let sent_before = self.sent_bytes;
+            let step = self.send_batches(stream, cursor, may_compress);
+            state.sent_bytes += usize::try_from(self.sent_bytes - sent_before).unwrap();
             if let ReadStep::Item(Item::Batches(sent)) = &step {
-                state.sent_bytes += sent.batches.iter().map(bytes::Bytes::len).sum::<usize>();
+                state.sent_wire_bytes += sent.batches.iter().map(bytes::Bytes::len).sum::<usize>();
             }
             return Ok(step);
         }

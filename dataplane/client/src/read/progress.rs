@@ -1,7 +1,9 @@
 //! Tracks the position of a read and validates each item against it. This module performs no I/O.
 
+use bytes::Bytes;
+use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, ReadRequest, read_request};
-use pyramid_protocol::{Batch, Offset, Position};
+use pyramid_protocol::{Batch, Offset, Position, StoredBatch};
 
 use crate::read::options::{Options, Start};
 
@@ -20,6 +22,25 @@ pub(crate) enum ReadProtocolViolation {
     Position(#[from] pyramid_protocol::offset::InvalidStreamId),
     #[error("received an empty read response")]
     Empty,
+    #[error("received a read response that is too large after decompression")]
+    TooLarge,
+}
+
+/// Decodes the batches of a response, and returns them with their plain size in bytes.
+pub(crate) fn decode_batches(
+    batches: Vec<Bytes>,
+) -> Result<(Vec<StoredBatch>, usize), ReadProtocolViolation> {
+    let mut batches =
+        batches.into_iter().map(StoredBatch::decode).collect::<Result<Vec<_>, _>>()?;
+    if batches.iter().any(StoredBatch::is_compressed) {
+        // They would keep the frames in memory too, which no budget counts.
+        batches.iter_mut().filter(|it| !it.is_compressed()).for_each(|it| it.records.detach());
+    }
+    match batches.iter().map(StoredBatch::plain_len).sum() {
+        0 => Err(ReadProtocolViolation::Empty),
+        bytes @ ..=MESSAGE_BYTES_MAX => Ok((batches, bytes)),
+        _ => Err(ReadProtocolViolation::TooLarge),
+    }
 }
 
 /// The progress of a read.
@@ -100,6 +121,7 @@ impl ReadProgress {
             min_next_offset: options.min_next_offset.map(Offset::get),
             window_bytes: 0,
             chunk_failed: false,
+            accept_compressed: true,
         }
     }
 
@@ -171,7 +193,9 @@ impl ReadProgress {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::{Records, StreamId};
+    use pyramid_protocol::batch::FIXED_LEN;
+    use pyramid_protocol::compression::Frame;
+    use pyramid_protocol::{Records, StoredRecords, StreamId};
 
     use super::*;
 
@@ -198,6 +222,25 @@ mod tests {
         let mut progress = ReadProgress::new(options);
         progress.handle_start(start(7, 2, 10)).unwrap();
         progress
+    }
+
+    #[test]
+    fn response_is_limited_by_its_plain_size() {
+        // The records need not be valid, because they are verified later.
+        let compressed = |plain_len: usize| {
+            let frame = Frame::compress(&vec![0; plain_len - FIXED_LEN]).unwrap();
+            StoredBatch { records: StoredRecords::Compressed(frame), ..batch(10, 1).into() }
+        };
+        let decode = |batches: &[StoredBatch]| {
+            decode_batches(batches.iter().map(StoredBatch::encode).collect())
+        };
+        let (plain, half) = (StoredBatch::from(batch(10, 1)), MESSAGE_BYTES_MAX / 2);
+        let rest = half - plain.plain_len();
+        let largest = vec![compressed(half), plain.clone(), compressed(rest)];
+        assert_eq!(decode(&largest), Ok((largest.clone(), MESSAGE_BYTES_MAX)));
+        let larger = [compressed(half), plain, compressed(rest + 1)];
+        assert_eq!(decode(&larger), Err(ReadProtocolViolation::TooLarge));
+        assert_eq!(decode(&[]), Err(ReadProtocolViolation::Empty));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use futures::future::join_all;
 use pyramid_client::append::{AppendSession, Options};
 use pyramid_client::fake_writer::{FakeWriter, request};
 use pyramid_protocol::pb::v1::{Effect, Reason};
+use pyramid_runtime::{Entropy, SeededEntropy};
 use tokio::time::sleep;
 
 use crate::client;
@@ -13,13 +14,20 @@ use crate::client;
 /// The number of 1 MB appends that exceeds the HTTP/2 window of an unread call.
 const WINDOW_FILLING_APPENDS: usize = 8;
 
+/// Returns 1 MB of random ASCII, which zstd cannot shrink by more than an eighth.
+fn incompressible_text() -> String {
+    let mut bytes = vec![0; 1_000_000];
+    SeededEntropy::new(1).fill(&mut bytes);
+    bytes.into_iter().map(|byte| char::from(byte & 0x7F)).collect()
+}
+
 #[tokio::test(start_paused = true)]
 async fn abandoned_call_does_not_write_unsent_appends() {
     let writer = FakeWriter::with_streams(&["large", "late", "patient"]).await;
     writer.change(|state| state.stalled_sessions = 1);
     let options = Options { in_flight_bytes_max: 64 << 20, ..Options::default() };
     let session = AppendSession::new(client(&writer), options);
-    let large = "x".repeat(1_000_000);
+    let large = incompressible_text();
     let (mut filling, mut patient) = (Vec::new(), Vec::new());
     for _ in 0..WINDOW_FILLING_APPENDS {
         filling.push(session.append(request("large", &large)).await);

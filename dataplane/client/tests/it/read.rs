@@ -386,6 +386,16 @@ async fn writer_with_backlog(count: usize) -> FakeWriter {
 }
 
 #[tokio::test(start_paused = true)]
+async fn compressed_batches_are_delivered_as_plain_records() {
+    let writer = writer_with_backlog(1).await;
+    writer.append("a", &["small"]);
+    writer.append("a", &["x".repeat(100_000), "last".to_owned()]);
+    assert_reads_from(&mut reader(&writer, options(&writer)), &writer, 0).await;
+    let (plain, wire) = writer.inspect(|state| (state.sent_bytes, state.sent_wire_bytes));
+    assert!(plain > 200_000 && wire < 1_000, "{plain} bytes were sent as {wire}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn writer_sends_only_what_is_reserved_and_nothing_twice() {
     let writer = writer_with_backlog(50).await;
     let budget = ByteBudget::new(4 << 20);
@@ -417,6 +427,7 @@ async fn idle_follower_gives_its_window_back() {
 #[tokio::test(start_paused = true)]
 async fn readers_that_are_not_polled_stop_no_other_call() {
     let writer = writer_with_backlog(45).await;
+    writer.change(|state| state.sends_only_plain = true);
     let client = client(&writer);
     let mut stalled = Vec::new();
     for _ in 0..6 {

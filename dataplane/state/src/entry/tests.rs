@@ -45,7 +45,7 @@ fn batch_with_cursors() -> Bytes {
         plain.clone(),
         Append { cursor: second, records: None, ..plain },
     ];
-    let len = batch_len(3, appends.iter().map(Append::data_len).sum());
+    let len = batch_len(3, appends.iter().map(Append::plain_len).sum());
     let payload = encode_appends(STAMP, appends);
     assert_eq!(payload.len(), len);
     payload
@@ -62,6 +62,18 @@ fn batch() -> Bytes {
     let payload = encode_appends(STAMP, vec![one, two]);
     assert_eq!(payload.len(), len);
     payload
+}
+
+/// A frame with one record of 9,000 times `x`: a raw block with its tags, and an RLE block.
+const FRAME: &[u8] =
+    b"\x28\xb5\x2f\xfd\x60\x2e\x22\x30\x00\x00\x2a\xab\x46\x0a\xa8\x46\x43\x19\x01x";
+
+/// Returns a batch with a compressed append and a plain one.
+fn batch_with_frame() -> Bytes {
+    let compressed = Records::check_compressed(Bytes::from_static(FRAME)).unwrap();
+    let appends =
+        [compressed, records(&[b"one"])].map(|it| Append { stream_id: id(11), ..append(it) });
+    encode_appends(STAMP, appends.into())
 }
 
 fn control() -> Entry {
@@ -88,21 +100,22 @@ fn membership() -> Entry {
     })
 }
 
-fn samples() -> [Bytes; 5] {
+fn samples() -> [Bytes; 6] {
     let [control, blank, membership] =
         [control(), Entry::Blank, membership()].map(|it| it.encode());
-    [batch(), control, blank, membership, batch_with_cursors()]
+    [batch(), control, blank, membership, batch_with_cursors(), batch_with_frame()]
 }
 
 /// An independent program generated the files from the layout in the module documentation.
 #[test]
 fn encoding_matches_golden_files() {
-    let golden: [&[u8]; 5] = [
+    let golden: [&[u8]; 6] = [
         include_bytes!("../../tests/golden/entry_batch_v1.bin"),
         include_bytes!("../../tests/golden/entry_control_v1.bin"),
         include_bytes!("../../tests/golden/entry_blank_v1.bin"),
         include_bytes!("../../tests/golden/entry_membership_v1.bin"),
         include_bytes!("../../tests/golden/entry_cursors_v1.bin"),
+        include_bytes!("../../tests/golden/entry_frame_v1.bin"),
     ];
     for (entry, golden) in samples().iter().zip(golden) {
         assert_eq!(entry, golden);
@@ -128,11 +141,11 @@ fn records_are_slices_of_the_payload() {
     assert_eq!(stamp, STAMP);
     let expected = [records(&[b"one"]), records(&[b"two", b"three"])];
     for ((place, op), expected) in (0..).zip(&ops).zip(&expected) {
-        assert_eq!(op.records(&data).unwrap(), expected.bytes());
+        assert_eq!(op.records(&data).unwrap(), expected.to_stored());
         let stored = stored_append(&payload, place).unwrap();
-        assert_eq!(stored, StoredAppend { op: *op, records: expected.bytes().clone() });
-        assert_eq!(op.records_crc32c, crc32c(&stored.records));
-        assert!(payload.as_ptr_range().contains(&stored.records.as_ptr()), "copied");
+        assert_eq!(stored, StoredAppend { op: *op, records: expected.to_stored() });
+        assert_eq!(op.records_crc32c, crc32c(stored.records.bytes()));
+        assert!(payload.as_ptr_range().contains(&stored.records.bytes().as_ptr()), "copied");
     }
     assert_eq!(stored_append(&payload, 2), Err(malformed("no such append")));
     assert_eq!(
@@ -150,7 +163,7 @@ fn cursors_follow_the_records_of_all_appends() {
     let found: Vec<_> =
         with_cursors(&ops, &decoded).map(|(op, it)| (op.record_count, it)).collect();
     assert_eq!(found, [(1, Some(&first)), (1, None), (0, Some(&second))]);
-    assert_eq!(stored_append(&payload, 1).unwrap().records, records(&[b"one"]).bytes());
+    assert_eq!(stored_append(&payload, 1).unwrap().records, records(&[b"one"]).to_stored());
     // An append that has no records has neither their checksum nor their length.
     for field in [52, 60] {
         let mut bytes = payload.to_vec();
@@ -171,6 +184,23 @@ fn appends_are_read_in_parts() {
         assert_eq!(read(ops), Some(expected.collect()));
     }
     assert_eq!([1..3, 2..3].map(read), [None, None]);
+}
+
+#[test]
+fn partial_read_detects_damage_to_a_frame_or_its_checksums() {
+    let read = |payload: Bytes| {
+        let header = payload.slice(..BATCH_HEADER_LEN);
+        read_appends(&header, payload.len(), 0..2, |range| Some(payload.slice(range)))
+    };
+    let appends = read(batch_with_frame()).unwrap();
+    assert_eq!((&**appends[0].records.bytes(), appends[0].op.records_len), (FRAME, 9_006));
+    assert_eq!(appends[1].records, records(&[b"one"]).to_stored());
+    let frame_start = 2 * OP_LEN;
+    for position in (52..OP_LEN).chain(frame_start..frame_start + FRAME.len()) {
+        let mut bytes = batch_with_frame().to_vec();
+        bytes[BATCH_HEADER_LEN + position] ^= 1;
+        assert_eq!(read(bytes.into()), None, "byte {position}");
+    }
 }
 
 #[test]
@@ -262,7 +292,7 @@ fn unknown_feature_level_is_rejected() {
 fn inconsistent_ops_are_rejected() {
     let payload = batch();
     let first = BATCH_HEADER_LEN;
-    let cases: [(usize, u8, &'static str); 9] = [
+    let cases: [(usize, u8, &'static str); 11] = [
         (40, 0, "number of appends"),
         (40, 1, "length"),
         (first + 8 - 1, 0xff, "stream id out of range"),
@@ -270,6 +300,8 @@ fn inconsistent_ops_are_rejected() {
         (first + 32, 1, "an append has a sequence but no producer id"),
         (first + 36, 1, "a cursor extends beyond the end of the data"),
         (first + 48, 0, "an append has no records"),
+        (first + 64, 7, "the length of a frame"),
+        (first + 68, 1, "the length of a frame"),
         (first + OP_LEN + 56, 1, "the records of two appends are not contiguous"),
         (first + OP_LEN + 60, 1, "the appends do not cover all of the entry's record data"),
     ];
@@ -295,7 +327,7 @@ fn oversized_append_gets_its_own_entry() {
     assert!(len > ENTRY_BYTES_MAX && len <= APPEND_BYTES_MAX);
     assert_eq!([1, 2].map(|op_count| fits_one_entry(op_count, len)), [true, false]);
     let payload = encode_appends(STAMP, vec![append(large.clone())]);
-    assert_eq!(stored_append(&payload, 0).unwrap().records, large.bytes());
+    assert_eq!(stored_append(&payload, 0).unwrap().records, large.to_stored());
 }
 
 #[test]
@@ -304,7 +336,7 @@ fn entry_holds_4096_appends() {
     let fits = |op_count| fits_one_entry(op_count, op_count * small.bytes().len());
     assert_eq!([4096, 4097].map(fits), [true, false]);
     let payload = encode_appends(STAMP, vec![append(small.clone()); 4096]);
-    assert_eq!(stored_append(&payload, 4095).unwrap().records, small.bytes());
+    assert_eq!(stored_append(&payload, 4095).unwrap().records, small.to_stored());
     assert_eq!(Entry::decode(&payload).unwrap().encode(), payload);
 }
 
@@ -355,7 +387,7 @@ proptest! {
             prop_assert_eq!(op.producer, producer);
             prop_assert_eq!(op.record_count, records.count());
             prop_assert_eq!(op.records_crc32c, records.crc32c());
-            prop_assert_eq!(&op.records(&data).unwrap(), records.bytes());
+            prop_assert_eq!(op.records(&data).unwrap(), records.to_stored());
         }
     }
 
@@ -369,7 +401,7 @@ proptest! {
             prop_assert_eq!(entry.encode(), payload.clone());
         }
         if let Ok(stored) = stored_append(&payload, 0) {
-            prop_assert!(stored.records.len() <= payload.len());
+            prop_assert!(stored.records.bytes().len() <= payload.len());
         }
     }
 }

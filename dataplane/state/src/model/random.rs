@@ -543,7 +543,7 @@ impl EntryGenerator {
             let ops: Vec<Op> = (0..1 + self.random_below(5))
                 .map(|_| {
                     let op = Op { data_pos, ..self.op(model) };
-                    data_pos += op.data_len;
+                    data_pos += op.records_len;
                     op
                 })
                 .collect();
@@ -570,7 +570,8 @@ impl EntryGenerator {
             record_count,
             records_crc32c: u32::try_from(self.random_below(1 << 32)).unwrap(),
             data_pos: 0,
-            data_len: record_count * u32::try_from(1 + self.random_below(50)).unwrap(),
+            records_len: record_count * u32::try_from(1 + self.random_below(50)).unwrap(),
+            frame: None,
         };
         let Some(stream) = self.stream(model) else { return op };
         op.stream_id = StreamId::new(stream.id).unwrap();

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_protocol::{Batch, Offset, StoredBatch, StoredRecords, StreamId};
 use pyramid_runtime::Entropy;
 use sha2::{Digest, Sha256};
 
@@ -12,7 +12,7 @@ use super::{
     decode::Chunk,
     format::{
         BATCH_LEN_MAX, ChunkHeader, DIGEST_LEN, DamagedError, DigestChain, Digests, FRAMES_MAX,
-        HEADER_LEN, KIND, PLAIN_BYTES_MAX, encode_batch, field_len,
+        HEADER_LEN, KIND, PLAIN_BYTES_MAX, encode_batch_start, field_len,
     },
 };
 use crate::{
@@ -41,14 +41,25 @@ pub struct ChunkIdentity<'a> {
 }
 
 impl ChunkIdentity<'_> {
-    /// Returns the stream's digest after `batches`. Computing it separately allows the next chunk,
-    /// which needs it, to be sealed concurrently with this one.
-    #[must_use]
-    pub fn digest_after(&self, batches: &[Batch]) -> [u8; DIGEST_LEN] {
+    /// Returns the stream's digest after the plain records of `batches`. Computing it separately
+    /// allows the next chunk, which needs it, to be sealed concurrently with this one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a batch is damaged.
+    pub fn digest_after(&self, batches: &[StoredBatch]) -> Result<[u8; DIGEST_LEN], SealError> {
         let mut digest = DigestChain::new(self.stream_key, self.digest_before);
-        batches.iter().for_each(|batch| digest.push(batch));
-        digest.digest()
+        for batch in batches {
+            digest.push(&verified(batch)?);
+        }
+        Ok(digest.digest())
     }
+}
+
+/// Returns a batch with plain records that match their checksum.
+fn verified(batch: &StoredBatch) -> Result<Batch, SealError> {
+    let plain = batch.to_plain().ok().filter(|plain| plain.verify().is_ok());
+    plain.ok_or(SealError::DamagedBatch { base_offset: batch.base_offset })
 }
 
 /// An error from [`seal`].
@@ -81,17 +92,18 @@ pub struct SealedChunk {
 }
 
 /// Seals consecutive batches under a new random key and assigns a unique object key. This takes
-/// about 3 ms per megabyte on the calling thread.
+/// about 3 ms per megabyte on the calling thread. Compressed batches keep their frames.
 ///
 /// # Errors
 ///
 /// Fails if the batches are not a valid range of one stream, or if the range is too large.
 pub fn seal(
     identity: &ChunkIdentity<'_>,
-    batches: &[Batch],
+    batches: impl IntoIterator<Item: Into<StoredBatch>>,
     entropy: &dyn Entropy,
 ) -> Result<SealedChunk, SealError> {
-    seal_with_digest(identity, batches, identity.digest_after(batches), entropy)
+    let batches: Vec<StoredBatch> = batches.into_iter().map(Into::into).collect();
+    seal_with_digest(identity, &batches, identity.digest_after(&batches)?, entropy)
 }
 
 /// Works like [`seal`], but takes the result of [`ChunkIdentity::digest_after`].
@@ -102,13 +114,13 @@ pub fn seal(
 /// Fails like [`seal`].
 pub fn seal_with_digest(
     identity: &ChunkIdentity<'_>,
-    batches: &[Batch],
+    batches: &[StoredBatch],
     digest_after: [u8; DIGEST_LEN],
     entropy: &dyn Entropy,
 ) -> Result<SealedChunk, SealError> {
     let header = partial_header(identity, batches)?;
     let plain_len = usize::try_from(header.plain_bytes).map_err(|_| SealError::TooLarge)?;
-    let frames: Vec<&[Batch]> = frames(batches).collect();
+    let frames: Vec<&[StoredBatch]> = frames(batches).collect();
     let frame_count = u32::try_from(frames.len()).map_err(|_| SealError::TooLarge)?;
     if frame_count > FRAMES_MAX {
         return Err(SealError::TooLarge);
@@ -189,6 +201,7 @@ pub fn merge(
         stream_key: &stream_key,
         digest_before: before.digest(),
     };
+    let batches: Vec<StoredBatch> = batches.into_iter().map(Into::into).collect();
     let sealed = seal_with_digest(&identity, &batches, digests.after, entropy).ok();
     drop(batches);
     sealed.filter(|sealed| sealed.verify(&identity).is_ok()).ok_or_else(unmergeable)
@@ -197,7 +210,7 @@ pub fn merge(
 /// Builds the header fields that are known without reading any record. The others are zero.
 fn partial_header(
     identity: &ChunkIdentity<'_>,
-    batches: &[Batch],
+    batches: &[StoredBatch],
 ) -> Result<ChunkHeader, SealError> {
     let first = batches.first().ok_or(SealError::Empty)?;
     let (mut next_offset, mut last_time_ms) = (first.base_offset, first.append_time_ms);
@@ -205,7 +218,7 @@ fn partial_header(
     for batch in batches {
         let base_offset = batch.base_offset;
         let end = base_offset.advance(u64::from(batch.record_count));
-        let is_valid = batch.record_count > 0 && batch.encoded_len() <= BATCH_LEN_MAX;
+        let is_valid = batch.record_count > 0 && batch.plain_len() <= BATCH_LEN_MAX;
         let Some(end) = end.filter(|_| is_valid) else {
             return Err(SealError::DamagedBatch { base_offset });
         };
@@ -243,7 +256,7 @@ fn partial_header(
 }
 
 /// Splits batches into frames of at most [`frame::TARGET_LEN`] bytes, with at least one batch each.
-fn frames(batches: &[Batch]) -> impl Iterator<Item = &[Batch]> {
+fn frames(batches: &[StoredBatch]) -> impl Iterator<Item = &[StoredBatch]> {
     let mut len = 0;
     batches.chunk_by(move |batch, next| {
         len += field_len(batch);
@@ -255,24 +268,32 @@ fn frames(batches: &[Batch]) -> impl Iterator<Item = &[Batch]> {
     })
 }
 
-/// Verifies the batches of a frame and copies them into `buffer`, because zstd needs contiguous
-/// input.
+/// Copies the batches of a frame into `buffer`, because zstd needs contiguous input. Records that are
+/// already compressed stay where they are.
 fn encode_frame<'a>(
-    batches: &[Batch],
+    batches: &'a [StoredBatch],
     buffer: &'a mut Vec<u8>,
 ) -> Result<frame::PlainFrame<'a>, SealError> {
     let first = batches.first().ok_or(SealError::Empty)?;
+    let mut inserts = Vec::new();
     buffer.clear();
     for batch in batches {
-        let base_offset = batch.base_offset;
-        batch.verify().map_err(|_| SealError::DamagedBatch { base_offset })?;
-        encode_batch(batch, buffer);
+        encode_batch_start(batch, buffer);
+        match &batch.records {
+            StoredRecords::Compressed(frame) if frame.is_worth_keeping() => {
+                inserts.push((buffer.len(), frame));
+            }
+            StoredRecords::Plain(_) | StoredRecords::Compressed(_) => {
+                buffer.extend_from_slice(&verified(batch)?.records);
+            }
+        }
     }
     Ok(frame::PlainFrame {
         first_offset: first.base_offset.get(),
         first_time_ms: first.append_time_ms,
         batch_count: u32::try_from(batches.len()).map_err(|_| SealError::TooLarge)?,
         bytes: buffer,
+        inserts,
     })
 }
 
@@ -446,7 +467,7 @@ mod tests {
     use super::*;
     use crate::chunk::{
         Chunk, DIGEST_START, DigestChain, HEADER_LEN,
-        fixture::{TestStream, batch, run},
+        fixture::{TestStream, batch, encode_plaintext, run, stored},
         outline,
     };
 
@@ -469,9 +490,10 @@ mod tests {
         let (stream, right, wrong) =
             (TestStream::new(1), batch(7, 1_000, &["right"]), batch(7, 1_000, &["wrong"]));
         let identity = stream.identity();
-        let digest_after = identity.digest_after(std::slice::from_ref(&right));
-        let verified = |batch| {
-            let sealed = seal_with_digest(&identity, &[batch], digest_after, &stream.entropy);
+        let digest_after = identity.digest_after(&[(&right).into()]).unwrap();
+        let verified = |batch: Batch| {
+            let sealed =
+                seal_with_digest(&identity, &[batch.into()], digest_after, &stream.entropy);
             let sealed = sealed.unwrap();
             let chunk = Chunk::open("chunk", &stream.key, &sealed.bytes).unwrap();
             assert!(chunk.open_all(&sealed.bytes).is_ok());
@@ -552,7 +574,7 @@ mod tests {
             assert_eq!(opened[0].base_offset, frame.first_offset);
             assert_eq!(opened[0].append_time_ms, frame.first_time_ms);
             assert_eq!(opened.len(), usize::try_from(frame.batch_count).unwrap());
-            let plain_len: usize = opened.iter().map(field_len).sum();
+            let plain_len: usize = stored(&opened).iter().map(field_len).sum();
             assert_eq!(plain_len, usize::try_from(frame.plain_len).unwrap());
             assert!(plain_len <= 256 << 10 || opened.len() == 1, "frame {number}: {plain_len}");
         }
@@ -566,12 +588,10 @@ mod tests {
         let stream = TestStream::new(1);
         let batches = run(0, 20, 30_000);
         let sealed = stream.seal(&batches);
-        let mut plain = Vec::new();
+        let opened = open(&stream, sealed.bytes()).open_all(sealed.bytes()).unwrap();
+        let plain = encode_plaintext(&opened);
         let mut digest = DigestChain::new(&stream.key, DIGEST_START);
-        for batch in open(&stream, sealed.bytes()).open_all(sealed.bytes()).unwrap() {
-            encode_batch(&batch, &mut plain);
-            digest.push(&batch);
-        }
+        opened.iter().for_each(|batch| digest.push(batch));
         let encoded: Vec<_> = batches.iter().map(Batch::encode).collect();
         assert_eq!(pb::ChunkContent::decode(plain.as_slice()).unwrap().batches, encoded);
         assert_eq!(sealed.digest_after(), digest.digest());
@@ -580,7 +600,7 @@ mod tests {
         let first = stream.seal(first);
         let identity = ChunkIdentity { digest_before: first.digest_after(), ..stream.identity() };
         assert_eq!(
-            identity.digest_after(second),
+            identity.digest_after(&stored(second)).unwrap(),
             sealed.digest_after(),
             "chunk boundaries must not affect the digest"
         );

@@ -1,9 +1,9 @@
 //! Test helpers that build batches and chunks.
 
-use pyramid_protocol::{Batch, Offset, Records, StreamId};
+use pyramid_protocol::{Batch, Offset, Records, StoredBatch, StreamId};
 use pyramid_runtime::{Entropy, SeededEntropy};
 
-use super::{ChunkIdentity, DIGEST_START, SealedChunk, seal};
+use super::{ChunkIdentity, DIGEST_START, SealedChunk, format::encode_batch_start, seal};
 use crate::{cluster_id::ClusterId, keys::StreamKey, object_names::ObjectNames};
 
 /// A test stream with its own key and object names.
@@ -41,6 +41,21 @@ impl TestStream {
 /// Builds a batch with one record per value.
 pub(crate) fn batch<V: AsRef<[u8]>>(base: u64, time_ms: u64, values: &[V]) -> Batch {
     Batch::new(Offset::new(base), time_ms, &Records::from_values(values).unwrap())
+}
+
+/// Returns the batches without compression.
+pub(crate) fn stored(batches: &[Batch]) -> Vec<StoredBatch> {
+    batches.iter().map(Into::into).collect()
+}
+
+/// Returns the plaintext of a frame with these batches.
+pub(crate) fn encode_plaintext(batches: &[Batch]) -> Vec<u8> {
+    let mut plain = Vec::new();
+    for batch in batches {
+        encode_batch_start(&batch.into(), &mut plain);
+        plain.extend_from_slice(&batch.records);
+    }
+    plain
 }
 
 /// Builds `count` batches from offset `base`. Each has two records of `len` bytes that compress to

@@ -3,7 +3,9 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
-use pyramid_protocol::{Batch, Offset, StreamId, batch::FIXED_LEN, limits::APPEND_BYTES_MAX};
+use pyramid_protocol::{
+    Batch, Offset, StoredBatch, StreamId, batch::FIXED_LEN, limits::APPEND_BYTES_MAX,
+};
 
 use crate::{
     cluster_id::ClusterId,
@@ -298,18 +300,18 @@ const _: () = assert!(
     "the target frame size must not exceed the maximum"
 );
 
-/// Returns the encoded size of a batch in bytes, including its tag and length prefix.
-pub(super) fn field_len(batch: &Batch) -> usize {
-    let len = batch.encoded_len();
+/// Returns the plain size of a batch in bytes, including its tag and length prefix.
+pub(super) fn field_len(batch: &StoredBatch) -> usize {
+    let len = batch.plain_len();
     1 + prost::length_delimiter_len(len) + len
 }
 
-/// Appends a batch to the plaintext of a frame, as a `batches` field of `ChunkContent`.
-pub(super) fn encode_batch(batch: &Batch, content: &mut Vec<u8>) {
+/// Appends all that precedes the records of a batch in a `batches` field of `ChunkContent`.
+pub(super) fn encode_batch_start(batch: &StoredBatch, content: &mut Vec<u8>) {
     content.push(BATCHES_TAG);
-    prost::encode_length_delimiter(batch.encoded_len(), content)
+    prost::encode_length_delimiter(batch.plain_len(), content)
         .expect("writing to a Vec cannot fail");
-    batch.encode_to(content);
+    content.put_slice(&batch.encode_fixed());
 }
 
 /// Decodes the batches of a frame. Verifies their checksums, but not their offsets.

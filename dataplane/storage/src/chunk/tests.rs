@@ -9,8 +9,8 @@ use sha2::{Digest, Sha256};
 
 use super::{
     Chunk, ChunkHeader, ChunkIdentity, HEADER_LEN, SealedChunk,
-    fixture::{TestStream, batch, run},
-    format::{BATCH_LEN_MAX, DamagedError, FRAME_LEN_MAX, PLAIN_BYTES_MAX, encode_batch},
+    fixture::{TestStream, batch, encode_plaintext, run, stored},
+    format::{BATCH_LEN_MAX, DamagedError, FRAME_LEN_MAX, PLAIN_BYTES_MAX},
     fuzz::forge_chunk,
     location, seal,
 };
@@ -325,7 +325,7 @@ fn leaked_generation_reveals_nothing_about_later_chunks() {
     assert!(!opens(leaked, &new) && !leaked.has_wrapped(&new.chunk_ref().wrapped_key));
 
     // The leaked key computes the digest of a guess, so the chunk must not show that digest.
-    let guess = stream.identity().digest_after(&records);
+    let guess = stream.identity().digest_after(&stored(&records)).unwrap();
     assert_eq!((old.digest_after(), new.digest_after()), (guess, guess));
     assert!(!new.bytes().windows(guess.len()).any(|window| window == guess));
 }
@@ -362,12 +362,6 @@ fn damage_error_omits_url_signature() {
 /// Returns two batches that cover offsets 7 to 10.
 fn batches() -> [Batch; 2] {
     [batch(7, 1_000, &[[b'a'; 200], [b'b'; 200]]), batch(9, 1_001, &[[b'c'; 200]])]
-}
-
-fn encode_plaintext(batches: &[Batch]) -> Vec<u8> {
-    let mut plain = Vec::new();
-    batches.iter().for_each(|batch| encode_batch(batch, &mut plain));
-    plain
 }
 
 fn zstd(plain: &[u8]) -> Vec<u8> {
@@ -443,7 +437,7 @@ fn decompression_bomb_is_rejected() {
 /// This test covers invariant I9 of `docs/internals/security.md` for dictionaries, skippable frames
 /// and garbage with a valid MAC.
 #[test]
-fn only_a_single_plain_zstd_frame_is_accepted() {
+fn only_plain_zstd_frames_are_accepted() {
     let plain = encode_plaintext(&batches());
     let good = zstd(&plain);
     let skippable = [0x184D_2A50_u32.to_le_bytes(), 4_u32.to_le_bytes(), *b"skip"].concat();
@@ -464,7 +458,7 @@ fn only_a_single_plain_zstd_frame_is_accepted() {
         ("a dictionary", dictionary),
         ("trailing garbage", [&good[..], b"x"].concat()),
         ("a trailing empty frame", [&good[..], &zstd(b"")].concat()),
-        ("two frames", [zstd(&plain[..100]), zstd(&plain[100..])].concat()),
+        ("longer than its row", [&good[..], &zstd(b"x")].concat()),
         ("truncation", with_checksum_cut),
         ("no content size", without_size.compress(&plain).unwrap()),
         ("shorter than its row", zstd(&plain[1..])),

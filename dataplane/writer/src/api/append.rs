@@ -581,23 +581,23 @@ fn reserve(member: &Member, tenant: &Tenant, append: &Append) -> Result<Permit, 
     if usage.refuses_appends() {
         return Err(member.wal_full(usage));
     }
-    let mut permit = member.admission.admit(tenant, append.data_len(), usage)?;
+    let mut permit = member.admission.admit(tenant, append.plain_len(), usage)?;
     if let Some(update) = &append.cursor {
         cursors::reserve_metadata(member, append.stream_id, update, &mut permit)?;
     }
     Ok(permit)
 }
 
-/// Validates the encoded records. This is the only place on the append path that parses them.
-/// Only an append with a cursor may have none.
+/// Validates the encoded records. This is the only place on the append path that decompresses and
+/// parses them. Only an append with a cursor may have none.
 fn validate_records(request: &pb::AppendRequest) -> Result<Option<Records>, Refusal> {
-    let (records, records_crc32c) = (request.records.clone(), request.records_crc32c);
+    let records_crc32c = request.records_crc32c;
     // The checksum of no bytes is 0.
-    if request.cursor.is_some() && records.is_empty() && records_crc32c.unwrap_or(0) == 0 {
+    if request.cursor.is_some() && !request.has_records() && records_crc32c.unwrap_or(0) == 0 {
         return Ok(None);
     }
     let records =
-        Records::check(records).map_err(|error| refusals::bad_request(error.to_string()))?;
+        request.check_records().map_err(|error| refusals::bad_request(error.to_string()))?;
     if records_crc32c.is_some_and(|crc32c| crc32c != records.crc32c()) {
         return Err(refusals::bad_request(
             "the records do not match records_crc32c and were damaged in transit; send them again",

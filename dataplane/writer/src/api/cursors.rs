@@ -56,8 +56,8 @@ impl AppendCursor {
                  unchanged_since",
             ));
         }
-        update.validate(!request.records.is_empty())?;
-        let len_bytes = request.payload_len() - request.records.len();
+        update.validate(request.has_records())?;
+        let len_bytes = request.payload_len() - request.records_len();
         let memory = account.reserve(Pool::Calls, len_bytes + APPEND_OVERHEAD_BYTES)?;
         let update = Arc::new(cursor_move(caller.identity(), update.clone()));
         Ok(Some(Self { update, len_bytes, _memory: memory }))

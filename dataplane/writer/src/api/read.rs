@@ -10,6 +10,8 @@
 //! majority is lost. Its records are committed, but it cannot know where the stream ends or whether
 //! it exists. In place of any such claim, it responds with `NOT_LEADER`.
 
+mod start;
+
 use std::collections::VecDeque;
 use std::mem::take;
 use std::sync::Arc;
@@ -23,7 +25,7 @@ use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, FaultKind, Reason, Refusal};
-use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
+use pyramid_protocol::{Batch, Offset, Position, StoredBatch, StreamId, StreamName, batch};
 use pyramid_runtime::text::error_chain;
 use pyramid_state::view::Subscription;
 use pyramid_state::{State, Stream as StreamState};
@@ -33,6 +35,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
 
+use self::start::start_offset;
 use crate::api::streams::{existing_stream, parse_name, resolve, wait_for_offset};
 use crate::log::appender::Leadership;
 use crate::log::live;
@@ -171,6 +174,7 @@ struct ReadSession {
     position: Offset,
     follow: bool,
     want_locations: bool,
+    accept_compressed: bool,
     limit: ReadLimit,
     /// What remains of the caller's window in bytes, or `None` if it has none.
     window_bytes: Option<u64>,
@@ -307,6 +311,7 @@ async fn open_session(
         position,
         follow: request.follow,
         want_locations: request.want_locations,
+        accept_compressed: request.accept_compressed,
         limit: read_limit,
         window_bytes: limit(request.window_bytes),
         next_batch_bytes: None,
@@ -733,7 +738,7 @@ impl ReadSession {
         Refusal::new(Reason::Unavailable, message)
     }
 
-    async fn read_live(&self, end: Offset) -> Result<Vec<Batch>, Refusal> {
+    async fn read_live(&self, end: Offset) -> Result<Vec<StoredBatch>, Refusal> {
         let Member { view, wal, .. } = &*self.member;
         let bytes_max = if self.account.unsent_bytes() > UNSENT_BYTES_MAX {
             FIRST_ITEM_BYTES_MAX
@@ -764,22 +769,21 @@ impl ReadSession {
 
     /// Builds an item from `batches` and advances the position. Records before the position and
     /// batches beyond the limits or the window are dropped.
-    fn send(&mut self, from: ReadSource, batches: Vec<Batch>) -> Result<Option<Item>, Refusal> {
+    fn send(
+        &mut self,
+        from: ReadSource,
+        batches: Vec<impl Into<StoredBatch>>,
+    ) -> Result<Option<Item>, Refusal> {
         let mut encoded = Vec::with_capacity(batches.len());
-        for batch in batches {
+        for batch in batches.into_iter().map(Into::<StoredBatch>::into) {
             if batch.next_offset() <= self.position {
                 continue;
             }
-            let batch = if batch.base_offset < self.position {
-                batch.skip_to(self.position).map_err(|error| self.corruption_refusal(&error))?
-            } else {
-                batch.verify().map_err(|error| self.corruption_refusal(&error))?;
-                batch
-            };
+            let batch = self.prepare(batch).map_err(|error| self.corruption_refusal(&error))?;
             if batch.base_offset != self.position {
                 return Err(self.gap_refusal());
             }
-            let bytes = u64::try_from(batch.encoded_len()).unwrap_or(u64::MAX);
+            let bytes = u64::try_from(batch.plain_len()).unwrap_or(u64::MAX);
             if !self.limit.allows(u64::from(batch.record_count), bytes) {
                 self.limit.exhaust();
                 break;
@@ -799,6 +803,19 @@ impl ReadSession {
         Ok((!batches.batches.is_empty()).then_some(Item::Batches(batches)))
     }
 
+    /// Returns the batch from the position on, in a form that the caller accepts. A frame is sent as
+    /// it is, and only the caller verifies its content.
+    fn prepare(&self, batch: StoredBatch) -> Result<StoredBatch, batch::Error> {
+        if batch.base_offset < self.position {
+            return batch.to_plain()?.skip_to(self.position).map(Into::into);
+        }
+        if self.accept_compressed && batch.is_compressed() {
+            return Ok(batch);
+        }
+        let plain = batch.to_plain()?;
+        plain.verify().map(|()| plain.into())
+    }
+
     /// Reports a gap in the offsets, which indicates a bug. Only this read fails; the process
     /// continues to serve other streams.
     fn gap_refusal(&self) -> Refusal {
@@ -814,7 +831,7 @@ impl ReadSession {
         )
     }
 
-    fn corruption_refusal(&self, error: &pyramid_protocol::batch::Error) -> Refusal {
+    fn corruption_refusal(&self, error: &batch::Error) -> Refusal {
         tracing::error!(stream = %self.stream_id, %error, "records do not match their checksum");
         Refusal::new(Reason::Damaged, error.to_string())
     }
@@ -845,116 +862,6 @@ impl ReadLimit {
     fn is_exhausted(&self) -> bool {
         !self.is_first && (self.records == Some(0) || self.bytes == Some(0))
     }
-}
-
-/// Resolves the requested start position to an offset.
-async fn start_offset(
-    member: &Member,
-    caller: &Caller,
-    account: &MemoryAccount,
-    stream: &StreamState,
-    epoch: u32,
-    request: &pb::ReadRequest,
-) -> Result<Offset, Refusal> {
-    match request.start {
-        Some(Start::Offset(offset)) => {
-            let offset = Offset::new(offset);
-            check_epoch(stream, epoch, request.epoch, offset)?;
-            check_range(stream, offset)?;
-            Ok(offset)
-        }
-        Some(Start::LastRecords(count)) => {
-            let from = stream.next.get().saturating_sub(count).max(stream.first.get());
-            Ok(Offset::new(from))
-        }
-        Some(Start::TimeMs(time_ms)) => {
-            offset_at_time(member, caller, account, stream, time_ms).await
-        }
-        None => Ok(stream.first),
-    }
-}
-
-/// Checks that a position from an older epoch does not exceed any safe offset recorded since.
-fn check_epoch(
-    stream: &StreamState,
-    epoch: u32,
-    position_epoch: Option<u32>,
-    offset: Offset,
-) -> Result<(), Refusal> {
-    let Some(position_epoch) = position_epoch else { return Ok(()) };
-    if position_epoch > epoch {
-        return Err(refusals::epoch_ahead(epoch, position_epoch));
-    }
-    match stream.safe_since(position_epoch) {
-        Some(safe) if offset > safe => Err(Refusal::new(
-            Reason::EpochChanged,
-            format!(
-                "the Writer was recovered; the records of epoch {position_epoch} are lost from \
-                 offset {safe} on"
-            ),
-        )
-        .with_detail(Detail::SafeOffset(safe.get()))),
-        Some(_) | None => Ok(()),
-    }
-}
-
-fn check_range(stream: &StreamState, offset: Offset) -> Result<(), Refusal> {
-    if offset < stream.first {
-        return Err(trimmed_refusal(stream, offset));
-    }
-    if offset > stream.next {
-        return Err(Refusal::new(
-            Reason::BeyondNext,
-            format!("offset {offset} is beyond the end of the stream at {}", stream.next),
-        )
-        .with_detail(Detail::NextOffset(stream.next.get())));
-    }
-    Ok(())
-}
-
-/// Returns the offset of the first batch appended at or after `time_ms`, or the end of the stream.
-async fn offset_at_time(
-    member: &Member,
-    caller: &Caller,
-    account: &MemoryAccount,
-    stream: &StreamState,
-    time_ms: u64,
-) -> Result<Offset, Refusal> {
-    // Search chunks and log under one lock, or a range being shipped could be missed in both.
-    let found = member.view.read(|state, live| {
-        let stream = existing_stream(state, caller, stream.name.as_str(), stream.id)?;
-        Ok::<_, Refusal>((Arc::clone(stream), live.batch_since(stream.id, time_ms)))
-    });
-    let (stream, in_log) = found?;
-    let is_before = |chunk: &ChunkRef| chunk.last_time_ms < time_ms;
-    let page = stream.pages.after(|page| page.last_time_ms < time_ms).next();
-    let in_chunk = match page {
-        Some(page) => {
-            read_page(member, &stream, page).await?.iter().find(|it| !is_before(it)).cloned()
-        }
-        None => stream.chunks.after(is_before).next().cloned(),
-    };
-    // A page may still have chunks that are trimmed.
-    if in_chunk.as_ref().is_some_and(|chunk| chunk.next_offset <= stream.first.get()) {
-        return Ok(stream.first);
-    }
-    let base = match in_chunk {
-        Some(chunk) => {
-            let base = Offset::new(chunk.base_offset).max(stream.first);
-            let start = ChunkStart::Time(time_ms);
-            let mut chunk = open(member, account, &stream, chunk, start)?;
-            let batches = chunk.reader.next().await.map_err(|error| {
-                if !error.is_loss() {
-                    return read_refusal(member, &error);
-                }
-                member.chunks.pages.suspect(stream.id, base);
-                known_loss_refusal(&stream, base).unwrap_or_else(|| read_refusal(member, &error))
-            })?;
-            batches.and_then(|batches| batches.first().map(|batch| batch.base_offset))
-        }
-        None => in_log.map(|batch| batch.base),
-    };
-    Ok(base.unwrap_or(stream.next).max(stream.first))
 }
 
 #[cfg(test)]

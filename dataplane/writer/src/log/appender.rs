@@ -683,7 +683,7 @@ impl Appender {
                     (CapacityCheck::Fits, AppenderRequest::Append(append, reply)) => {
                         let accepted = self.accept(append, reply, appends.is_empty(), usage);
                         let Some((append, reply)) = accepted else { continue };
-                        data_len += append.data_len();
+                        data_len += append.plain_len();
                         appends.push(append);
                         replies.push(reply);
                     }
@@ -878,11 +878,11 @@ impl Appender {
     }
 
     /// Checks whether `work` fits in the log, and in an entry that already has `op_count` appends
-    /// with `data_len` bytes of records.
+    /// with `data_len` bytes of plain records.
     fn fits(&self, work: &AppenderRequest, op_count: usize, data_len: usize) -> CapacityCheck {
         let (in_log, fits_entry) = match work {
             AppenderRequest::Append(append, _) => {
-                let data_len = data_len + append.data_len();
+                let data_len = data_len + append.plain_len();
                 let in_log = self.gate.fits_append(entry::batch_len(op_count, data_len));
                 (in_log, entry::fits_one_entry(op_count + 1, data_len))
             }

@@ -7,7 +7,7 @@ use std::io;
 
 use bytes::Bytes;
 use pyramid_protocol::batch::FIXED_LEN;
-use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_protocol::{Offset, StoredBatch, StreamId};
 use pyramid_runtime::Priority;
 use pyramid_state::entry::{self, BATCH_HEADER_LEN, StoredAppend, read_appends, stored_append};
 use pyramid_state::live_index::LiveBatch;
@@ -42,7 +42,7 @@ pub enum Error {
 }
 
 /// Reads whole batches, starting with the one that contains `from`. Returns at least one batch, and
-/// stops at `end` or after `bytes_max` encoded bytes. Returns no batches if `from >= end`.
+/// stops at `end` or after `bytes_max` plain bytes. Returns no batches if `from >= end`.
 ///
 /// # Errors
 ///
@@ -54,7 +54,7 @@ pub async fn read(
     from: Offset,
     end: Offset,
     bytes_max: usize,
-) -> Result<Vec<Batch>, Error> {
+) -> Result<Vec<StoredBatch>, Error> {
     let locations = find_batches(view, stream_id, from, end, bytes_max)?;
     if let Some(batches) = cached_batches(wal, &locations) {
         return Ok(batches);
@@ -79,7 +79,7 @@ pub async fn read_range(
     mut from: Offset,
     end: Offset,
     priority: Priority,
-) -> Result<Vec<Batch>, Error> {
+) -> Result<Vec<StoredBatch>, Error> {
     let mut locations = Vec::new();
     while from < end {
         if !locations.is_empty() {
@@ -140,10 +140,10 @@ async fn read_log(
     stream_id: StreamId,
     locations: Vec<LiveBatch>,
     priority: Option<Priority>,
-) -> Result<Vec<Batch>, Error> {
+) -> Result<Vec<StoredBatch>, Error> {
     let Some(first) = locations.first().copied() else { return Ok(Vec::new()) };
     let (wal, threads) = (wal.clone(), wal.threads());
-    let read = move || -> Result<Vec<Batch>, Error> {
+    let read = move || -> Result<Vec<StoredBatch>, Error> {
         let (mut batches, mut read_bytes) = (Vec::with_capacity(locations.len()), 0);
         for (index, locations) in by_entry(&locations) {
             if priority == Some(Priority::Low) && read_bytes >= YIELD_BYTES {
@@ -151,7 +151,8 @@ async fn read_log(
                 std::thread::yield_now();
             }
             let found = read_entry(&wal, stream_id, index, locations)?;
-            read_bytes += found.iter().map(Batch::encoded_len).sum::<usize>().max(READ_BYTES_MIN);
+            read_bytes +=
+                found.iter().map(|it| it.records.bytes().len()).sum::<usize>().max(READ_BYTES_MIN);
             batches.extend(found);
         }
         Ok(batches)
@@ -186,7 +187,7 @@ fn by_entry(locations: &[LiveBatch]) -> impl Iterator<Item = (u64, &[LiveBatch])
 }
 
 /// Returns the batches if all their entries are cached.
-fn cached_batches(wal: &Wal, locations: &[LiveBatch]) -> Option<Vec<Batch>> {
+fn cached_batches(wal: &Wal, locations: &[LiveBatch]) -> Option<Vec<StoredBatch>> {
     let mut batches = Vec::with_capacity(locations.len());
     for (index, locations) in by_entry(locations) {
         let payload = wal.cached(index)?.payload;
@@ -203,7 +204,7 @@ fn read_entry(
     stream_id: StreamId,
     index: u64,
     locations: &[LiveBatch],
-) -> Result<Vec<Batch>, Error> {
+) -> Result<Vec<StoredBatch>, Error> {
     let entry = if let Some(entry) = wal.cached(index) {
         entry
     } else if let Some(batches) = read_parts(wal, stream_id, index, locations) {
@@ -224,14 +225,14 @@ fn read_parts(
     stream_id: StreamId,
     index: u64,
     locations: &[LiveBatch],
-) -> Option<Vec<Batch>> {
+) -> Option<Vec<StoredBatch>> {
     let entry = wal.partial_entry(index, BATCH_HEADER_LEN)?;
     let mut batches = Vec::with_capacity(locations.len());
     for run in locations.chunk_by(|one, next| one.op + 1 == next.op) {
         let ops = run.first()?.op..run.last()?.op + 1;
         let appends = read_appends(&entry.head, entry.payload_len, ops, |part| entry.read(part))?;
         for (stored, location) in appends.into_iter().zip(run) {
-            let found = (stored.op.stream_id, stored.op.record_count, stored.op.data_len);
+            let found = (stored.op.stream_id, stored.op.record_count, stored.op.records_len);
             if found != (stream_id, location.record_count, location.len_bytes) {
                 return None;
             }
@@ -241,8 +242,8 @@ fn read_parts(
     Some(batches)
 }
 
-fn to_batch(stored: StoredAppend, location: LiveBatch) -> Batch {
-    Batch {
+fn to_batch(stored: StoredAppend, location: LiveBatch) -> StoredBatch {
+    StoredBatch {
         base_offset: location.base,
         append_time_ms: location.time_ms,
         record_count: stored.op.record_count,
@@ -252,7 +253,7 @@ fn to_batch(stored: StoredAppend, location: LiveBatch) -> Batch {
 }
 
 /// Extracts a batch without copying, which keeps its whole entry in memory.
-fn batch(payload: &Bytes, location: LiveBatch) -> Result<Batch, Error> {
+fn batch(payload: &Bytes, location: LiveBatch) -> Result<StoredBatch, Error> {
     let stored = stored_append(payload, location.op).map_err(|source| Error::Entry {
         index: location.index,
         offset: location.base,
@@ -263,10 +264,10 @@ fn batch(payload: &Bytes, location: LiveBatch) -> Result<Batch, Error> {
 
 /// Extracts a batch, and copies it if it is a small part of its entry. Entries contain appends to
 /// many streams, so the batches of one stream could otherwise pin the whole log in memory.
-fn compact_batch(payload: &Bytes, location: LiveBatch) -> Result<Batch, Error> {
+fn compact_batch(payload: &Bytes, location: LiveBatch) -> Result<StoredBatch, Error> {
     let mut batch = batch(payload, location)?;
-    if batch.records.len() < payload.len() / 2 {
-        batch.records = Bytes::copy_from_slice(&batch.records);
+    if batch.records.bytes().len() < payload.len() / 2 {
+        batch.records.detach();
     }
     Ok(batch)
 }
@@ -286,6 +287,8 @@ mod tests {
     use pyramid_state::view::StateImage;
     use pyramid_wal::disk::sim::SimDisk;
     use pyramid_wal::{WalDriver, fixture};
+
+    use pyramid_protocol::Batch;
 
     use super::*;
 
@@ -359,7 +362,7 @@ mod tests {
         let location = endless_batches(100).next().unwrap();
         let small = compact_batch(&payload, location).unwrap();
         assert!(payload.is_unique(), "a small batch must be copied");
-        assert_eq!(small.records.len(), usize::try_from(location.len_bytes).unwrap());
+        assert_eq!(small.records.plain_len(), usize::try_from(location.len_bytes).unwrap());
         let large = compact_batch(&payload, LiveBatch { op: 1, ..location }).unwrap();
         assert!(!payload.is_unique(), "a large batch must not be copied");
         drop(large);
@@ -382,7 +385,7 @@ mod tests {
         wal: Wal,
         view: View,
         /// The batches of each stream. The id of a stream is its place plus one.
-        streams: Vec<Vec<Batch>>,
+        streams: Vec<Vec<StoredBatch>>,
         _driver: WalDriver,
     }
 
@@ -407,15 +410,16 @@ mod tests {
             for number in 1..=load.streams as u64 {
                 log.command(create(&format!("s{number}"), number));
             }
-            let mut streams: Vec<Vec<Batch>> = vec![Vec::new(); load.streams];
+            let mut streams: Vec<Vec<StoredBatch>> = vec![Vec::new(); load.streams];
             let mut numbers = 0_usize..;
             for _ in 0..load.entries {
                 let appends = numbers.by_ref().take(load.appends_per_entry).map(|number| {
                     let value = format!("{number:-<width$}", width = load.record_bytes);
                     let records = Records::from_values(vec![value; load.records_per_append]);
                     let (place, records) = (number % load.streams, records.unwrap());
-                    let base = streams[place].last().map_or(Offset::START, Batch::next_offset);
-                    streams[place].push(Batch::new(base, log.time_ms, &records));
+                    let base =
+                        streams[place].last().map_or(Offset::START, StoredBatch::next_offset);
+                    streams[place].push(Batch::new(base, log.time_ms, &records).into());
                     Append {
                         stream_id: id(place as u64 + 1),
                         stream_revision: 1,
@@ -457,19 +461,19 @@ mod tests {
         }
 
         /// Reads a whole stream as the shipper does.
-        async fn read_chunk(&self, place: usize) -> Result<Vec<Batch>, Error> {
+        async fn read_chunk(&self, place: usize) -> Result<Vec<StoredBatch>, Error> {
             let stream_id = id(place as u64 + 1);
             let end = self.streams[place].last().unwrap().next_offset();
             read_range(&self.view, &self.wal, stream_id, Offset::START, end, Priority::Low).await
         }
 
         /// Reads a whole stream as a reader does that has fallen behind.
-        async fn read_lagging(&self, place: usize) -> Result<Vec<Batch>, Error> {
+        async fn read_lagging(&self, place: usize) -> Result<Vec<StoredBatch>, Error> {
             let stream_id = id(place as u64 + 1);
             let end = self.streams[place].last().unwrap().next_offset();
-            let mut batches: Vec<Batch> = Vec::new();
+            let mut batches: Vec<StoredBatch> = Vec::new();
             loop {
-                let from = batches.last().map_or(Offset::START, Batch::next_offset);
+                let from = batches.last().map_or(Offset::START, StoredBatch::next_offset);
                 if from == end {
                     return Ok(batches);
                 }
@@ -478,7 +482,7 @@ mod tests {
         }
 
         /// Asserts that a read failed, and that the log has reported the block in this page.
-        fn assert_damaged(&self, result: &Result<Vec<Batch>, Error>, page: usize) {
+        fn assert_damaged(&self, result: &Result<Vec<StoredBatch>, Error>, page: usize) {
             let Err(Error::Log { source: wal::ReadError::Damaged { lsn }, .. }) = result else {
                 panic!("the damage was not found: {result:?}");
             };
@@ -534,7 +538,7 @@ mod tests {
             for at in 2 * PAGE..2 * PAGE + 512 {
                 let log = InterleavedLog::small();
                 let (segment, own) = (log.disk.contents(FIRST_SEGMENT).unwrap(), &log.streams[1]);
-                let records = &own[1].records;
+                let records = own[1].records.bytes();
                 let is_own_record =
                     (0..records.len()).any(|back| segment[at - back..].starts_with(records));
                 if knows_positions {

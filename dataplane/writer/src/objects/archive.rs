@@ -4,8 +4,8 @@
 //! ```text
 //! content  = index section │ one section for each stream of the index, in its order
 //! index    = length (4, little endian) │ stored.v1.ArchiveIndex
-//! stream   = for each append, in log order: op (64, as in a BATCH entry) │ its cursor, if any │
-//!            records, unless omitted
+//! stream   = for each append, in log order: op (72, as in a BATCH entry) │ its cursor, if any │
+//!            its records or its frame, unless omitted
 //! ```
 //!
 //! An object omits only those records that are in a committed chunk, or deleted, as of its own last
@@ -22,7 +22,7 @@ use std::ops::Range;
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry, ArchivedStream, CursorMove};
-use pyramid_protocol::{Canary, LogId, StreamId, checksum};
+use pyramid_protocol::{Canary, LogId, StoredRecords, StreamId};
 use pyramid_state::entry::{self, BATCH_HEADER_LEN, Entry, EntryKind, OP_LEN, Op};
 use pyramid_state::view::ChunkCommit;
 use pyramid_storage::archive_object::Sections;
@@ -86,7 +86,7 @@ impl ArchiveBuilder {
         } else {
             (Vec::new(), Vec::new(), Bytes::new())
         };
-        let op_bytes = |op: &Op| ITEM_BYTES + op.cursor_len as usize + op.data_len as usize;
+        let op_bytes = |op: &Op| ITEM_BYTES + op.cursor_len as usize + op.stored_len() as usize;
         let ops_bytes: usize = ops.iter().map(op_bytes).sum();
         let len_bytes = self.len_bytes + ITEM_BYTES + head.len() + ops_bytes;
         if self.last.is_some() && len_bytes as u64 > bytes_max {
@@ -95,7 +95,7 @@ impl ArchiveBuilder {
         let mut stream_ids = Vec::new();
         for (position, (&op, cursor)) in (0..).zip(entry::with_cursors(&ops, &cursors)) {
             // A slice keeps the whole entry in memory, even after its other appends are omitted.
-            let mut records = op.records(&data)?;
+            let mut records = op.records(&data)?.bytes().clone();
             if records.len() < SHARED_BYTES_MIN {
                 records = Bytes::copy_from_slice(&records);
             }
@@ -194,7 +194,7 @@ pub(crate) struct ReplayEntry {
     /// The entry for `State::apply`. A batch has no data.
     pub(crate) entry: Entry,
     /// The records of each append in a batch, unless they are omitted.
-    pub(crate) records: Vec<Option<Bytes>>,
+    pub(crate) records: Vec<Option<StoredRecords>>,
 }
 
 impl Archive {
@@ -227,11 +227,8 @@ impl Archive {
                 let op = Op::decode(&take(&mut content, OP_LEN)?)?;
                 let cursor = op.take_cursor(&mut content)?;
                 let records =
-                    (number >= omitted_count).then(|| take(&mut content, op.data_len as usize));
-                let records = records.transpose()?;
-                if records.as_ref().is_some_and(|it| checksum::crc32c(it) != op.records_crc32c) {
-                    return Err(MALFORMED);
-                }
+                    (number >= omitted_count).then(|| op.take_verified_records(&mut content));
+                let records = records.transpose().map_err(|_| MALFORMED)?;
                 appends.entry(stream_id).or_default().push_back((op, cursor, records));
             }
         }
@@ -391,7 +388,7 @@ mod tests {
             };
             assert_eq!(found.entry, Entry::Batch { stamp, ops, cursors, data: Bytes::new() });
             assert_eq!(digest(1, &found.head), digest(1, &original.payload));
-            kept.extend(found.records.iter().map(|it| it.as_ref()?.last().copied()));
+            kept.extend(found.records.iter().map(|it| it.as_ref()?.bytes().last().copied()));
         }
         assert_eq!(kept, [None, Some(b'b'), None, Some(b'd')]);
         assert!(decode(ArchiveName { epoch: 1, ..name }, content.clone()).unwrap().is_none());

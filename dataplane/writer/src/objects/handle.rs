@@ -38,6 +38,10 @@ const SEALS_IN_FLIGHT_MAX: usize = 1_000;
 /// stream key and the chunk. Nothing can be purged until these are written.
 const SHIPPING_LOG_BYTES: u64 = 3 * 4096;
 
+/// The log counts as at least the plain size of its live records, divided by this. Shipping takes time
+/// for each plain byte, so records that compress a thousandfold must also cause backpressure.
+const WAL_COMPRESSION_RATIO_MAX: u64 = 8;
+
 /// How many sweeps of the object store run within the orphan age.
 const SWEEPS_PER_AGE: u32 = 24;
 
@@ -278,10 +282,11 @@ impl ShipperHandle {
 
     /// Adds what the live records need on every replica: memory, and log space to ship them.
     fn with_live_records(&self, mut usage: wal::WalUsage) -> wal::WalUsage {
-        let (memory_bytes, streams) =
-            self.view.read(|_, live| (live.memory_bytes(), live.stream_count()));
+        let (memory_bytes, streams, plain_bytes) =
+            self.view.read(|_, live| (live.memory_bytes(), live.stream_count(), live.len_bytes()));
         let to_ship = SHIPPING_LOG_BYTES * u64::try_from(streams).unwrap_or(u64::MAX >> 16);
-        usage.used_bytes = usage.used_bytes.saturating_add(to_ship);
+        let log_bytes = usage.used_bytes.max(plain_bytes / WAL_COMPRESSION_RATIO_MAX);
+        usage.used_bytes = log_bytes.saturating_add(to_ship);
         usage.with_memory(memory_bytes, self.defaults.live_index_bytes_max)
     }
 

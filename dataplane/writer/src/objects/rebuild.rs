@@ -11,10 +11,9 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{ChunkCommitted, ChunkRef, SetTime};
-use pyramid_protocol::{Batch, LogId, StreamId, batch};
+use pyramid_protocol::{LogId, StoredBatch, StoredRecords, StreamId, batch};
 use pyramid_runtime::Priority;
 use pyramid_state::entry::Entry;
 use pyramid_state::{State, StateChange, Stream};
@@ -99,7 +98,7 @@ pub(super) async fn run(
 }
 
 /// An entry of the WAL or the archive, with the records of each append unless they are omitted.
-type LoggedEntry = (LogId, Entry, Vec<Option<Bytes>>);
+type LoggedEntry = (LogId, Entry, Vec<Option<StoredRecords>>);
 
 /// A State with only one stream, and the entries that were read ahead.
 struct StreamReplay {
@@ -112,7 +111,7 @@ struct StreamReplay {
 #[derive(Default)]
 struct Addition {
     /// The written batches whose records the entry has.
-    batches: Vec<Batch>,
+    batches: Vec<StoredBatch>,
     commit: Option<ChunkCommitted>,
 }
 
@@ -144,7 +143,7 @@ impl StreamReplay {
         if let Entry::Batch { ops, .. } = &entry {
             addition.batches.extend(applied.written.iter().filter_map(|written| {
                 let position = written.op as usize;
-                Some(Batch {
+                Some(StoredBatch {
                     base_offset: written.base,
                     append_time_ms: written.time_ms,
                     record_count: written.record_count,
@@ -209,7 +208,7 @@ impl Rebuilder<'_> {
         commits: Vec<ChunkCommitted>,
     ) -> Result<Vec<ChunkCommitted>, Error> {
         let mut replay = StreamReplay::new(self.stream.id, start);
-        let (mut batches, mut stored) = (Vec::<Batch>::new(), Vec::new());
+        let (mut batches, mut stored) = (Vec::<StoredBatch>::new(), Vec::new());
         for commit in commits {
             let Some(chunk) = commit.chunk.clone() else { continue };
             let (base, next) = (chunk.base_offset, chunk.next_offset);
@@ -220,8 +219,10 @@ impl Rebuilder<'_> {
             while replay.ends().1 < next {
                 let Some(addition) = self.advance(&mut replay).await? else { return Ok(stored) };
                 let added = addition.batches.into_iter().filter(|it| it.base_offset.get() >= base);
-                // A slice would keep the whole entry or archive object in memory.
-                batches.extend(added.map(|it| Batch { records: it.records.to_vec().into(), ..it }));
+                for mut batch in added {
+                    batch.records.detach();
+                    batches.push(batch);
+                }
             }
             let count = batches.partition_point(|it| it.base_offset.get() < next);
             let own: Vec<_> = batches.drain(..count).collect();
@@ -239,7 +240,7 @@ impl Rebuilder<'_> {
         &self,
         commit: &ChunkCommitted,
         chunk: ChunkRef,
-        batches: Vec<Batch>,
+        batches: Vec<StoredBatch>,
     ) -> Result<(), Error> {
         let key = self.chunks.stream_key(self.stream).map_err(Error::Key)?;
         let key = key.at_generation(chunk.key_generation).unwrap_or(key);

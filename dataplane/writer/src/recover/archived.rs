@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::{Batch, StreamId};
+use pyramid_protocol::{StoredBatch, StreamId};
 use pyramid_state::entry::Entry;
 use pyramid_state::live_index::LiveBatch;
 use pyramid_state::{ApplyResult, State, WrittenBatch};
@@ -172,16 +172,16 @@ impl Search {
 }
 
 /// Returns the records of `live`, if `entry` has them.
-pub(super) fn batch(entry: &ReplayEntry, live: LiveBatch) -> Option<Batch> {
+pub(super) fn batch(entry: &ReplayEntry, live: LiveBatch) -> Option<StoredBatch> {
     let Entry::Batch { ops, .. } = &entry.entry else { return None };
     let op = ops.get(live.op as usize).filter(|_| entry.id.index == live.index)?;
-    let records = entry.records.get(live.op as usize)?.as_ref()?;
-    Some(Batch {
+    let mut records = entry.records.get(live.op as usize)?.clone()?;
+    records.detach();
+    Some(StoredBatch {
         base_offset: live.base,
         append_time_ms: live.time_ms,
         record_count: op.record_count,
         records_crc32c: op.records_crc32c,
-        // A slice would keep the whole object in memory.
-        records: records.to_vec().into(),
+        records,
     })
 }

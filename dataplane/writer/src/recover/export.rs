@@ -130,7 +130,8 @@ impl Recovery {
             let (archive, _) = read.opened.map_err(|error| Error::Changed(error.to_string()))?;
             for entry in &archive.entries {
                 while let Some(batch) = wanted.and_then(|live| archived::batch(entry, live)) {
-                    visit(&batch)?;
+                    let plain = batch.to_plain().and_then(|it| it.verify().map(|()| it));
+                    visit(&plain.map_err(|error| Error::Changed(error.to_string()))?)?;
                     wanted = batches.next();
                 }
             }

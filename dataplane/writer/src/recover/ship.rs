@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::ChunkRef;
-use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_protocol::{Offset, StoredBatch, StreamId};
 use pyramid_runtime::{Entropy, Priority};
 use pyramid_state::Stream;
 use pyramid_state::live_index::{LiveBatch, LiveIndex};
@@ -50,7 +50,7 @@ struct PendingRange {
     stream: Arc<Stream>,
     /// The missing chunk that had these batches, or `None` if they are live.
     replaces: Option<Arc<ArchivedChunk>>,
-    batches: Vec<Batch>,
+    batches: Vec<StoredBatch>,
     len_bytes: u64,
     shipped: ShippedStream,
 }
@@ -213,7 +213,7 @@ impl Uploader<'_> {
                 stream_key,
                 digest_before,
             };
-            let sealed = chunk::seal(&identity, &batches, &*entropy).map_err(UploadError::Seal)?;
+            let sealed = chunk::seal(&identity, batches, &*entropy).map_err(UploadError::Seal)?;
             sealed.verify(&identity).map_err(UploadError::Damaged).map(|()| sealed)
         });
         let sealed = sealing.await.expect("sealing does not panic")?;

@@ -13,6 +13,7 @@ use pyramid_protocol::limits::{
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
+use pyramid_runtime::{Entropy, SeededEntropy};
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::task::Task::{self, Checkpointer};
 use tokio::time::{Instant, sleep, timeout};
@@ -532,6 +533,13 @@ struct SentAppend {
     response: PendingAppend,
 }
 
+/// Returns 1 MB of random ASCII, which zstd cannot shrink by more than an eighth.
+fn incompressible_text() -> String {
+    let mut bytes = vec![0; 1_000_000];
+    SeededEntropy::new(1).fill(&mut bytes);
+    bytes.into_iter().map(|byte| char::from(byte & 0x7F)).collect()
+}
+
 /// Sends an append for each number.
 async fn send(
     session: &AppendSession,
@@ -566,7 +574,7 @@ async fn append_reported_as_unsent_is_never_written() {
     let session = AppendSession::new(client.unwrap(), options);
 
     machine.disk.set_stalled(true);
-    let large = "x".repeat(1_000_000);
+    let large = incompressible_text();
     let first = pb::AppendRequest { expected_next_offset: Some(0), ..append("a", &["first"]) };
     let response = session.append(first).await;
     let mut sent = vec![SentAppend { stream: "a", value: "first".to_owned(), response }];
@@ -595,7 +603,8 @@ async fn append_reported_as_unsent_is_never_written() {
     for (stream, value, response) in &responses {
         let of_value = written[stream].iter().filter(|(_, found)| found == value);
         let offsets: Vec<_> = of_value.map(|(offset, _)| Some(*offset)).collect();
-        let what = format!("{} in {stream}: {response:?}", value.trim_end_matches('x'));
+        let number = value.strip_suffix(large.as_str()).unwrap_or(value);
+        let what = format!("{number} in {stream}: {response:?}");
         match response.as_ref().map_err(Refusal::effect) {
             Ok(appended) => assert_eq!(offsets, [appended.first_offset], "{what}"),
             Err(Effect::NoEffect) => assert!(offsets.is_empty(), "{what}, at {offsets:?}"),

@@ -12,6 +12,7 @@ mod append;
 mod attach;
 mod authorization;
 mod chunk_rate;
+mod compression;
 mod conditions;
 mod cursors;
 mod harness;

@@ -2,6 +2,7 @@
 
 mod archive;
 mod commit_check;
+mod compression;
 mod cursors;
 mod duration;
 mod end;

@@ -124,7 +124,7 @@ pub(super) struct SimEnv {
     retention: RetentionTracker,
     pub(super) leaked: LeakedKeys,
     recorder: Arc<HistoryRecorder>,
-    load: Arc<LoadGenerator>,
+    pub(super) load: Arc<LoadGenerator>,
     /// The appenders, which exit when the load is stopped.
     appenders: JoinSet<anyhow::Result<()>>,
     /// The readers, which run until the simulation is dropped.

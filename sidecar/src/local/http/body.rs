@@ -169,6 +169,8 @@ pub(super) fn check_records(mut bytes: Vec<u8>) -> Result<Records, Problem> {
         | records::Error::KeyTooLong { .. }
         | records::Error::TooManyHeaders { .. }
         | records::Error::HeaderName { .. }
+        | records::Error::Frame(_)
+        | records::Error::BothForms
         | records::Error::Malformed { .. } => Problem::invalid(error.to_string()),
     })
 }

@@ -54,7 +54,7 @@ impl EntryGenerator {
                 op = fixture::with_cursor(op, &cursor);
                 cursors.push(cursor);
             }
-            data_pos += op.data_len;
+            data_pos += op.records_len;
             ops.push(op);
         }
         let data = Bytes::from(vec![0; usize::try_from(data_pos).unwrap()]);

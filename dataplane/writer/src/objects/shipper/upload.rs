@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::OpenSeal;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_protocol::{Offset, StoredBatch, StreamId};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::threads::Priority;
 use pyramid_runtime::{Backoff, Entropy, millis};
@@ -119,7 +119,7 @@ fn log_failure(stream_id: StreamId, error: &Error, wait: Duration) {
 /// error or a codec bug does not reach the object store.
 fn seal_and_verify(
     identity: &ChunkIdentity<'_>,
-    batches: Vec<Batch>,
+    batches: Vec<StoredBatch>,
     digest_after: [u8; DIGEST_LEN],
     entropy: &dyn Entropy,
 ) -> Result<SealedChunk, Error> {
@@ -261,7 +261,8 @@ impl ChunkUploader {
             if queue.send(building).await.is_err() || !builds_ahead || is_turn_over {
                 return Ok(());
             }
-            let digest_after = digest_after.await.expect("the digest is sent before the chunk");
+            // A build that has no digest has failed, which its upload reports.
+            let Ok(digest_after) = digest_after.await else { return Ok(()) };
             newest = Some((end, digest_after));
         }
     }
@@ -428,7 +429,11 @@ impl ChunkUploader {
 
     /// Reads the batches of a seal. Returns `None` if the range was shipped or deleted
     /// concurrently.
-    async fn batches(&self, stream: &Stream, seal: OpenSeal) -> Result<Option<Vec<Batch>>, Error> {
+    async fn batches(
+        &self,
+        stream: &Stream,
+        seal: OpenSeal,
+    ) -> Result<Option<Vec<StoredBatch>>, Error> {
         let (from, end) = (Offset::new(seal.base_offset), Offset::new(seal.next_offset));
         let priority = self.priority(stream, seal);
         match live::read_range(&self.handle.view, &self.wal, stream.id, from, end, priority).await {
@@ -446,7 +451,7 @@ impl ChunkUploader {
         epoch: u32,
         seal: OpenSeal,
         digest_before: [u8; DIGEST_LEN],
-        batches: Vec<Batch>,
+        batches: Vec<StoredBatch>,
         permit: BuildPermit,
     ) -> Result<(ChunkBuild, oneshot::Receiver<[u8; DIGEST_LEN]>), Error> {
         let stream_key = self.chunks.stream_key(stream).map_err(Error::Key)?;
@@ -462,7 +467,7 @@ impl ChunkUploader {
                 stream_key: &stream_key,
                 digest_before,
             };
-            let digest_after = identity.digest_after(&batches);
+            let digest_after = identity.digest_after(&batches).map_err(Error::Seal)?;
             // The receiver is gone after a failure.
             let _gone = sender.send(digest_after);
             let sealed = seal_and_verify(&identity, batches, digest_after, &*entropy)?;
@@ -519,9 +524,9 @@ mod tests {
 
     use super::*;
 
-    fn batches(value: &'static str) -> Vec<Batch> {
+    fn batches(value: &'static str) -> Vec<StoredBatch> {
         let records = Records::encode(&[Record { value: value.into(), ..Record::default() }]);
-        vec![Batch::new(Offset::START, 1, &records.unwrap())]
+        vec![pyramid_protocol::Batch::new(Offset::START, 1, &records.unwrap()).into()]
     }
 
     #[test]
@@ -536,7 +541,7 @@ mod tests {
             stream_key: &StreamKey::random(&entropy),
             digest_before: chunk::DIGEST_START,
         };
-        let digest = identity.digest_after(&batches("right"));
+        let digest = identity.digest_after(&batches("right")).unwrap();
         let build = |value| seal_and_verify(&identity, batches(value), digest, &entropy).map(drop);
         build("right").unwrap();
         let changed = build("wrong");

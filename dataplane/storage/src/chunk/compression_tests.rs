@@ -1,0 +1,67 @@
+//! Tests of chunks whose batches are already compressed.
+
+use pyramid_protocol::compression::Frame;
+use pyramid_protocol::{Batch, Offset, StoredBatch, StoredRecords};
+
+use super::fixture::{TestStream, batch, run};
+use super::{Chunk, SealError, SealedChunk, merge, seal};
+
+/// Compresses the batch like a client that uses this level.
+fn compressed(batch: &Batch, level: i32) -> StoredBatch {
+    let frame = Frame::parse(zstd::bulk::compress(&batch.records, level).unwrap().into());
+    StoredBatch { records: StoredRecords::Compressed(frame.unwrap()), ..batch.into() }
+}
+
+fn seal_and_open(stream: &TestStream, batches: Vec<StoredBatch>) -> (SealedChunk, Vec<Batch>) {
+    let sealed = seal(&stream.identity(), batches, &stream.entropy).unwrap();
+    sealed.verify(&stream.identity()).unwrap();
+    let opened = open_all(stream, &sealed);
+    (sealed, opened)
+}
+
+fn open_all(stream: &TestStream, sealed: &SealedChunk) -> Vec<Batch> {
+    Chunk::open("chunk", &stream.key, sealed.bytes()).unwrap().open_all(sealed.bytes()).unwrap()
+}
+
+#[test]
+fn compression_changes_neither_records_nor_digests() {
+    let stream = TestStream::new(1);
+    // The frames of the small batches are not worth keeping.
+    for batches in [run(0, 30, 20_000), run(0, 30, 100)] {
+        let plain = stream.seal(&batches);
+        for every in [1, 2, 7] {
+            let mixed = batches.iter().enumerate().map(|(number, batch)| {
+                if number % every == 0 { compressed(batch, 1) } else { batch.into() }
+            });
+            let (sealed, opened) = seal_and_open(&stream, mixed.collect());
+            assert_eq!((&opened, sealed.digest_after()), (&batches, plain.digest_after()));
+            assert_eq!(sealed.chunk_ref().plain_bytes, plain.chunk_ref().plain_bytes);
+        }
+    }
+}
+
+#[test]
+fn chunk_keeps_the_frame_and_a_merge_compresses_again() {
+    let stream = TestStream::new(1);
+    let batch = batch(0, 1, &[(0..20_000).map(|it| it.to_string()).collect::<String>().repeat(2)]);
+    // This level leaves literals as they are, so its frame is much larger than the Writer's.
+    let weak = compressed(&batch, -1);
+    let (frame_len, own) = (weak.records.bytes().len() as u64, stream.seal(&[batch]));
+    let (sealed, opened) = seal_and_open(&stream, vec![weak]);
+    let stored_len = |it: &SealedChunk| it.chunk_ref().total_len - it.head_len();
+    assert!((frame_len..frame_len + 64).contains(&stored_len(&sealed)));
+    assert!(stored_len(&own) < frame_len);
+
+    let sources = (vec![(sealed.chunk_ref().clone(), sealed.bytes().clone())], Offset::START);
+    let stream_id = stream.identity().stream_id;
+    let merged = merge(&stream.names, stream_id, 9, &stream.key, sources, &stream.entropy).unwrap();
+    assert_eq!((open_all(&stream, &merged), stored_len(&merged)), (opened, stored_len(&own)));
+}
+
+#[test]
+fn frame_with_other_records_is_not_sealed() {
+    let (stream, batches) = (TestStream::new(1), run(0, 2, 20_000));
+    let wrong = StoredBatch { records: compressed(&batches[1], 1).records, ..(&batches[0]).into() };
+    let sealed = seal(&stream.identity(), [wrong], &stream.entropy);
+    assert_eq!(sealed.err(), Some(SealError::DamagedBatch { base_offset: Offset::START }));
+}
