@@ -346,7 +346,8 @@ GROUPS = {
         interleaved(records=PLAIN_RECORDS, in_flight=64, appends=30_000),
         interleaved(records=1, in_flight=256, appends=100_000),
         Row("A quiet tenant while a loud one is throttled",
-            (pyramid_with("--memory-bytes-max=1GiB", "--wal-bytes-max=512MiB", s3_slowdown=SLOWDOWN),), throttled_tenants,
+            (pyramid_with("--memory-bytes-max=1GiB", "--wal-bytes-max=128MiB", "--segment-bytes=16MiB",
+                          s3_slowdown=SLOWDOWN),), throttled_tenants,
             {"p50 beside the throttled one": "ms", "p50 alone": "ms", P50_RISE: ""}, baseline_runs=1),
     ],
     "traffic": [

@@ -10,6 +10,7 @@
 //! ```
 
 use bytes::{Buf, Bytes};
+use ruzstd::huff0::HuffmanTable;
 use zstd::zstd_safe::{CCtx, CParameter, DCtx, InBuffer, OutBuffer};
 
 use crate::limits::{APPEND_BYTES_MAX, COMPRESSED_APPEND_BYTES_MIN, FRAME_BYTES_PER_BLOCK_MIN};
@@ -30,6 +31,8 @@ const CHECKSUM_LEN: usize = 4;
 const BLOCK_HEADER_LEN: usize = 3;
 const RLE_BLOCK: u64 = 1;
 const COMPRESSED_BLOCK: u64 = 2;
+/// The type of a literals section that starts with a Huffman table.
+const COMPRESSED_LITERALS: u8 = 2;
 
 /// A zstd frame with a valid structure. Its content is unchecked until it is decompressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,7 +101,7 @@ impl Frame {
         let mut blocks_left = content_len.div_ceil(FRAME_BYTES_PER_BLOCK_MIN);
         loop {
             blocks_left = blocks_left.checked_sub(1).ok_or(Error::TooManyBlocks)?;
-            if skip_block(&mut rest).ok_or(Error::Damaged)? {
+            if take_block(&mut rest).ok_or(Error::Damaged)?.is_last {
                 break;
             }
         }
@@ -107,6 +110,26 @@ impl Frame {
             Some(_) => Err(Error::TrailingBytes),
             None => Err(Error::Damaged),
         }
+    }
+
+    /// Works like [`Frame::decompress`] for a frame from a client. It also refuses Huffman codes of 12
+    /// bits, which libzstd reads although the format forbids them.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Frame::decompress`].
+    pub fn decompress_untrusted(&self) -> Result<Bytes, Error> {
+        let (content, mut rest) = (self.decompress()?, &*self.bytes);
+        take_header(&mut rest);
+        while let Some(Block { is_last, huffman_table }) = take_block(&mut rest) {
+            if let Some(table) = huffman_table {
+                HuffmanTable::new().build_decoder(table).map_err(|_| Error::Damaged)?;
+            }
+            if is_last {
+                break;
+            }
+        }
+        Ok(content)
     }
 
     /// Returns the content, which takes about 0.7 ms per MiB.
@@ -168,17 +191,28 @@ fn take_header(rest: &mut &[u8]) -> Option<(u64, bool)> {
     Some((rest.try_get_uint_le(field_len).ok()? + bias, descriptor & HAS_CHECKSUM != 0))
 }
 
-/// Consumes a block, and returns whether it is the last one.
-fn skip_block(rest: &mut &[u8]) -> Option<bool> {
+struct Block<'a> {
+    is_last: bool,
+    /// The rest of the block from its Huffman table on, if it has one.
+    huffman_table: Option<&'a [u8]>,
+}
+
+/// Consumes a block.
+fn take_block<'a>(rest: &mut &'a [u8]) -> Option<Block<'a>> {
     let header = rest.try_get_uint_le(BLOCK_HEADER_LEN).ok()?;
-    let body_len = match (header >> 1 & 0b11, header >> 3) {
-        (RLE_BLOCK, _) => 1,
-        // The streaming decoder would skip it, and the others fail.
-        (COMPRESSED_BLOCK, 0) => return None,
-        (_, size) => usize::try_from(size).ok()?,
-    };
-    *rest = rest.get(body_len..)?;
-    Some(header & 1 == 1)
+    let (kind, size) = (header >> 1 & 0b11, usize::try_from(header >> 3).ok()?);
+    let body = rest.split_off(..if kind == RLE_BLOCK { 1 } else { size })?;
+    let mut huffman_table = None;
+    if kind == COMPRESSED_BLOCK {
+        // An empty block is refused here. The streaming decoder would skip it, and the others fail.
+        let literals = body.first()?;
+        if literals & 0b11 == COMPRESSED_LITERALS {
+            // The size formats 0 to 3 have headers of 3, 3, 4 and 5 bytes.
+            let header_len = 2 + usize::from(literals >> 2 & 0b11).max(1);
+            huffman_table = Some(body.get(header_len..)?);
+        }
+    }
+    Some(Block { is_last: header & 1 == 1, huffman_table })
 }
 
 /// The encoded records of an append, in the form in which the log holds them.

@@ -33,7 +33,7 @@ pub const TARGETS: [(&str, FuzzTarget); 5] = [
 /// uses it, on several frames at once, and an independent implementation.
 pub(crate) fn fuzz_frame(bytes: &[u8]) {
     let Ok(frame) = Frame::parse(Bytes::copy_from_slice(bytes)) else { return };
-    let Ok(content) = frame.decompress() else { return };
+    let Ok(content) = frame.decompress_untrusted() else { return };
     assert!((bytes.len() + 1..=APPEND_BYTES_MAX).contains(&content.len()), "the size is invalid");
     let in_chunk = zstd::bulk::decompress(&bytes.repeat(2), 2 * content.len());
     assert!(in_chunk.is_ok_and(|it| it == content.repeat(2)), "a chunk reader disagrees");

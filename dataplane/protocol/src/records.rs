@@ -141,7 +141,7 @@ impl Records {
     /// Returns the first violation found.
     pub fn check_compressed(bytes: Bytes) -> Result<Self, Error> {
         let frame = Frame::parse(bytes).map_err(Error::Frame)?;
-        let records = Self::check(frame.decompress().map_err(Error::Frame)?)?;
+        let records = Self::check(frame.decompress_untrusted().map_err(Error::Frame)?)?;
         Ok(Self { frame: Some(frame).filter(Frame::is_worth_keeping), ..records })
     }
 

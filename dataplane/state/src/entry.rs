@@ -279,7 +279,7 @@ impl Op {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Malformed`] if they are not within `data`, or if a frame is invalid.
+    /// Returns [`Error::Malformed`] if they are not within `data`, or if a frame is damaged.
     pub fn records(&self, data: &Bytes) -> Result<StoredRecords, Error> {
         self.parse_records(slice(data, self.data_pos, self.stored_len())?)
     }
@@ -292,19 +292,19 @@ impl Op {
     pub fn take_verified_records(&self, rest: &mut Bytes) -> Result<StoredRecords, Error> {
         let bytes = slice(rest, 0, self.stored_len())?;
         rest.advance(bytes.len());
-        let is_intact = match self.frame {
-            Some(frame) => crc32c_append(self.records_crc32c, &bytes) == frame.crc32c,
-            None => crc32c(&bytes) == self.records_crc32c,
-        };
-        if is_intact { self.parse_records(bytes) } else { Err(malformed("checksum of records")) }
+        if self.frame.is_none() && crc32c(&bytes) != self.records_crc32c {
+            return Err(malformed("the records do not match their checksum"));
+        }
+        self.parse_records(bytes)
     }
 
+    /// A frame is always verified here, because later steps may pass it on without decompressing it.
     fn parse_records(&self, bytes: Bytes) -> Result<StoredRecords, Error> {
-        if self.frame.is_none() {
-            return Ok(StoredRecords::Plain(bytes));
-        }
+        let Some(info) = self.frame else { return Ok(StoredRecords::Plain(bytes)) };
+        let is_intact = crc32c_append(self.records_crc32c, &bytes) == info.crc32c;
         let records_len = to_usize(self.records_len)?;
-        let frame = Frame::parse(bytes).ok().filter(|it| it.content_len() == records_len);
+        let frame =
+            Frame::parse(bytes).ok().filter(|it| is_intact && it.content_len() == records_len);
         frame.map(StoredRecords::Compressed).ok_or(malformed("the frame does not match its op"))
     }
 

@@ -160,7 +160,7 @@ metrics! {
     open_calls: Gauges<Call> = "open_calls", "Number of open streaming calls, by call";
     connections: Gauges<Port> = "connections", "Number of open connections, by port";
     sent: Counters<ReadSource> = "sent" in Bytes,
-        "Size of the batches that the Writer sent to readers, by source";
+        "Size of the batches as the Writer sent them to readers, possibly compressed, by source";
     locations: Counter = "locations",
         "Number of chunk locations returned to readers that fetch chunks directly";
     uploads: Counter = "uploads", "Number of chunk upload attempts";

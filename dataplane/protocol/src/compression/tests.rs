@@ -40,7 +40,7 @@ fn runs(count: u32, size: u32) -> Vec<u8> {
 }
 
 fn content_len(frame: Vec<u8>) -> Result<usize, Error> {
-    Ok(Frame::parse(frame.into())?.decompress()?.len())
+    Ok(Frame::parse(frame.into())?.decompress_untrusted()?.len())
 }
 
 #[test]
@@ -133,6 +133,10 @@ fn frames_that_only_some_decoders_read_are_refused() {
     let empty_block = forge(9_000, &[(COMPRESSED, 0, b""), (RLE, 9_000, b"x")]);
     assert!(!at_once(&empty_block));
     assert_eq!(content_len(empty_block), Err(Error::Damaged));
+    let code_of_12_bits = b"\x82\x40\x02\x8b\xcb\xa9\x87\x65\x43\x21\xff\x01\x00";
+    let long_code = forge(9_000, &[(COMPRESSED, 13, code_of_12_bits), (RLE, 8_992, b"x")]);
+    assert!(at_once(&long_code));
+    assert_eq!(content_len(long_code), Err(Error::Damaged));
 }
 
 /// This test fails if libzstd is built without the flag in `.cargo/config.toml`.

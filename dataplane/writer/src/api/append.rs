@@ -410,6 +410,9 @@ impl Session {
         state.check(member, caller, version, request)?;
         let StreamState { stream_id, revision: stream_revision, .. } = *state;
         let cursor = AppendCursor::parse(request, caller, &self.account)?;
+        // A tiny frame can take milliseconds to decompress, so its tenant is charged first.
+        let is_compressed = !request.compressed_records.is_empty();
+        let admitted = is_compressed.then(|| admit(member, &self.tenant, bytes)).transpose()?;
         let (records, expectation) = (validate_records(request)?, parse_expectation(request)?);
         let producer = request.producer.map(parse_producer).transpose()?;
         member.view.read(|view, _| check_writable(view, caller, request, stream_id))?;
@@ -422,8 +425,14 @@ impl Session {
             let cursor = cursor.as_ref().map(|it| Arc::clone(&it.update));
             let append =
                 Append { stream_id, stream_revision, expectation, producer, records, cursor };
-            let permit = reserve(member, &self.tenant, &append)?;
-            let memory = memory.take().filter(|_| permit.exceeds_share);
+            let permit = reserve(member, &self.tenant, &append, admitted)?;
+            let memory = if permit.exceeds_share && is_compressed {
+                // The reservation of the request covers only its frame.
+                drop(memory.take());
+                Some(self.account.reserve(Pool::Calls, bytes)?)
+            } else {
+                memory.take().filter(|_| permit.exceeds_share)
+            };
             let (reply, result) = AppendReply::new(state.shared.clone(), permit);
             member.appender.append(append, reply.with_condition(condition));
             (PendingResult::Appender(result), memory)
@@ -576,12 +585,22 @@ fn too_many_streams() -> Refusal {
 }
 
 /// Reserves the bytes of an append, unless the log is full or the tenant has used up a share.
-fn reserve(member: &Member, tenant: &Tenant, append: &Append) -> Result<Permit, Refusal> {
+fn admit(member: &Member, tenant: &Tenant, plain_bytes: usize) -> Result<Permit, Refusal> {
     let usage = member.usage();
     if usage.refuses_appends() {
         return Err(member.wal_full(usage));
     }
-    let mut permit = member.admission.admit(tenant, append.plain_len(), usage)?;
+    Ok(member.admission.admit(tenant, plain_bytes, usage)?)
+}
+
+/// Admits an append unless it is `admitted` already, and reserves the memory of new cursors.
+fn reserve(
+    member: &Member,
+    tenant: &Tenant,
+    append: &Append,
+    admitted: Option<Permit>,
+) -> Result<Permit, Refusal> {
+    let mut permit = admitted.map_or_else(|| admit(member, tenant, append.plain_len()), Ok)?;
     if let Some(update) = &append.cursor {
         cursors::reserve_metadata(member, append.stream_id, update, &mut permit)?;
     }

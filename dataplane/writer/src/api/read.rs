@@ -803,8 +803,8 @@ impl ReadSession {
         Ok((!batches.batches.is_empty()).then_some(Item::Batches(batches)))
     }
 
-    /// Returns the batch from the position on, in a form that the caller accepts. A frame is sent as
-    /// it is, and only the caller verifies its content.
+    /// Returns the batch from the position on, in a form that the caller accepts. A frame was
+    /// verified when it was read from the log.
     fn prepare(&self, batch: StoredBatch) -> Result<StoredBatch, batch::Error> {
         if batch.base_offset < self.position {
             return batch.to_plain()?.skip_to(self.position).map(Into::into);
