@@ -44,7 +44,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// One in this many appends gets a header that makes it large enough to be compressed.
-const PADDED_ONE_IN: u64 = 31;
+const PADDED_ONE_IN: u64 = 13;
 
 /// The size limits of generated appends.
 #[derive(Clone, Debug)]

@@ -9,6 +9,8 @@
 //! block = header (3: last 1 bit, type 2 bits, size 21 bits) │ body
 //! ```
 
+use std::ops::Range;
+
 use bytes::{Buf, Bytes};
 use ruzstd::huff0::HuffmanTable;
 use zstd::zstd_safe::{CCtx, CParameter, DCtx, InBuffer, OutBuffer};
@@ -31,8 +33,13 @@ const CHECKSUM_LEN: usize = 4;
 const BLOCK_HEADER_LEN: usize = 3;
 const RLE_BLOCK: u64 = 1;
 const COMPRESSED_BLOCK: u64 = 2;
-/// The type of a literals section that starts with a Huffman table.
+const RLE_LITERALS: u8 = 1;
 const COMPRESSED_LITERALS: u8 = 2;
+
+/// The sizes of a compressed block that every version of libzstd reads; see its "decompressor errata".
+const COMPRESSED_BLOCK_LEN: Range<usize> = 3..128 << 10;
+/// A two-byte encoding of "no sequences", which libzstd before 1.5.6 refuses.
+const LONG_ZERO_SEQUENCES: [u8; 2] = [0x80, 0];
 
 /// A zstd frame with a valid structure. Its content is unchecked until it is decompressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,8 +142,8 @@ impl Frame {
     /// Returns the content, which takes about 0.7 ms per MiB.
     ///
     /// Only libzstd's streaming decoder limits the output of a block, so it must see the frame in
-    /// two parts. Only its portable Huffman decoder checks where a bit stream ends, so
-    /// `.cargo/config.toml` disables the other one.
+    /// two parts. Only its simplest Huffman decoder checks where a bit stream ends, so
+    /// `.cargo/config.toml` disables the others.
     ///
     /// # Errors
     ///
@@ -193,7 +200,7 @@ fn take_header(rest: &mut &[u8]) -> Option<(u64, bool)> {
 
 struct Block<'a> {
     is_last: bool,
-    /// The rest of the block from its Huffman table on, if it has one.
+    /// The literals, if they start with a Huffman table.
     huffman_table: Option<&'a [u8]>,
 }
 
@@ -204,15 +211,31 @@ fn take_block<'a>(rest: &mut &'a [u8]) -> Option<Block<'a>> {
     let body = rest.split_off(..if kind == RLE_BLOCK { 1 } else { size })?;
     let mut huffman_table = None;
     if kind == COMPRESSED_BLOCK {
-        // An empty block is refused here. The streaming decoder would skip it, and the others fail.
-        let literals = body.first()?;
-        if literals & 0b11 == COMPRESSED_LITERALS {
-            // The size formats 0 to 3 have headers of 3, 3, 4 and 5 bytes.
-            let header_len = 2 + usize::from(literals >> 2 & 0b11).max(1);
-            huffman_table = Some(body.get(header_len..)?);
+        let sequences;
+        (huffman_table, sequences) = split_literals(body)?;
+        if !COMPRESSED_BLOCK_LEN.contains(&size) || sequences.starts_with(&LONG_ZERO_SEQUENCES) {
+            return None;
         }
     }
     Some(Block { is_last: header & 1 == 1, huffman_table })
+}
+
+/// Returns the literals of a compressed block if they start with a Huffman table, and its sequences.
+fn split_literals(mut body: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
+    let (kind, size_format) = (body.first()? & 0b11, body.first()? >> 2 & 0b11);
+    // The stored size is the last field of the header (RFC 8878, 3.1.1.3.1.1).
+    let (header_len, size_shift) = match (kind < COMPRESSED_LITERALS, size_format) {
+        (true, 0 | 2) => (1, 3),
+        (true, 1) => (2, 4),
+        (true, _) => (3, 4),
+        (false, 0 | 1) => (3, 14),
+        (false, 2) => (4, 18),
+        (false, _) => (5, 22),
+    };
+    let size = usize::try_from(body.try_get_uint_le(header_len).ok()? >> size_shift).ok()?;
+    let (literals, sequences) =
+        body.split_at_checked(if kind == RLE_LITERALS { 1 } else { size })?;
+    Some(((kind == COMPRESSED_LITERALS).then_some(literals), sequences))
 }
 
 /// The encoded records of an append, in the form in which the log holds them.

@@ -231,12 +231,14 @@ impl pb::AppendRequest {
     }
 
     /// Replaces the records with a frame, if that is worth it. The request then carries their
-    /// checksum, with which the Writer detects a fault of the compression.
+    /// checksum, with which the Writer detects a fault of the compression. Invalid records stay plain,
+    /// because the Writer charges a tenant for every frame that it decompresses.
     pub fn compress(&mut self) {
         if self.compressed_records.is_empty()
             && let Some(frame) = Frame::compress(&self.records)
+            && let Ok(records) = Records::check(self.records.clone())
         {
-            self.records_crc32c.get_or_insert_with(|| crc32c(&self.records));
+            self.records_crc32c.get_or_insert(records.crc32c);
             (self.records, self.compressed_records) = (Bytes::new(), frame.bytes().clone());
         }
     }

@@ -56,6 +56,9 @@ fn compressed_request_has_the_same_records_and_size() {
     assert_eq!(checked.to_stored().bytes(), &request.compressed_records);
     let both = pb::AppendRequest { records: plain.bytes().clone(), ..request };
     assert_eq!(both.check_records(), Err(records::Error::BothForms));
+    let mut invalid = pb::AppendRequest { records: vec![0; 9_000].into(), ..Default::default() };
+    invalid.compress();
+    assert_eq!((invalid.records.len(), invalid.compressed_records.len()), (9_000, 0));
 }
 
 #[test]
@@ -133,13 +136,20 @@ fn frames_that_only_some_decoders_read_are_refused() {
     let empty_block = forge(9_000, &[(COMPRESSED, 0, b""), (RLE, 9_000, b"x")]);
     assert!(!at_once(&empty_block));
     assert_eq!(content_len(empty_block), Err(Error::Damaged));
+    // Only older versions of libzstd refuse these blocks, which have no content.
+    for body in [&b"\0\0"[..], b"\0\x80\0"] {
+        let size = u32::try_from(body.len()).unwrap();
+        let frame = forge(9_000, &[(COMPRESSED, size, body), (RLE, 9_000, b"x")]);
+        assert!(at_once(&frame));
+        assert_eq!(content_len(frame), Err(Error::Damaged));
+    }
     let code_of_12_bits = b"\x82\x40\x02\x8b\xcb\xa9\x87\x65\x43\x21\xff\x01\x00";
     let long_code = forge(9_000, &[(COMPRESSED, 13, code_of_12_bits), (RLE, 8_992, b"x")]);
     assert!(at_once(&long_code));
     assert_eq!(content_len(long_code), Err(Error::Damaged));
 }
 
-/// This test fails if libzstd is built without the flag in `.cargo/config.toml`.
+/// This test fails if libzstd is built without the flags in `.cargo/config.toml`.
 #[test]
 fn changed_frame_is_refused_or_read_alike_by_all_decoders() {
     let letters: Vec<u8> =

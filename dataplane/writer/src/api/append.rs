@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use pyramid_protocol::compression::Frame;
 use pyramid_protocol::cursor::validate_encoded_others;
 use pyramid_protocol::limits::APPEND_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
@@ -410,12 +411,13 @@ impl Session {
         state.check(member, caller, version, request)?;
         let StreamState { stream_id, revision: stream_revision, .. } = *state;
         let cursor = AppendCursor::parse(request, caller, &self.account)?;
-        // A tiny frame can take milliseconds to decompress, so its tenant is charged first.
-        let is_compressed = !request.compressed_records.is_empty();
-        let admitted = is_compressed.then(|| admit(member, &self.tenant, bytes)).transpose()?;
-        let (records, expectation) = (validate_records(request)?, parse_expectation(request)?);
+        let expectation = parse_expectation(request)?;
         let producer = request.producer.map(parse_producer).transpose()?;
         member.view.read(|view, _| check_writable(view, caller, request, stream_id))?;
+        // A tiny frame can take milliseconds to decompress, so its tenant is charged first.
+        let is_compressed = Frame::parse(request.compressed_records.clone()).is_ok();
+        let admitted = is_compressed.then(|| admit(member, &self.tenant, bytes)).transpose()?;
+        let records = validate_records(request)?;
         let condition = parse_condition(member, caller, stream_id, request, records.as_ref())?;
         let record_count = records.as_ref().map_or(0, Records::count);
         let (result, memory) = if let Some(check) = cursor.as_ref().filter(|it| it.is_check()) {
@@ -601,6 +603,9 @@ fn reserve(
     admitted: Option<Permit>,
 ) -> Result<Permit, Refusal> {
     let mut permit = admitted.map_or_else(|| admit(member, tenant, append.plain_len()), Ok)?;
+    if let Some(records) = &append.records {
+        permit.discount_compression(&records.to_stored());
+    }
     if let Some(update) = &append.cursor {
         cursors::reserve_metadata(member, append.stream_id, update, &mut permit)?;
     }

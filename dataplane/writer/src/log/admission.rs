@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pyramid_protocol::StoredRecords;
 use pyramid_state::{Ledger, Tenant};
 use pyramid_wal::WalUsage;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -21,6 +22,10 @@ use crate::pool::{Pool, Quota, Quotas, RATE_WAIT_MAX, Share, ShareExhausted, amo
 
 /// The memory that an append needs in addition to its records.
 pub(crate) const APPEND_OVERHEAD_BYTES: usize = 512;
+
+/// Records count against the WAL with at least their plain size, divided by this. Shipping takes time
+/// for each plain byte, so records that compress a thousandfold must also cause backpressure.
+pub(crate) const WAL_COMPRESSION_RATIO_MAX: u64 = 8;
 
 /// A tenant with a rate may save up this much of it, and then send it at once.
 const RATE_BURST: Duration = Duration::from_secs(1);
@@ -100,6 +105,8 @@ pub struct Permit {
     pub(super) tenant: Tenant,
     /// The bytes of the records, plus a fixed overhead.
     pub(super) bytes: usize,
+    /// The part of `bytes` that counts against the WAL.
+    pub(super) wal_bytes: usize,
     /// When the tenant's rate lets the append enter the log. It never falls for a tenant.
     pub(super) not_before: Option<Instant>,
     /// Whether the append exceeds the share, and was admitted because it is the tenant's only one.
@@ -159,7 +166,15 @@ impl Admission {
         state.throughput.current.add(tenant, records_bytes);
         let (admission, exceeds_share) = (Arc::clone(self), !share.fits(bytes));
         let tenant = tenant.clone();
-        Ok(Permit { admission, tenant, bytes, not_before, exceeds_share, metadata_bytes: 0 })
+        Ok(Permit {
+            admission,
+            tenant,
+            bytes,
+            wal_bytes: bytes,
+            not_before,
+            exceeds_share,
+            metadata_bytes: 0,
+        })
     }
 
     /// Waits for one of the tenant's [`TENANT_COMMANDS_MAX`] slots. The result is never `None`.
@@ -340,6 +355,14 @@ impl Permit {
         &self.tenant
     }
 
+    /// Charges the WAL only for what the append's `records` use of its budget. Otherwise a tenant
+    /// that compresses would be refused for the growth that others cause.
+    pub(crate) fn discount_compression(&mut self, records: &StoredRecords) {
+        let plain_len = records.plain_len();
+        let used = records.bytes().len().max(plain_len / amount(WAL_COMPRESSION_RATIO_MAX));
+        self.wal_bytes = self.bytes.saturating_sub(plain_len - used);
+    }
+
     /// Reserves `bytes` of the tenant's `share` of the metadata, so that concurrent appends cannot
     /// exceed it together.
     pub(crate) fn reserve_metadata(
@@ -360,7 +383,7 @@ impl Permit {
         padding_bytes: usize,
         usage: WalUsage,
     ) -> Result<u64, ShareExhausted> {
-        self.admission.charge_wal(&self.tenant, self.bytes + padding_bytes, usage)
+        self.admission.charge_wal(&self.tenant, self.wal_bytes + padding_bytes, usage)
     }
 }
 
@@ -375,6 +398,8 @@ impl Drop for Permit {
 #[cfg(test)]
 mod tests {
     use std::iter;
+
+    use pyramid_protocol::compression::Frame;
 
     use super::*;
 
@@ -450,6 +475,23 @@ mod tests {
         assert!(charge("loud", 0, 800).is_some(), "a purge must free the share");
         assert_eq!(charge("loud", 0, 700), Some(200));
         assert_eq!(admission.shares(usage(700)), []);
+    }
+
+    #[test]
+    fn wal_is_charged_for_stored_bytes_but_at_least_an_eighth() {
+        let admission = Admission::new(0, Arc::default());
+        let charged = |records: StoredRecords| {
+            let permit = admission.admit(&Tenant::named("a"), records.plain_len(), usage(0));
+            let mut permit = permit.unwrap();
+            permit.discount_compression(&records);
+            permit.wal_bytes - APPEND_OVERHEAD_BYTES
+        };
+        let frame = |content: &[u8]| StoredRecords::Compressed(Frame::compress(content).unwrap());
+        let numbers: String = (0..10_000).map(|it: u32| it.to_string()).collect();
+        let stored_len = frame(numbers.as_bytes()).bytes().len();
+        assert_eq!(charged(frame(numbers.as_bytes())), stored_len);
+        assert_eq!(charged(frame(&[0; 16_000])), 2_000);
+        assert_eq!(charged(StoredRecords::Plain(vec![0; 16_000].into())), 16_000);
     }
 
     #[tokio::test(start_paused = true)]

@@ -19,6 +19,7 @@ use pyramid_storage::keys::UnwrapError;
 use pyramid_wal::{self as wal, Wal};
 use tokio::sync::Notify;
 
+use crate::log::admission::WAL_COMPRESSION_RATIO_MAX;
 use crate::log::appender::{AppenderFailure, AppenderHandle};
 use crate::objects::chunk_memory::ChunkMemory;
 use crate::objects::ownership::BucketParts;
@@ -37,10 +38,6 @@ const SEALS_IN_FLIGHT_MAX: usize = 1_000;
 /// The log bytes needed to ship the live records of one stream: one block each for the seal, the
 /// stream key and the chunk. Nothing can be purged until these are written.
 const SHIPPING_LOG_BYTES: u64 = 3 * 4096;
-
-/// The log counts as at least the plain size of its live records, divided by this. Shipping takes time
-/// for each plain byte, so records that compress a thousandfold must also cause backpressure.
-const WAL_COMPRESSION_RATIO_MAX: u64 = 8;
 
 /// How many sweeps of the object store run within the orphan age.
 const SWEEPS_PER_AGE: u32 = 24;

@@ -216,7 +216,7 @@ impl Backlog {
         }
         let padding_bytes = if is_first { amount(PADDING_BYTES) } else { 0 };
         let Ok(free_bytes) = permit.charge_wal(padding_bytes, usage) else { return false };
-        self.throttle.charge(&permit.tenant, permit.bytes, rate(free_bytes), Instant::now());
+        self.throttle.charge(&permit.tenant, permit.wal_bytes, rate(free_bytes), Instant::now());
         true
     }
 

@@ -140,6 +140,9 @@ impl SimEnv {
         let leader = if self.rng.random_ratio(1, 2) {
             self.restart_without(small, budget).await?
         } else {
+            // The log may have outgrown the lowered budget. Only a majority without that replica can
+            // then publish the snapshot that it needs.
+            self.converge().await?;
             leader
         };
         let mut absent = self.writer.others(small);
