@@ -26,7 +26,8 @@ def chart(results):
                       f'<rect x="{BAR_X}" y="{y - 12}" width="{width:.1f}" height="15" fill="{color}"/>',
                       text(BAR_X + width + 6, y, row.format(name, value))]
     y += LINE_HEIGHT + 12
-    note = (f"Pale bars acknowledge before they sync. Commit {results['commit']}, "
+    commits = dict.fromkeys(results["rows"][str(row.number)].get("commit", results["commit"]) for row in GROUPS["main"])
+    note = (f"Pale bars acknowledge before they sync. Commit {' and '.join(commits)}, "
             f"{results['machine']['cores']} cores for all servers and clients.")
     size = f'width="{WIDTH}" height="{y + MARGIN}"'
     return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13">',

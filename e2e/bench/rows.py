@@ -1,5 +1,6 @@
 """The rows of the benchmark: their workloads, their systems and their figures."""
 
+import json
 import signal
 import statistics
 import subprocess
@@ -7,16 +8,20 @@ import sys
 import time
 from bisect import bisect
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass
 
 from peers import KAFKA_NOT_SYNCED, KAFKA_SYNCED, NATS_SYNCED, Kafka, KafkaInProduction, Nats, NatsInProduction
-from systems import Pyramid, PyramidInProduction, PyramidOverHttp, client_processor_seconds, pyramid_with
+from systems import (Pyramid, PyramidInProduction, PyramidOverHttp, PyramidReplicated, client_processor_seconds,
+                     pyramid_with)
 
 OURS, BASELINE = Pyramid.name, "Baseline"
 DURABLE_PEERS = (KAFKA_SYNCED, NATS_SYNCED)
 PEERS = (*DURABLE_PEERS, KAFKA_NOT_SYNCED)
 
 RECORD_BYTES = 1024
+# The largest append that is not compressed. Rows that must fill the WAL or its cache use it.
+PLAIN_RECORDS = 7
 # The duration of a load that measures latency, and of one that measures a rate.
 SECONDS, RATE_SECONDS = 3, 5
 # The loud tenant starts this long before the quiet one, and ends this long after it.
@@ -28,6 +33,7 @@ SLOWDOWN = 10
 # The modelled load of the ceiling. The first seconds fill the pipeline, and are not counted.
 CEILING_MEGABYTES_PER_SECOND, CEILING_SECONDS, CEILING_SKIPPED_SECONDS = 400, 60, 15
 SAMPLE_SECONDS = 0.5
+TRAFFIC_SECONDS = 10
 # The Writer throttles above this use of its WAL. A quiet tenant is measured for this many throttled seconds.
 THROTTLED_WAL, THROTTLED_SECONDS = 0.7, 5
 
@@ -36,6 +42,7 @@ RATE, CPU, SYNCS, REFUSED = "rate", "CPU time per record", "syncs per append and
 UPLOADED, CHUNKS, ARCHIVE = "rate until all is in the store", "chunks", "archive"
 READ_BYTES, CPU_RATIO = "bytes read per appended byte", "CPU time, relative to one stream"
 P99_RISE, P50_RISE = "p99, relative to alone", "p50, relative to alone"
+SERVER_CPU = "CPU time per record, in the servers alone"
 LATENCY = {"p50": "ms", "p99": "ms"}
 
 
@@ -116,11 +123,13 @@ def batches(records):
         def used():
             return system.processor_seconds() + client_processor_seconds()
         shape, is_pyramid = dict(producers=16, records=records, seconds=RATE_SECONDS), isinstance(system, Pyramid)
-        before = used()
+        before, servers_before = used(), system.processor_seconds()
         report = append(system, *(["--shipped"] if is_pyramid else []), **shape)
         if is_pyramid:
             system.wait_for_archive()
-        figures = {RATE: report["rate"]["records_per_second"], CPU: (used() - before) / report["appends"] / records * 1e6}
+        millions = report["appends"] * records / 1e6
+        figures = {RATE: report["rate"]["records_per_second"], CPU: (used() - before) / millions,
+                   SERVER_CPU: (system.processor_seconds() - servers_before) / millions}
         if is_pyramid:
             # The first load has included the time to build and upload all chunks.
             figures |= {UPLOADED: figures[RATE], RATE: append(system, **shape)["rate"]["records_per_second"]}
@@ -249,7 +258,7 @@ def ceiling(streams, baseline_runs):
 def active_streams(streams, megabytes_per_second, wal, seconds):
     """Appends well over what the WAL holds. Refusals are counted by the Writer, because clients retry them."""
     def measure(system):
-        samples = watch_load(system, streams, 25, megabytes_per_second, seconds)
+        samples = watch_load(system, streams, PLAIN_RECORDS, megabytes_per_second, seconds)
         last = samples[max(samples)]
         return {REFUSED: last["refusals_total"],
                 RATE: (last["appended_records_total"] - samples[min(samples)]["appended_records_total"])
@@ -275,9 +284,38 @@ def interleaved(records, in_flight, appends):
                (pyramid_with("--memory-bytes-max=256MiB"),), measure, {READ_BYTES: "", CPU_RATIO: ""}, baseline_runs=1)
 
 
+# The metric that counts each kind of traffic, apart from that to a follower.
+TRAFFIC_METRICS = {"to a live reader": "sent_bytes_total", "in the WAL": "wal_used_bytes"}
+TO_FOLLOWER, IN_CHUNKS = "to a follower", "in chunks"
+
+
+def traffic(system):
+    """Counts bytes under a steady load, as a percentage of the appended ones. It ends before the WAL is purged."""
+    def counters():
+        metrics = system.metrics()
+        metrics["wal_used_bytes"] /= system.replicas
+        return metrics, {name: metrics[it] for name, it in TRAFFIC_METRICS.items()} | {TO_FOLLOWER: system.follower_bytes()}
+
+    with ExitStack() as programs:
+        def start(command):
+            programs.callback(programs.enter_context(
+                subprocess.Popen(command, cwd=system.directory, stdout=subprocess.DEVNULL)).kill)
+        start(system.command("append", records=100, record_bytes=RECORD_BYTES, rate=50, seconds=24 * 3600))
+        time.sleep(SECONDS)
+        stream = json.loads(system.stream("ls", "--output=json"))["name"]
+        start([system.tools.pyramid, "stream", "read", stream, "--follow", "--last=1"])
+        time.sleep(SECONDS)
+        first, before = counters()
+        time.sleep(TRAFFIC_SECONDS)
+        last, after = counters()
+    appended = last["appended_bytes_total"] - first["appended_bytes_total"]
+    in_chunks = last["chunks_shipped_stored_bytes_total"] / last["chunks_shipped_plain_bytes_total"]
+    return {name: (after[name] - before[name]) / appended * 100 for name in after} | {IN_CHUNKS: in_chunks * 100}
+
+
 DEFAULT_POD = ("--memory-bytes-max=1GiB", "--wal-bytes-max=6GiB")
 IN_PRODUCTION, BEST_CASE = (PyramidInProduction, KafkaInProduction, NatsInProduction), (Pyramid, Kafka, Nats)
-BATCH_UNITS = {RATE: "/s", UPLOADED: "/s", CPU: "µs"}
+BATCH_UNITS = {RATE: "/s", UPLOADED: "/s", CPU: "µs", SERVER_CPU: "µs"}
 GROUPS = {
     "main": [
         Row("One append at a time", IN_PRODUCTION, one_append_and_its_syncs, LATENCY | {SYNCS: ""}),
@@ -304,15 +342,20 @@ GROUPS = {
         ceiling(streams=8, baseline_runs=0),
         active_streams(3_000, megabytes_per_second=5, wal="512 MiB", seconds=200),
         active_streams(10_000, megabytes_per_second=50, wal="6 GiB", seconds=200),
-        interleaved(records=10, in_flight=64, appends=20_000),
+        interleaved(records=PLAIN_RECORDS, in_flight=64, appends=30_000),
         interleaved(records=1, in_flight=256, appends=100_000),
         Row("A quiet tenant while a loud one is throttled",
-            (pyramid_with("--memory-bytes-max=1GiB", "--wal-bytes-max=512MiB", s3_slowdown=SLOWDOWN),), throttled_tenants,
+            (pyramid_with("--memory-bytes-max=1GiB", "--wal-bytes-max=128MiB", "--segment-bytes=16MiB",
+                          s3_slowdown=SLOWDOWN),), throttled_tenants,
             {"p50 beside the throttled one": "ms", "p50 alone": "ms", P50_RISE: ""}, baseline_runs=1),
+    ],
+    "traffic": [
+        Row("Bytes per appended byte, with 100 records per append", (PyramidReplicated,), traffic,
+            dict.fromkeys((TO_FOLLOWER, *TRAFFIC_METRICS, IN_CHUNKS), "%"), runs=1),
     ],
 }
 # The limits take too long to be part of every run.
-DEFAULT_GROUPS = ("main", "best-case", "pyramid")
+DEFAULT_GROUPS = ("main", "best-case", "pyramid", "traffic")
 ROWS = [row for rows in GROUPS.values() for row in rows]
 for position, numbered in enumerate(ROWS, 1):
     numbered.number = position

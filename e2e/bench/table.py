@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Publishes the results of `make bench ROWS=all`: in the performance page, its chart, README.md and results.json.
+"""Publishes the results of `make bench`: in the performance page, its chart, README.md and results.json.
 
 It replaces the text between each `<!-- bench: NAME -->` and the next `<!-- end -->`.
 """
@@ -20,18 +20,27 @@ RESULTS, CHART = ROOT / "e2e/bench/results.json", ROOT / "docs/images/performanc
 PAGES = (ROOT / "docs/reference/performance.md", ROOT / "README.md")
 
 
-def missing(results):
-    """Yields what the results lack of a complete run."""
-    if not results.get("commit") or not isinstance(results.get("rows"), dict):
-        yield "the commit or the rows"
-        return
+def is_complete(results, row):
+    """Returns whether the results have all runs of the row, for all its systems."""
+    runs = runs_of(results, row, row.main_figure)
+    is_current = results["rows"].get(str(row.number), {}).get("title") == row.title
+    columns = (title for it in row.systems
+               for title in ((KAFKA_SYNCED, KAFKA_NOT_SYNCED) if issubclass(it, Kafka) else (it.name,)))
+    return is_current and all(len(runs.get(title, ())) >= row.runs_for(title) for title in columns)
+
+
+def merge(results, published):
+    """Keeps the published rows that the results lack, with the commit and the machine of their measurement."""
+    rows = {}
     for row in ROWS:
-        runs = runs_of(results, row, row.main_figure)
-        is_current = results["rows"].get(str(row.number), {}).get("title") == row.title
-        columns = (title for it in row.systems
-                   for title in ((KAFKA_SYNCED, KAFKA_NOT_SYNCED) if issubclass(it, Kafka) else (it.name,)))
-        if not is_current or any(len(runs.get(title, ())) < row.runs_for(title) for title in columns):
-            yield f"row {row.number}"
+        number = str(row.number)
+        if is_complete(results, row):
+            rows[number] = results["rows"][number]
+        elif is_complete(published, row):
+            rows[number] = {"commit": published["commit"], "machine": published["machine"]} | published["rows"][number]
+        else:
+            sys.exit(f"row {number} has no complete result; run `make bench-publish ROWS={number}`")
+    return results | {"rows": rows}
 
 
 def table(results, rows):
@@ -40,7 +49,8 @@ def table(results, rows):
     lines = [["Row", "Workload", "Figure", *titles], ["---"] * (3 + len(titles))]
     for row in rows:
         for name in row.units:
-            values = medians(results, row, name)
+            if not (values := medians(results, row, name)):
+                continue
             cells = {title: row.format(name, values.get(title)) for title in titles}
             durable = [title for title in (OURS, *DURABLE_PEERS) if title in values]
             if len(durable) > 1 and row.units[name]:
@@ -72,12 +82,17 @@ def readme(results):
 
 
 def machine(results):
-    found = results["machine"]
-    steal = max(row["steal"] for row in results["rows"].values())
-    return (f"Commit {results['commit']} was measured on {found['cores']} cores ({found['cpu']}). "
+    """Describes each run from which the rows are."""
+    runs = {}
+    for number, row in results["rows"].items():
+        found = row.get("machine", results["machine"])
+        runs.setdefault(
+            f"Commit {row.get('commit', results['commit'])} was measured on {found['cores']} cores ({found['cpu']}). "
             f"The disk writes {found['disk_megabytes_per_second']:,} MB/s, and syncs in {found['sync_ms']:.2f} ms, or in "
-            f"{found['delayed_sync_ms']:.2f} ms with the delay of the main rows. "
-            f"Other virtual machines took up to {steal:.0%} of the CPU time of a run.")
+            f"{found['delayed_sync_ms']:.2f} ms with the delay of the main rows.", {})[number] = row["steal"]
+    return "\n\n".join(f"**Rows {', '.join(steal)}.** " * (len(runs) > 1) + text
+                       + f" Other virtual machines took up to {max(steal.values()):.0%} of the CPU time of a run."
+                       for text, steal in runs.items())
 
 
 def files(results):
@@ -99,9 +114,9 @@ def main():
         results = json.loads(arguments.results.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         sys.exit(f"read {arguments.results}: {error}")
-    if problems := list(missing(results)):
-        sys.exit(f"{arguments.results} is not from a complete run: it lacks {', '.join(problems)}\n"
-                 "run `make bench-publish` in a git checkout")
+    if not results.get("commit") or not isinstance(results.get("rows"), dict):
+        sys.exit(f"{arguments.results} lacks the commit or the rows; run `make bench-publish` in a git checkout")
+    results = merge(results, json.loads(RESULTS.read_text(encoding="utf-8")))
     for path, content in files(results).items():
         if not arguments.check:
             path.write_text(content, encoding="utf-8")
