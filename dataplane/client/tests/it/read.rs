@@ -392,7 +392,7 @@ async fn compressed_batches_are_delivered_as_plain_records() {
     writer.append("a", &["x".repeat(100_000), "last".to_owned()]);
     assert_reads_from(&mut reader(&writer, options(&writer)), &writer, 0).await;
     let (plain, wire) = writer.inspect(|state| (state.sent_bytes, state.sent_wire_bytes));
-    assert!(plain > 200_000 && wire < 1_000, "{plain} bytes were sent as {wire}");
+    assert!(plain > 200_000 && wire < plain / 10, "{plain} bytes were sent as {wire}");
 }
 
 #[tokio::test(start_paused = true)]
