@@ -20,7 +20,7 @@ DURABLE_PEERS = (KAFKA_SYNCED, NATS_SYNCED)
 PEERS = (*DURABLE_PEERS, KAFKA_NOT_SYNCED)
 
 RECORD_BYTES = 1024
-# The largest append that is not compressed. Rows that must fill the WAL or its cache use it.
+# The largest append that is not compressed. Rows that must fill the WAL use it.
 PLAIN_RECORDS = 7
 # The duration of a load that measures latency, and of one that measures a rate.
 SECONDS, RATE_SECONDS = 3, 5
@@ -342,7 +342,7 @@ GROUPS = {
         ceiling(streams=8, baseline_runs=0),
         active_streams(3_000, megabytes_per_second=5, wal="512 MiB", seconds=200),
         active_streams(10_000, megabytes_per_second=50, wal="6 GiB", seconds=200),
-        interleaved(records=PLAIN_RECORDS, in_flight=64, appends=30_000),
+        interleaved(records=10, in_flight=64, appends=20_000),
         interleaved(records=1, in_flight=256, appends=100_000),
         Row("A quiet tenant while a loud one is throttled",
             (pyramid_with("--memory-bytes-max=1GiB", "--wal-bytes-max=128MiB", "--segment-bytes=16MiB",
