@@ -126,9 +126,16 @@ class Console(TestCase):
         self.click("orders")
         self.click("Follow live", "button")
         self.shows("following")
-        replicas = map(json.loads, self.pyramid("replica", "list", "--output=json").splitlines())
         self.pyramid("stream", "append", "orders", "before")
-        os.kill(next(it["pid"] for it in replicas if it["role"] == "leader"), signal.SIGKILL)
+        leaders = []
+
+        def has_leader():
+            replicas = map(json.loads, self.pyramid("replica", "list", "--output=json").splitlines())
+            leaders.extend(it["pid"] for it in replicas if it["role"] == "leader")
+            return leaders
+
+        self.until("a replica leads", has_leader)
+        os.kill(leaders[0], signal.SIGKILL)
         self.pyramid("stream", "append", "orders", "after", "--producer=test")
         rows = self.main.locator("summary")
         expect(rows.first).to_contain_text("after")
