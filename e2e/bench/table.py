@@ -90,7 +90,7 @@ def machine(results):
             f"Commit {row.get('commit', results['commit'])} was measured on {found['cores']} cores ({found['cpu']}). "
             f"The disk writes {found['disk_megabytes_per_second']:,} MB/s, and syncs in {found['sync_ms']:.2f} ms, or in "
             f"{found['delayed_sync_ms']:.2f} ms with the delay of the main rows.", {})[number] = row["steal"]
-    return "\n\n".join(f"**Rows {', '.join(steal)}.** " * (len(runs) > 1) + text
+    return "\n\n".join(f"**Row{'s' * (len(steal) > 1)} {', '.join(steal)}.** " * (len(runs) > 1) + text
                        + f" Other virtual machines took up to {max(steal.values()):.0%} of the CPU time of a run."
                        for text, steal in runs.items())
 
