@@ -22,8 +22,8 @@ include e2e/release/release.mk
 
 .DEFAULT_GOAL := help
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs reference build programs images test-images \
-	examples examples-all generate test test-crates test-servers test-cli test-processes sim torture fuzz canaries \
-	monitoring-test stores-test clients-test kafka-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 \
+	examples examples-all generate test test-crates test-servers test-cli test-processes sim torture fuzz canaries golden \
+	monitoring-test stores-test clients-test kafka-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
 	bench bench-publish bench-failover bench-handover bench-history bench-soak bench-operator
 
 help:
@@ -62,11 +62,13 @@ check: ## check the format, and run the unit and crate tests affected by a chang
 fmt: ## format the code
 	$(CARGO) fmt --all
 
-lint: tools docs ## check format, lints, documentation, workflows and dependencies; changes nothing
+lint: tools docs $(PYTHON) ## check format, lints, compatibility, documentation, workflows and dependencies; changes nothing
 	.tools/buf lint dataplane/protocol/proto
+	$(PYTHON)/bin/python -B e2e/compatibility/check.py
+	$(PYTHON)/bin/python -B e2e/compatibility/test_check.py
 	e2e/bench/table.py --check
 	.tools/actionlint -shellcheck .tools/shellcheck .github/workflows/*.yml
-	.tools/shellcheck e2e/release/*.sh e2e/cluster/images.sh
+	.tools/shellcheck e2e/release/*.sh e2e/cluster/*.sh
 	.tools/cargo-deny --locked check --deny warnings bans licenses sources
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --test cluster --locked -- -D warnings
@@ -183,6 +185,11 @@ fuzz: ## fuzz each decoder for SECONDS; TARGETS="records wal" selects decoders
 		$(CARGO) build --workspace --locked --features pyramid-fuzz/engine --bin pyramid-fuzz
 	e2e/fuzz/run.sh $(TARGET)/debug/pyramid-fuzz $(TARGET)/fuzz $(or $(SECONDS),60) $(TARGETS)
 
+# The data of a version that already has some is never replaced. The new data then goes into `next`.
+golden: ## write this version's golden buckets and data directories, and test those of all versions
+	$(TEST) --test it -- --ignored --exact golden::generate::write_golden_data
+	$(TEST) --test it golden::
+
 canaries: ## plant each deliberate bug in turn, and show which test catches it
 	CARGO="$(CARGO)" e2e/canaries.sh $(TARGET)/canaries
 
@@ -190,8 +197,18 @@ monitoring-test: build monitoring-tools ## test alerts, and every query of the d
 	e2e/monitoring/alerts.sh
 	e2e/monitoring/queries.py $(TARGET)/debug
 
-stores-test: build stores-tools ## test the object stores against MinIO, Garage and emulators of Azure and Google Cloud
+# Each STORE_ variable stands for the Writer's flag of that name. Tests do not run in this directory.
+stores-test: $(if $(STORE),,build stores-tools) ## test your own bucket with STORE=s3://BUCKET/PREFIX, or else MinIO, Garage and emulators of Azure and Google Cloud
+ifdef STORE
+	$(CARGO) build --workspace --locked --bins --test s3
+	PYRAMID_TEST_STORE='$(STORE)' \
+		$(STORE_ENDPOINT:%=PYRAMID_STORE_ENDPOINT='%') $(STORE_REGION:%=PYRAMID_STORE_REGION='%') \
+		$(if $(STORE_CA),PYRAMID_STORE_CA='$(abspath $(STORE_CA))') \
+		$(if $(STORE_CREDENTIALS),PYRAMID_STORE_CREDENTIALS='$(abspath $(STORE_CREDENTIALS))') \
+		$(CARGO) test --workspace --locked --test s3 -- --ignored account::
+else
 	$(CARGO) test --workspace --locked --test s3 -- --ignored stores::
+endif
 
 # The tests use the ports of the documentation, so they run in a private network.
 clients-test: build $(PYTHON_CLIENTS) $(NODE_CLIENTS) $(CLOUDEVENTS_CONFORMANCE) ## test the HTTP API with well-known clients for Python, Go and JavaScript
@@ -224,6 +241,20 @@ cluster-test: cluster-tools test-images $(PYTHON) ## run all scenarios that need
 
 cluster-test-ipv6: ## run some scenarios on an IPv6-only cluster
 	PYRAMID_IPV6_ONLY=1 $(MAKE) cluster-test SCENARIOS="$(or $(SCENARIOS),delivery:: shop::)"
+
+FROM_COMMIT = $(shell git rev-parse --verify --quiet '$(FROM)^{commit}')
+FROM_BUILD = $(abspath $(TARGET))/upgrade-test/$(FROM_COMMIT)
+
+# The builds are not prerequisites, so that a wrong FROM is reported before them.
+upgrade-test: ## upgrade from the revision FROM to the checkout under load, roll back, and upgrade again
+	$(if $(FROM),,$(error FROM is missing; name the revision to upgrade from, as in `make upgrade-test FROM=v0.1.0`))
+	$(if $(FROM_COMMIT),,$(error revision $(FROM) not found; check its name, or run `git fetch --tags`))
+	$(MAKE) cluster-tools
+	$(CARGO) build --workspace --locked --bins --test cluster
+	e2e/cluster/images.sh $(TARGET)/debug target/test-images
+	CARGO="$(CARGO)" e2e/cluster/revision.sh $(FROM_COMMIT) $(TARGET) $(FROM_BUILD)
+	PYRAMID_REVISION=$(FROM_BUILD) \
+		$(CARGO) test --workspace --locked --test cluster -- --ignored --nocapture earlier_revision_is_upgraded
 
 ##@ Benchmarks (see e2e/bench/README.md)
 

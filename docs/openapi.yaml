@@ -27,11 +27,11 @@ paths:
         - {name: If-Match, in: header, schema: {type: string}, description: Append only if the stream ends at this position.}
         - {name: Pyramid-Unchanged-Since, in: header, schema: {type: string}, description: Append only if no record with one of the keys lies at or after this position.}
         - {name: Pyramid-Cursor, in: header, schema: {type: string}, description: "The percent-encoded name of a cursor to compare and move. With it, an empty body without a key or record headers has no records."}
-        - {name: Pyramid-Base, in: header, schema: {type: string}, description: "The percent-encoded value that the cursor must have. If it is missing or empty, the cursor must not exist."}
-        - {name: Pyramid-Next, in: header, schema: {type: string}, description: "The percent-encoded value to store. If it equals the base, the cursor is only checked."}
+        - {name: Pyramid-Cursor-Base, in: header, schema: {type: string}, description: "The percent-encoded value that the cursor must have. If it is missing or empty, the cursor must not exist."}
+        - {name: Pyramid-Cursor-Next, in: header, schema: {type: string}, description: "The percent-encoded value to store. If it equals the base, the cursor is only checked."}
         - {name: Pyramid-Key, in: header, schema: {type: string}, description: The key of each record that has none of its own. It is percent-encoded and has at most 256 bytes.}
         - {name: Pyramid-Producer, in: header, schema: {type: string}, description: The `producer` of initProducer.}
-        - {name: Pyramid-Sequence, in: header, schema: {type: integer}, description: The producer's number for the first record.}
+        - {name: Pyramid-Sequence, in: header, schema: {type: integer, format: int64}, description: The producer's number for the first record.}
         - {name: traceparent, in: header, schema: {type: string}, description: Stored with each record.}
         - {name: tracestate, in: header, schema: {type: string}, description: Stored with each record.}
       requestBody:
@@ -57,12 +57,12 @@ paths:
       summary: Read records, by default from the oldest to the newest.
       parameters:
         - {name: from, in: query, schema: {$ref: "#/components/schemas/Position"}, description: Start at this position.}
-        - {name: offset, in: query, schema: {type: integer, minimum: 0}, description: Start at this offset.}
-        - {name: time_ms, in: query, schema: {type: integer, minimum: 0}, description: Start at this Unix time in milliseconds.}
-        - {name: last, in: query, schema: {type: integer, minimum: 0}, description: Start this many records before the end.}
+        - {name: offset, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Start at this offset.}
+        - {name: time_ms, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Start at this Unix time in milliseconds.}
+        - {name: last, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Start this many records before the end.}
         - {name: follow, in: query, schema: {type: boolean}, description: Wait for new records. It is the default for events.}
-        - {name: max_records, in: query, schema: {type: integer, minimum: 0}, description: Stop after this many records.}
-        - {name: max_bytes, in: query, schema: {type: integer, minimum: 0}, description: Stop before the records exceed this size. The first one may.}
+        - {name: max_records, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Stop after this many records.}
+        - {name: max_bytes, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Stop before the records exceed this size. The first one may.}
         - {name: key, in: query, schema: {type: string}, description: Return only the records with this key. `last` must then be 0.}
         - {name: Last-Event-ID, in: header, schema: {$ref: "#/components/schemas/Position"}, description: Overrides the start.}
       responses:
@@ -161,16 +161,15 @@ components:
     OptionalPosition: {type: [string, "null"], description: "A position, or null if there is none."}
     Record:
       type: object
-      description: Reads and pushes have all fields, but a key only if the record has one. An append needs only the value.
-      additionalProperties: false
+      description: Reads and pushes have all fields, but a key only if the record has one. An append needs only the value, and is refused if a record or a header has an unknown member.
       not: {required: [key, key_base64]}
       # With oneOf, generators would not make a class.
       if: {required: [value]}
       then: {not: {required: [value_base64]}}
       else: {required: [value_base64]}
       properties:
-        offset: {type: integer, description: The number of the record in its stream.}
-        time_ms: {type: integer, description: The Unix time of the append in milliseconds.}
+        offset: {type: integer, format: int64, description: The number of the record in its stream.}
+        time_ms: {type: integer, format: int64, description: The Unix time of the append in milliseconds.}
         next: {$ref: "#/components/schemas/Position"}
         key: {type: string, description: At most 256 bytes. Records with equal keys stay in order.}
         key_base64: {type: string, contentEncoding: base64, description: Replaces `key` if that is not UTF-8 or has control characters.}
@@ -179,7 +178,6 @@ components:
         headers: {type: array, maxItems: 64, items: {$ref: "#/components/schemas/Header"}}
     Header:
       type: object
-      additionalProperties: false
       required: [name]
       if: {required: [value]}
       then: {not: {required: [value_base64]}}
@@ -205,26 +203,26 @@ components:
         name: {type: string}
         first: {$ref: "#/components/schemas/Position"}
         next: {$ref: "#/components/schemas/Position"}
-        first_offset: {type: integer, description: The offset of the oldest retained record. `first` is its position.}
-        next_offset: {type: integer, description: The offset that the next record will get. `next` is its position.}
+        first_offset: {type: integer, format: int64, description: The offset of the oldest retained record. `first` is its position.}
+        next_offset: {type: integer, format: int64, description: The offset that the next record will get. `next` is its position.}
         closed: {type: boolean, description: Whether the stream is closed for appends.}
     Appended:
       type: object
       description: The offsets and `next` are null for an empty batch of CloudEvents without a cursor, and for a duplicate that is older than the producer's last 16 appends.
       required: [first_offset, next_offset, next, duplicate]
       properties:
-        first_offset: {type: [integer, "null"], description: The offset of the first appended record.}
-        next_offset: {type: [integer, "null"], description: The offset after the last one. `next` is its position.}
+        first_offset: {type: [integer, "null"], format: int64, description: The offset of the first appended record.}
+        next_offset: {type: [integer, "null"], format: int64, description: The offset after the last one. `next` is its position.}
         next: {$ref: "#/components/schemas/OptionalPosition"}
         duplicate: {type: boolean, description: Whether the producer had already written these records.}
-        position: {type: [string, "null"], description: "Only with a cursor: its value, or null if it does not exist."}
+        cursor_value: {type: [string, "null"], description: "Only with a cursor: its value, or null if it does not exist."}
     Producer:
       type: object
-      required: [producer, next_sequence, known]
+      required: [producer, next_sequence, existed]
       properties:
         producer: {type: string, description: The value to send in the header `Pyramid-Producer`.}
-        next_sequence: {type: integer, description: The number of records that this name has written.}
-        known: {type: boolean}
+        next_sequence: {type: integer, format: int64, description: The number of records that this name has written.}
+        existed: {type: boolean, description: Whether the producer already existed.}
     Push:
       type: object
       description: The records from `base`, the position that the application last reported, up to `next`.
@@ -239,14 +237,14 @@ components:
           type: object
           description: The positions to insert or replace, by cursor. This is only `next` under `cursor`, unless the push is a split.
           additionalProperties: {$ref: "#/components/schemas/Position"}
-        stream_next_offset: {type: integer, description: The current end of the stream.}
+        stream_next_offset: {type: integer, format: int64, description: The current end of the stream.}
         records: {type: array, description: "The pusher sends at most 4,096.", items: {$ref: "#/components/schemas/Record"}}
         omitted:
           type: object
           description: Present if the push moves past the records from `position` up to `next`.
           required: [cause, position]
           properties:
-            cause: {type: string, enum: [skipped, parked, moved]}
+            cause: {type: string, description: "`skipped`, `parked` or `moved`. Later releases may add causes."}
             position: {$ref: "#/components/schemas/Position"}
     Stored:
       type: object
@@ -258,7 +256,7 @@ components:
       type: object
       required: [offset, reason]
       properties:
-        offset: {type: integer, description: The offset of the first record that cannot be processed.}
+        offset: {type: integer, format: int64, description: The offset of the first record that cannot be processed.}
         reason: {type: string, description: The cause to show in the status of the subscription.}
     Problem:
       type: object
@@ -267,12 +265,12 @@ components:
         title: {type: string}
         status: {type: integer, description: The HTTP status.}
         detail: {type: string, description: What to do. Do not parse it.}
-        reason: {type: string, description: One of the reasons in docs/reference/errors.md.}
+        reason: {type: string, description: "One of the reasons in docs/reference/errors.md. For one that you do not know, act on `retry` and `effect`."}
         effect: {enum: [NO_EFFECT, UNKNOWN], description: With UNKNOWN the records may have been written.}
         retry: {type: boolean, description: Whether it is safe and useful to send the same request again.}
-        first_offset: {type: integer, description: For TRIMMED. The offset of the oldest retained record.}
-        next_offset: {type: integer, description: For BEYOND_NEXT and WRONG_OFFSET it is the end of the stream. After lost records it is the offset at which a read can continue.}
-        safe_offset: {type: integer, description: For EPOCH_CHANGED. The highest offset at which an older position is still valid.}
-        expected_sequence: {type: integer, description: For OUT_OF_ORDER. The sequence number to continue with.}
+        first_offset: {type: integer, format: int64, description: For TRIMMED. The offset of the oldest retained record.}
+        next_offset: {type: integer, format: int64, description: For AHEAD_OF_STREAM and WRONG_OFFSET it is the end of the stream. After lost records it is the offset at which a read can continue.}
+        safe_offset: {type: integer, format: int64, description: For EPOCH_CHANGED. The highest offset at which an older position is still valid.}
+        expected_sequence: {type: integer, format: int64, description: For OUT_OF_ORDER. The sequence number to continue with.}
         wait_for: {$ref: "#/components/schemas/Position"}
-        position: {type: [string, "null"], description: "Only for WRONG_CURSOR: the stored value, or null if there is none."}
+        cursor_value: {type: [string, "null"], description: "Only for WRONG_CURSOR: the stored value, or null if there is none."}

@@ -28,6 +28,8 @@ jobs:
         include:
           - {id: ci, command: .ci/run, minutes: 120, tools: true, root: true}
           - {id: cluster, command: make cluster-test, minutes: 120, tools: true, root: true}
+          - {id: upgrade, command: make upgrade-test, minutes: 120, tools: true, root: true}
+          - {id: release, command: make release-test, minutes: 150, tools: true, root: true}
           - {id: torture, command: make torture, minutes: 180, tools: true, root: true}
           - {id: monitoring, command: make monitoring-test, minutes: 60, tools: true}
           - {id: stores, command: make stores-test, minutes: 60, tools: true}
@@ -40,6 +42,10 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+          fetch-depth: ${{ matrix.id == 'upgrade' && '0' || '1' }}
+      - name: Find the latest release, or this commit if there is none
+        if: matrix.id == 'upgrade'
+        run: echo "FROM=$(git describe --tags --match 'v*' --abbrev=0 --always)" >>"$GITHUB_ENV"
       - name: Free disk space for builds, images and volumes
         if: matrix.root
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
@@ -76,10 +82,13 @@ jobs:
         if: matrix.id == 'torture' || matrix.id == 'cluster'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends postgresql
       - name: Install the packages of the local cluster
-        if: matrix.id == 'cluster'
+        if: matrix.id == 'cluster' || matrix.id == 'upgrade' || matrix.id == 'release'
         run: >-
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends
           buildah containerd runc containernetworking-plugins iproute2 iptables nftables conntrack curl
+      - name: Install the registry and the C compiler for static programs
+        if: matrix.id == 'release'
+        run: sudo apt-get install --yes --no-install-recommends docker-registry musl-tools
       - name: Run the suite
         if: ${{ !matrix.root }}
         run: ${{ matrix.command }}

@@ -8,8 +8,6 @@ pub const SUBSCRIPTIONS: &str = "pyramid.dev/subscriptions";
 pub const APPEND: &str = "pyramid.dev/append";
 /// Pod annotation that disables injection if it is [`FALSE`].
 pub const INJECT: &str = "pyramid.dev/inject";
-/// Pod annotation that overrides the Subscription's target port.
-pub const APP_PORT: &str = "pyramid.dev/app-port";
 /// Pod annotation that selects when the pusher is ready: `Local`, `Connected` or `CaughtUp`.
 pub const READINESS: &str = "pyramid.dev/readiness";
 /// Pod annotation that sets the pusher's CPU request.
@@ -50,16 +48,16 @@ pub const TAKE_OVER: &str = "take-over";
 pub const BACKED_UP_KEYS: &str = "pyramid.dev/backed-up-keys";
 /// Writer annotation that stops all appends while its value is [`TRUE`], for a planned move.
 pub const DRAIN: &str = "pyramid.dev/drain";
-/// Writer annotation that ends the recovery window. The value is `status.windowToken`, so it works
-/// once.
-pub const END_WINDOW: &str = "pyramid.dev/end-window";
+/// Writer annotation that ends the recovery window. The value is `status.recoveryWindowToken`, so
+/// it works once.
+pub const END_RECOVERY_WINDOW: &str = "pyramid.dev/end-recovery-window";
 /// Writer annotation that approves continuing from one surviving replica after the quorum was lost.
 /// The value is `POD@TOKEN`, with the token of [`RECOVER`]. For a single replica that was refused,
 /// [`ALLOW_LOSS`] may follow it after a comma.
 pub const CONTINUE_FROM: &str = "pyramid.dev/continue-from";
 /// Writer annotation that lists the UIDs of volume claims, separated by commas or spaces. Their data
 /// is deleted, and their replicas get new volumes.
-pub const REPLACE: &str = "pyramid.dev/replace";
+pub const REPLACE_VOLUMES: &str = "pyramid.dev/replace-volumes";
 /// Writer annotation that names the Pod that should become the leader. The operator removes it after
 /// one attempt.
 pub const TRANSFER_LEADERSHIP: &str = "pyramid.dev/transfer-leadership";

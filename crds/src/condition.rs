@@ -34,13 +34,13 @@ pub mod types {
     /// Every replica of the Writer has a usable volume.
     pub const STORAGE_READY: &str = "StorageReady";
     /// The Writer can ship chunks to its bucket.
-    pub const OBJECT_STORAGE_READY: &str = "ObjectStorageReady";
+    pub const OBJECT_STORE_READY: &str = "ObjectStoreReady";
     /// The Stream is bound to a Writer that allows it.
     pub const ACCEPTED: &str = "Accepted";
     /// The Stream or Subscription is configured in its Writer according to the spec.
     pub const PROGRAMMED: &str = "Programmed";
     /// The deletion progress of a Stream with `deletionPolicy: Delete` or a Writer with
-    /// `whenDeleted: Delete`.
+    /// `storage.deletionPolicy: Delete`.
     pub const DELETING: &str = "Deleting";
     /// The Subscription's Streams exist and permit it to read them.
     pub const RESOLVED_REFS: &str = "ResolvedRefs";
@@ -61,15 +61,15 @@ pub mod reasons {
     pub const INVALID_SPEC: &str = "InvalidSpec";
     /// Any condition: the operator cannot reach the Writer's admin API.
     pub const ADMIN_UNREACHABLE: &str = "AdminUnreachable";
-    /// `Programmed`: the Writer rejected the declaration for the reason given in the message.
-    pub const REJECTED_BY_WRITER: &str = "RejectedByWriter";
+    /// `Programmed`: the Writer refused the declaration for the reason given in the message.
+    pub const REFUSED_BY_WRITER: &str = "RefusedByWriter";
     /// `Paused`, `Progressing`: the Writer has the annotation `pyramid.dev/paused`.
     pub const RECONCILIATION_PAUSED: &str = "ReconciliationPaused";
 
     /// `Ready`: the object is ready.
     pub const READY: &str = "Ready";
     /// `Ready`: the ConfigMap `pyramid-bootstrap` has no space for the Stream or Subscription.
-    pub const BOOTSTRAP_FULL: &str = "BootstrapFull";
+    pub const CONFIG_MAP_FULL: &str = "ConfigMapFull";
     /// `Ready`: the Writer's cluster is being bootstrapped.
     pub const BOOTSTRAPPING: &str = "Bootstrapping";
     /// `Ready`: the Writer has no leader.
@@ -99,7 +99,7 @@ pub mod reasons {
     /// `Ready`, `Stalled`: the Writer may not use the service account that its spec names.
     pub const SERVICE_ACCOUNT_NOT_ALLOWED: &str = "ServiceAccountNotAllowed";
     /// `Stalled`: the API server rejects one of the Writer's child objects.
-    pub const REFUSED_BY_SERVER: &str = "RefusedByServer";
+    pub const REFUSED_BY_API_SERVER: &str = "RefusedByAPIServer";
     /// `Ready`: the Secret with the Writer's key-encryption key is missing.
     pub const KEY_LOST: &str = "KeyLost";
     /// `Stalled`: a replica has a key that it would lose in a restart.
@@ -110,7 +110,7 @@ pub mod reasons {
     pub const BACKUP_CONFIRMED: &str = "BackupConfirmed";
     /// `KeyBackedUp`: the user has not confirmed the backup of a key.
     pub const BACKUP_UNCONFIRMED: &str = "BackupUnconfirmed";
-    /// `Ready`, `ObjectStorageReady`: a Secret or ConfigMap that the spec references is missing.
+    /// `Ready`, `ObjectStoreReady`: a Secret or ConfigMap that the spec references is missing.
     pub const INPUT_MISSING: &str = "InputMissing";
 
     /// `Progressing`: the Writer matches its spec.
@@ -149,17 +149,17 @@ pub mod reasons {
     pub const VOLUME_DAMAGED: &str = "VolumeDamaged";
     /// `StorageReady`: a replica cannot run, because the node with its volume is unavailable.
     pub const VOLUME_STRANDED: &str = "VolumeStranded";
-    /// `StorageReady`: a volume claim was deleted, and its data lasts only as long as its Pod.
-    pub const VOLUME_TERMINATING: &str = "VolumeTerminating";
+    /// `StorageReady`: a volume is to be replaced, and its data may last only as long as its Pod.
+    pub const VOLUME_REPLACEMENT_PENDING: &str = "VolumeReplacementPending";
     /// `StorageReady`: a volume holds another cluster's data.
     pub const FOREIGN_VOLUME: &str = "ForeignVolume";
 
-    /// `ObjectStorageReady`: the object store is reachable.
-    pub const REACHABLE: &str = "Reachable";
-    /// `ObjectStorageReady`: the credentials Secret or one of its keys is missing.
+    /// `ObjectStoreReady`: the leader reports no failed upload.
+    pub const UPLOADING: &str = "Uploading";
+    /// `ObjectStoreReady`: the credentials Secret or one of its keys is missing.
     pub const CREDENTIALS_MISSING: &str = "CredentialsMissing";
-    /// `ObjectStorageReady`: the object store is unreachable or rejects requests.
-    pub const UNREACHABLE: &str = "Unreachable";
+    /// `ObjectStoreReady`: the object store is unreachable or rejects requests.
+    pub const UPLOADS_FAILING: &str = "UploadsFailing";
 
     /// `Accepted`: the Writer allows the Stream.
     pub const ACCEPTED: &str = "Accepted";
@@ -171,7 +171,7 @@ pub mod reasons {
     pub const NOT_ALLOWED_BY_WRITER: &str = "NotAllowedByWriter";
     /// `Accepted`: the Writer holds records of a deleted namespace with the same name, and its
     /// owner has not approved their adoption.
-    pub const NAMESPACE_REPLACED: &str = "NamespaceReplaced";
+    pub const NAMESPACE_RECREATED: &str = "NamespaceRecreated";
     /// `Accepted`: the Writer has rebuilt a stream with this name from its chunks, and its owner has
     /// not approved its adoption.
     pub const OWNER_UNKNOWN: &str = "OwnerUnknown";
@@ -224,11 +224,11 @@ pub mod reasons {
     /// `Delivering`: `spec.state` is `Paused`.
     pub const PAUSED: &str = "Paused";
     /// `Delivering`: no pusher is connected.
-    pub const NO_CONSUMERS: &str = "NoConsumers";
-    /// `Delivering`: the application is not accepting pushes.
-    pub const CONSUMER_UNREACHABLE: &str = "ConsumerUnreachable";
+    pub const NO_PUSHERS: &str = "NoPushers";
+    /// `Delivering`: a push or a read has failed, and the pusher is retrying it.
+    pub const RETRYING: &str = "Retrying";
     /// `Delivering`: the application's position refers to a Stream that has been recreated.
-    pub const STREAM_REPLACED: &str = "StreamReplaced";
+    pub const STREAM_RECREATED: &str = "StreamRecreated";
     /// `Delivering`: the application has applied records that were lost in a recovery.
     pub const EPOCH_CHANGED: &str = "EpochChanged";
     /// `Delivering`: the next record has been trimmed.
@@ -241,7 +241,7 @@ pub mod reasons {
     pub const SHARD_MISMATCH: &str = "ShardMismatch";
     /// `Delivering`, `Ready`: delivery of a stream is halted until the user intervenes.
     pub const HALTS: [&str; 7] = [
-        STREAM_REPLACED,
+        STREAM_RECREATED,
         EPOCH_CHANGED,
         TRIMMED,
         AHEAD_OF_STREAM,

@@ -66,7 +66,7 @@ pub fn all() -> Vec<CrdManifest> {
     limit_selector(&mut subscriptions.object);
     let mut writers = build_manifest::<Writer>(&writer_name, false);
     for field in ["affinity", "topologySpreadConstraints"] {
-        let place = format!("{SPEC_POINTER}/properties/scheduling/properties/{field}");
+        let place = format!("{SPEC_POINTER}/properties/pod/properties/{field}");
         let schema = writers.object.pointer_mut(&place).expect("a Writer has this field");
         let description = schema.get("description").cloned().unwrap_or_default();
         limit_placement(schema);
@@ -94,7 +94,7 @@ fn limit_selector(subscriptions: &mut Value) {
         ("matchLabels/maxProperties", json!(SELECTOR_LEN_MAX)),
         ("matchLabels/additionalProperties/maxLength", json!(LABEL_VALUE_LEN_MAX)),
     ] {
-        let place = format!("{SPEC_POINTER}/properties/selector/properties/{place}");
+        let place = format!("{SPEC_POINTER}/properties/streamSelector/properties/{place}");
         insert_at_pointer(subscriptions, &place, &value);
     }
 }

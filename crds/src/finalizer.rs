@@ -2,6 +2,6 @@
 //! namespace can get stuck terminating.
 
 /// Holds a Stream with `deletionPolicy: Delete` until its Writer has committed the deletion.
-pub const PURGE_STREAM: &str = "pyramid.dev/purge-stream";
-/// Holds a Writer with `storage.whenDeleted: Delete` until no Stream is bound to it.
+pub const DELETE_RECORDS: &str = "pyramid.dev/delete-records";
+/// Holds a Writer with `storage.deletionPolicy: Delete` until no Stream is bound to it.
 pub const PROTECT_VOLUMES: &str = "pyramid.dev/protect-volumes";

@@ -1,4 +1,4 @@
-//! The custom resources of `pyramid.dev/v1alpha1`: [`Writer`], [`Stream`] and [`Subscription`].
+//! The custom resources of `pyramid.dev/v1`: [`Writer`], [`Stream`] and [`Subscription`].
 //!
 //! The CRDs are generated from the Rust types. Doc comments on schema types and fields become the
 //! output of `kubectl explain`, so they are written for cluster users. Validation rules are CEL
@@ -31,4 +31,4 @@ pub use writer::Writer;
 /// The API group of all three kinds.
 pub const GROUP: &str = "pyramid.dev";
 /// The only API version.
-pub const VERSION: &str = "v1alpha1";
+pub const VERSION: &str = "v1";

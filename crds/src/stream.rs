@@ -24,7 +24,7 @@ pub const ANY_ACCOUNT: &str = "*";
 )]
 #[kube(
     group = "pyramid.dev",
-    version = "v1alpha1",
+    version = "v1",
     kind = "Stream",
     namespaced,
     status = "StreamStatus",
@@ -66,7 +66,7 @@ pub const ANY_ACCOUNT: &str = "*";
         priority = 1
     ),
     printcolumn(
-        name = "RecoveryPoint",
+        name = "Recovery-Point",
         type_ = "date",
         json_path = ".status.recoveryPoint",
         description = "The age of the oldest record that is not archived in the bucket yet",
@@ -108,7 +108,7 @@ pub struct StreamSpec {
             "x-kubernetes-list-map-keys" = ["namespace", "serviceAccount"]
         )
     )]
-    pub subscribers: Option<Vec<Account>>,
+    pub readers: Option<Vec<Account>>,
     /// The service accounts that may trim records and seal chunks manually. Defaults to none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
@@ -199,10 +199,10 @@ pub struct StreamStatus {
     /// The generation of the spec that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// The decimal ID that the Writer assigned to the stream. It distinguishes streams that have
-    /// had the same name.
+    /// The ID that the Writer assigned to the stream. It distinguishes streams that have had the
+    /// same name.
     #[serde(default, rename = "streamID", skip_serializing_if = "Option::is_none")]
-    pub stream_id: Option<String>,
+    pub stream_id: Option<i64>,
     /// The offset of the oldest retained record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_offset: Option<i64>,

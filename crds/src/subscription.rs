@@ -34,7 +34,7 @@ pub const STREAM_ID_MAX: i64 = (1 << 53) - 1;
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[kube(
     group = "pyramid.dev",
-    version = "v1alpha1",
+    version = "v1",
     kind = "Subscription",
     namespaced,
     status = "SubscriptionStatus",
@@ -83,7 +83,7 @@ pub const STREAM_ID_MAX: i64 = (1 << 53) - 1;
     printcolumn(
         name = "Pushers",
         type_ = "integer",
-        json_path = ".status.connectedPushers",
+        json_path = ".status.pusherCount",
         description = "The number of Pods with a connected pusher"
     ),
     printcolumn(
@@ -108,8 +108,8 @@ pub const STREAM_ID_MAX: i64 = (1 << 53) - 1;
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    validation = Rule::new("has(self.streams) || has(self.selector)")
-        .message("at least one of streams and selector must be set"),
+    validation = Rule::new("has(self.streams) || has(self.streamSelector)")
+        .message("at least one of streams and streamSelector must be set"),
     validation = Rule::new(
         "!has(self.onReject) || !has(self.streams) || !self.streams.exists(s, \
          s.name == self.onReject.parkTo.name && \
@@ -136,7 +136,7 @@ pub struct SubscriptionSpec {
     /// Selects Streams in the Subscription's namespace by label, including Streams that are created
     /// later. It never selects the Stream in onReject.parkTo.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub selector: Option<LabelSelector>,
+    pub stream_selector: Option<LabelSelector>,
     /// Where delivery starts in a Stream for which the application has no stored offset. Immutable.
     #[serde(default)]
     #[x_kube(validation = Rule::new("self == oldSelf").message("startFrom is immutable"))]
@@ -169,7 +169,7 @@ pub struct SubscriptionSpec {
         length(max = SKIPS_MAX + 1),
         extend(
             "x-kubernetes-list-type" = "map",
-            "x-kubernetes-list-map-keys" = ["streamId", "epoch", "offset", "key"]
+            "x-kubernetes-list-map-keys" = ["streamID", "epoch", "offset", "key"]
         )
     )]
     #[x_kube(
@@ -204,6 +204,7 @@ pub struct Skip {
     #[schemars(length(max = 63), regex(pattern = "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$"))]
     pub namespace: String,
     /// The stream id of the application's position, as in status.streams.
+    #[serde(rename = "streamID")]
     #[schemars(range(min = 1, max = STREAM_ID_MAX))]
     pub stream_id: i64,
     /// The epoch of the application's position, as in status.streams.
@@ -254,6 +255,7 @@ impl Skip {
 #[serde(rename_all = "camelCase")]
 pub struct ResumeAt {
     /// The current id of the stream.
+    #[serde(rename = "streamID")]
     #[schemars(range(min = 1, max = STREAM_ID_MAX))]
     pub stream_id: i64,
     /// The current epoch of the stream.
@@ -290,7 +292,7 @@ pub struct StreamRef {
     #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
     pub name: String,
     /// The namespace of the Stream. Defaults to the Subscription's namespace. A Stream in another
-    /// namespace must list the Subscription's service accounts in spec.subscribers.
+    /// namespace must list the Subscription's service accounts in spec.readers.
     #[serde(default)]
     #[schemars(length(max = 63), regex(pattern = "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$"))]
     pub namespace: String,
@@ -357,9 +359,9 @@ pub struct Delivery {
     /// How long the application may take to handle one push, in seconds. After a timeout, the next
     /// push has half as many records. For a single record the timeout grows instead, up to 5
     /// minutes.
-    #[serde(default = "default_ack_timeout")]
+    #[serde(default = "default_push_timeout")]
     #[schemars(range(min = 1, max = 3600))]
-    pub ack_timeout_seconds: i32,
+    pub push_timeout_seconds: i32,
     /// The maximum number of records in one push. A push over HTTP never has more than 4096.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 1_000_000))]
@@ -376,7 +378,7 @@ impl Default for Delivery {
         Self {
             mode: DeliveryMode::default(),
             shards: default_shards(),
-            ack_timeout_seconds: default_ack_timeout(),
+            push_timeout_seconds: default_push_timeout(),
             max_push_records: None,
             max_push_bytes: None,
         }
@@ -387,7 +389,7 @@ fn default_shards() -> i32 {
     1
 }
 
-fn default_ack_timeout() -> i32 {
+fn default_push_timeout() -> i32 {
     30
 }
 
@@ -408,8 +410,7 @@ pub enum DeliveryMode {
         .message("target.path needs target.protocol HTTP")
 )]
 pub struct Target {
-    /// The port on which the application listens on the Pod's loopback address. The Pod annotation
-    /// pyramid.dev/app-port overrides it.
+    /// The port on which the application listens on the Pod's loopback address.
     #[serde(default = "default_port")]
     #[schemars(range(min = 1, max = 65535))]
     #[x_kube(
@@ -468,7 +469,7 @@ pub struct SubscriptionStatus {
     pub stream_count: Option<i32>,
     /// The number of Pods with a connected pusher.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub connected_pushers: Option<i32>,
+    pub pusher_count: Option<i32>,
     /// A Pod whose appends are failing, and why.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub append_error: Option<String>,
@@ -515,7 +516,7 @@ pub struct StreamLag {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<String>,
     /// The stream id of the application's position.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, rename = "streamID", skip_serializing_if = "Option::is_none")]
     pub stream_id: Option<i64>,
     /// The epoch of the application's position.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -539,7 +540,7 @@ pub struct StreamLag {
     pub lag_seconds: Option<i64>,
     /// The Pod that reported this state. With Exclusive delivery, this Pod receives the records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub active_pod: Option<String>,
+    pub pod: Option<String>,
     /// The state of that Pod's pusher for this Stream, such as PUSHING, WAITING, RETRYING or
     /// HALTED_REJECTED. Absent if no connected pusher reports the Stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -10,9 +10,7 @@ pub mod pod;
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{
-    Affinity, ResourceRequirements, Toleration, TopologySpreadConstraint,
-};
+use k8s_openapi::api::core::v1::ResourceRequirements;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{CustomResource, KubeSchema};
@@ -102,7 +100,7 @@ const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[kube(
     group = "pyramid.dev",
-    version = "v1alpha1",
+    version = "v1",
     kind = "Writer",
     namespaced,
     status = "WriterStatus",
@@ -139,7 +137,7 @@ const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
     printcolumn(
         name = "Streams",
         type_ = "integer",
-        json_path = ".status.streams",
+        json_path = ".status.streamCount",
         description = "The number of bound Streams"
     ),
     printcolumn(
@@ -159,7 +157,7 @@ const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
         priority = 1
     ),
     printcolumn(
-        name = "RecoveryPoint",
+        name = "Recovery-Point",
         type_ = "date",
         json_path = ".status.recoveryPoint",
         description = "The age of the oldest record that is not archived in the bucket yet",
@@ -186,7 +184,7 @@ pub struct WriterSpec {
     #[serde(default)]
     pub storage: Storage,
     /// The bucket to which sealed chunks of the log are shipped.
-    pub object_storage: ObjectStorage,
+    pub object_store: ObjectStore,
     /// Determines when the records of a Stream are sealed into a chunk and shipped to the bucket.
     /// A change restarts the replicas, one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -205,11 +203,8 @@ pub struct WriterSpec {
     /// time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quotas: Option<Quotas>,
-    /// Constrains the nodes on which replicas may run.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub scheduling: Option<Scheduling>,
-    /// The labels, annotations, service account, environment and user of the Pods. A change
-    /// restarts the replicas, one at a time.
+    /// The labels, annotations, service account, environment, user and placement of the Pods. A
+    /// change restarts the replicas, one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<PodSettings>,
     /// The compute resources of each replica. Defaults to requests of 250m CPU and 512Mi memory,
@@ -247,7 +242,7 @@ pub struct Storage {
     /// new Writer with the same name adopts them. Delete removes them once no Stream is bound to
     /// the Writer.
     #[serde(default)]
-    pub when_deleted: DeletionPolicy,
+    pub deletion_policy: DeletionPolicy,
 }
 
 impl Default for Storage {
@@ -255,7 +250,7 @@ impl Default for Storage {
         Self {
             size: default_size(),
             storage_class_name: None,
-            when_deleted: DeletionPolicy::default(),
+            deletion_policy: DeletionPolicy::default(),
         }
     }
 }
@@ -304,23 +299,23 @@ impl Provider {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("self.bucket == oldSelf.bucket")
-        .message("objectStorage.bucket is immutable").field_path(".bucket"),
+        .message("objectStore.bucket is immutable").field_path(".bucket"),
     validation = Rule::new("has(self.prefix) == has(oldSelf.prefix) && (!has(self.prefix) || self.prefix == oldSelf.prefix)")
-        .message("objectStorage.prefix cannot be added, changed or removed").field_path(".prefix"),
+        .message("objectStore.prefix cannot be added, changed or removed").field_path(".prefix"),
     validation = Rule::new("has(self.endpoint) == has(oldSelf.endpoint)")
-        .message("objectStorage.endpoint cannot be added or removed").field_path(".endpoint"),
+        .message("objectStore.endpoint cannot be added or removed").field_path(".endpoint"),
     validation = Rule::new("self.provider == oldSelf.provider")
-        .message("objectStorage.provider is immutable").field_path(".provider"),
+        .message("objectStore.provider is immutable").field_path(".provider"),
     validation = Rule::new("has(self.account) == (self.provider == 'Azure')")
-        .message("objectStorage.account is required for the provider Azure, and not allowed for others").field_path(".account"),
+        .message("objectStore.account is required for the provider Azure, and not allowed for others").field_path(".account"),
     validation = Rule::new("!has(self.region) || self.provider == 'S3'")
-        .message("objectStorage.region applies only to the provider S3").field_path(".region"),
+        .message("objectStore.region applies only to the provider S3").field_path(".region"),
     validation = Rule::new("!self.bucket.contains('_') || self.provider == 'GCS'")
-        .message("objectStorage.bucket may contain underscores only with the provider GCS").field_path(".bucket"),
+        .message("objectStore.bucket may contain underscores only with the provider GCS").field_path(".bucket"),
     validation = Rule::new("self.provider != 'Azure' || !self.bucket.matches('[.]|--')")
-        .message("objectStorage.bucket is an Azure container, and must not contain dots or consecutive hyphens").field_path(".bucket")
+        .message("objectStore.bucket is an Azure container, and must not contain dots or consecutive hyphens").field_path(".bucket")
 )]
-pub struct ObjectStorage {
+pub struct ObjectStore {
     /// S3 for Amazon S3 and compatible stores, GCS for Google Cloud Storage, or Azure for Azure
     /// Blob Storage. Immutable.
     #[serde(default)]
@@ -328,12 +323,12 @@ pub struct ObjectStorage {
     /// The Azure storage account. Required for Azure, and not allowed otherwise. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 3, max = 24), regex(pattern = "^[a-z0-9]+$"))]
-    #[x_kube(validation = Rule::new("self == oldSelf").message("objectStorage.account is immutable"))]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("objectStore.account is immutable"))]
     pub account: Option<String>,
     /// The name of an existing bucket, or of a container on Azure. Immutable.
     #[schemars(length(min = 3, max = 63), regex(pattern = "^[a-z0-9][a-z0-9._-]*[a-z0-9]$"))]
     #[x_kube(validation = Rule::new("!self.contains('..') && !isIP(self)")
-        .message("objectStorage.bucket must not contain consecutive dots or be an IP address"))]
+        .message("objectStore.bucket must not contain consecutive dots or be an IP address"))]
     pub bucket: String,
     /// The key prefix for all objects. Defaults to "NAMESPACE/NAME". Immutable. The objects of a
     /// previous Writer below it keep a new one from being founded.
@@ -358,7 +353,7 @@ pub struct ObjectStorage {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 64))]
     #[x_kube(validation = Rule::new("self.matches('^[a-z0-9-]+$')")
-        .message("objectStorage.region must consist of lowercase letters, digits and '-', such as eu-north-1"))]
+        .message("objectStore.region must consist of lowercase letters, digits and '-', such as eu-north-1"))]
     pub region: Option<String>,
     /// The URL of the object store, consisting of http or https, a host and an optional port.
     /// Defaults to the provider's public service. It can be changed after creation, but not added
@@ -367,11 +362,11 @@ pub struct ObjectStorage {
     #[schemars(length(min = 1, max = 512))]
     #[x_kube(
         validation = Rule::new("isURL(self) && url(self).getScheme() in ['https', 'http']")
-            .message("objectStorage.endpoint must be an http or https URL"),
+            .message("objectStore.endpoint must be an http or https URL"),
         validation = Rule::new("!isURL(self) || self.matches('^[a-zA-Z]+://[^/?#@]+/?$')")
-            .message("objectStorage.endpoint must contain only a scheme, host and port, such as https://s3.example.com:9000; put credentials in a Secret"),
+            .message("objectStore.endpoint must contain only a scheme, host and port, such as https://s3.example.com:9000; put credentials in a Secret"),
         validation = Rule::new(NO_METADATA_ENDPOINT_RULE)
-            .message("objectStorage.endpoint must not point to an instance metadata service, such as 169.254.169.254; use the address of an object store")
+            .message("objectStore.endpoint must not point to an instance metadata service, such as 169.254.169.254; use the address of an object store")
     )]
     pub endpoint: Option<String>,
     /// A Secret in the Writer's namespace. For S3 it has the keys "accessKeyId", "secretAccessKey"
@@ -386,7 +381,7 @@ pub struct ObjectStorage {
     pub ca_config_map_ref: Option<LocalRef>,
 }
 
-impl ObjectStorage {
+impl ObjectStore {
     /// Returns the location in the form that the Writer takes, such as `gs://BUCKET`.
     #[must_use]
     pub fn url(&self) -> String {
@@ -410,8 +405,8 @@ pub struct ChunkLimits {
         length(min = 1, max = 32),
         regex(pattern = "^[0-9]+([.][0-9]+)?([kMGTPE]|[KMGTPE]i)?$")
     )]
-    #[x_kube(validation = Rule::new(CHUNK_SIZE_RULE).message("chunks.size must be from 64Ki to 64Mi"))]
-    pub size: Option<String>,
+    #[x_kube(validation = Rule::new(CHUNK_SIZE_RULE).message("chunks.maxBytes must be from 64Ki to 64Mi"))]
+    pub max_bytes: Option<String>,
     /// The age of the oldest record at which a chunk is sealed, in seconds. It also sets how often
     /// snapshots are published. A shorter age removes trimmed chunks from the bucket sooner, but
     /// costs more requests. Defaults to 3600.
@@ -499,34 +494,6 @@ pub enum AllowedFrom {
     All,
 }
 
-/// Scheduling constraints for replicas.
-#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
-#[serde(rename_all = "camelCase")]
-pub struct Scheduling {
-    /// The labels that a node must have to run a replica.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("maxProperties" = 32))]
-    pub node_selector: Option<BTreeMap<String, String>>,
-    /// The tolerations of the replica Pods.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 32), extend("x-kubernetes-list-type" = "atomic"))]
-    pub tolerations: Option<Vec<Toleration>>,
-    /// The PriorityClass of the replica Pods. It must exist, and must not be a system class.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(min = 1, max = 253), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
-    #[x_kube(validation = Rule::new("!self.startsWith('system-')")
-        .message("scheduling.priorityClassName must not be a system class, which could preempt the cluster's own Pods; create a PriorityClass"))]
-    pub priority_class_name: Option<String>,
-    /// The affinity of the replica Pods, in addition to a preference for nodes without another
-    /// replica. Pod affinity and anti-affinity apply only to Pods in the Writer's namespace.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub affinity: Option<Affinity>,
-    /// Replaces the default constraints, which spread replicas over zones and nodes where possible.
-    /// A constraint without a labelSelector selects the Writer's Pods.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub topology_spread_constraints: Option<Vec<TopologySpreadConstraint>>,
-}
-
 /// The compute resources of a container.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[x_kube(
@@ -588,7 +555,7 @@ pub struct WriterStatus {
     pub leader: Option<String>,
     /// The number of Streams bound to the Writer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub streams: Option<i32>,
+    pub stream_count: Option<i32>,
     /// The identity of the Writer's data, as 32 hexadecimal digits. It never changes once the Writer
     /// has been bootstrapped or recovered.
     #[serde(default, rename = "clusterID", skip_serializing_if = "Option::is_none")]
@@ -614,7 +581,7 @@ pub struct WriterStatus {
     /// When the operator will raise the feature level. The previous image can be restored until
     /// then. Unset if the replicas support no higher level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub feature_level_rises_at: Option<Time>,
+    pub feature_level_raise_time: Option<Time>,
     /// The chart values that this status describes, as the annotation "checksum/settings" of the
     /// operator's Pods. An upgrade can change them without a new generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -635,11 +602,11 @@ pub struct WriterStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "atomic"))]
     pub tenants: Vec<TenantStatus>,
-    /// The value for the annotation pyramid.dev/end-window. It works once.
+    /// The value for the annotation pyramid.dev/end-recovery-window. It works once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub window_token: Option<String>,
+    pub recovery_window_token: Option<String>,
     /// The current conditions of the Writer. Known types are Ready, Degraded, Progressing,
-    /// StorageReady, ObjectStorageReady, ReplicasSpread, KeyBackedUp, Drained, Paused,
+    /// StorageReady, ObjectStoreReady, ReplicasSpread, KeyBackedUp, Drained, Paused,
     /// Deleting and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
@@ -675,10 +642,10 @@ pub struct KeyStatus {
     pub stream_count: i64,
     /// Why the newest key is not active yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub waiting: Option<String>,
+    pub message: Option<String>,
     /// When a retired key should be unused, to within five minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub needed_until: Option<Time>,
+    pub needed_until_time: Option<Time>,
 }
 
 /// The result of a recovery.
@@ -721,28 +688,30 @@ pub struct Member {
     /// The member's decimal node ID, which is never reused.
     pub id: String,
     /// The UID of the PersistentVolumeClaim that holds the member's data.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, rename = "volumeUID", skip_serializing_if = "Option::is_none")]
     pub volume_uid: Option<String>,
-    /// Leader, Follower or Learner. A learner is catching up and does not vote yet.
+    /// Leader, Follower or Learner. A learner is catching up and does not vote yet. A later version
+    /// may add roles.
     #[serde(default)]
+    #[schemars(with = "String")]
     pub role: Role,
     /// The node on which the Pod runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
+    pub node_name: Option<String>,
     /// The container image of the Pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
     /// The number of committed log entries that the member lacks, rounded down to one significant
     /// digit. Unset if it is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lag: Option<i64>,
+    pub lag_entries: Option<i64>,
     /// Why the member is not healthy. Unset if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub problem: Option<String>,
+    pub message: Option<String>,
 }
 
 /// The role of a member.
-#[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     /// The member accepts appends.
     Leader,
@@ -751,6 +720,9 @@ pub enum Role {
     Follower,
     /// The member receives the log, but does not vote yet.
     Learner,
+    /// A role that a later version has written. It must not make the whole Writer unreadable.
+    #[serde(other)]
+    Unknown,
 }
 
 /// A period in which a Writer has no leader.
@@ -758,7 +730,7 @@ pub enum Role {
 #[serde(rename_all = "camelCase")]
 pub struct Outage {
     /// When the operator first found no leader.
-    pub since: Time,
+    pub start_time: Time,
     /// The value that approves a way out in the annotations pyramid.dev/recover,
     /// pyramid.dev/continue-from and pyramid.dev/start-empty. It changes after each use.
     pub token: String,

@@ -48,7 +48,7 @@ def wait_for(system, what, condition):
 @contextmanager
 def under_load(system, *workload):
     """Starts `pyramid bench` once all replicas have the whole log. Yields it, the leader and the followers."""
-    idle, _ = wait_for(system, "all replicas", lambda _, followers: [one["lag"] for one in followers] == [0, 0])
+    idle, _ = wait_for(system, "all replicas", lambda _, followers: [one["lag_entries"] for one in followers] == [0, 0])
     command = list(map(str, [*system.client(), *workload]))
     with subprocess.Popen(command, cwd=system.directory, stdout=subprocess.PIPE, text=True) as load:
         load.started = time.monotonic()

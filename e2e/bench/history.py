@@ -23,7 +23,7 @@ import grpc
 
 from measure import print_line
 from plot import plot
-from systems import Program, Pyramid, Tools, free_port
+from systems import Program, Pyramid, Tools, free_port, writer_metrics
 
 HERE = Path(__file__).resolve().parent
 # The length of a checkpoint's header and of its hash; see docs/internals/formats.md.
@@ -31,7 +31,7 @@ HEADER_LEN, HASH_LEN = 72, 32
 PAGE_CHUNKS, CHUNK_RECORDS, CHUNK_BYTES = 900, 8_000, 8 << 20
 SLOW_STREAMS = 20
 # With these flags, snapshots and deletions follow within seconds.
-SHORT_WAITS = ["--chunk-age-ms", 2_000, "--url-lifetime-seconds", 2]
+SHORT_WAITS = ["--chunk-age", "2s", "--url-lifetime", "2s"]
 
 sys.path.append(str(HERE.parents[1] / "dataplane/protocol/proto"))
 stored = grpc.protos("pyramid/stored/v1/stored.proto")
@@ -54,7 +54,7 @@ class Writer(Pyramid):
     def program(self, memory="1GiB"):
         options = ["--object-store", "s3://bench", "--store-endpoint", f"http://{self.url}", "--listen", self.listen,
                    "--admin-listen", "127.0.0.1:0", "--local-listen", "127.0.0.1:0", "--ops-listen", self.ops,
-                   "--memory-bytes-max", memory, *SHORT_WAITS]
+                   "--max-memory-bytes", memory, *SHORT_WAITS]
         keys = {"AWS_ACCESS_KEY_ID": "unused", "AWS_SECRET_ACCESS_KEY": "unused"}
         return Program([self.tools.pyramid, "dev", *options], r"(?m)^ready|pyramid stream", self.directory, keys)
 
@@ -78,9 +78,12 @@ class Writer(Pyramid):
             return json.load(response)
 
     def metric(self, name):
-        with urllib.request.urlopen(f"http://{self.ops}/metrics") as response:
-            found = re.search(rf"(?m)^pyramid_writer_{name} (\S+)", response.read().decode())
-        return float(found[1]) if found else 0
+        return writer_metrics([self.ops])[name]
+
+    def count_shipped(self, names):
+        """Returns how many of the streams have all their records in the object store."""
+        streams = map(json.loads, self.stream("list", "--output", "json").splitlines())
+        return sum(it["name"] in names and it["shipped_offset"] == it["next_offset"] for it in streams)
 
     def peak_mib(self):
         status = Path(f"/proc/{self.server.process.pid}/status").read_text()
@@ -142,7 +145,7 @@ def measure_trim(tools, arguments):
         for number in range(count):
             stream.chunks.add(base_offset=number, next_offset=number + 1, intent=1, r=number, total_len=CHUNK_BYTES,
                               plain_bytes=CHUNK_BYTES, head_sha256=os.urandom(32), head_len=2816,
-                              wrapped_key=stream.chunks[0].wrapped_key, key_generation=1)
+                              wrapped_key=stream.chunks[0].wrapped_key, key_generation=1, version=1)
         del stream.chunks[0]
         stream.next_offset = stream.shipped_offset = count
         spread = hashlib.sha256(struct.pack("<Q", stream.id)).hexdigest()[:2]
@@ -164,7 +167,7 @@ def measure_trim(tools, arguments):
         wait_until(lambda: writer.metric("index_pages_stored_total") >= count // PAGE_CHUNKS)
         writer.restart()
         before = count_gets()
-        request = messages.ReadRequest(stream="large", offset=count // 2, want_locations=True, max_records=1)
+        request = messages.ReadRequest(stream="large", offset=count // 2, chunk_versions=[1], max_records=1)
         assert any(item.HasField("chunk") for item in writer.calls().Read(request))
         requests, usual = count_gets() - before, median_ms()
         writer.stream("trim", "large", count, "--yes")

@@ -265,7 +265,7 @@ def active_streams(streams, megabytes_per_second, wal, seconds):
                 * RECORD_BYTES / max(samples) / 1e6,
                 "peak use of the WAL": max(it["wal_used_bytes"] / it["wal_max_bytes"] for it in samples.values()) * 100}
     title = f"{megabytes_per_second} MB/s on {streams:,} streams for {seconds} s, with a WAL of {wal}"
-    system = pyramid_with("--memory-bytes-max=1GiB", f"--wal-bytes-max={wal.replace(' ', '')}", s3_slowdown=1)
+    system = pyramid_with("--max-memory-bytes=1GiB", f"--max-wal-bytes={wal.replace(' ', '')}", s3_slowdown=1)
     return Row(title, (system,), measure, {REFUSED: "", RATE: "MB/s", "peak use of the WAL": "%"}, runs=1, baseline_runs=0)
 
 
@@ -281,11 +281,11 @@ def interleaved(records, in_flight, appends):
         (_, used_by_one), (read, used) = cost(system, 1), cost(system, 100)
         return {READ_BYTES: read / (appends * records * RECORD_BYTES), CPU_RATIO: used / used_by_one}
     return Row(f"100 interleaved streams, {records} record{'s' * (records > 1)} per append",
-               (pyramid_with("--memory-bytes-max=256MiB"),), measure, {READ_BYTES: "", CPU_RATIO: ""}, baseline_runs=1)
+               (pyramid_with("--max-memory-bytes=256MiB"),), measure, {READ_BYTES: "", CPU_RATIO: ""}, baseline_runs=1)
 
 
 # The metric that counts each kind of traffic, apart from that to a follower.
-TRAFFIC_METRICS = {"to a live reader": "sent_bytes_total", "in the WAL": "wal_used_bytes"}
+TRAFFIC_METRICS = {"to a live reader": "read_bytes_total", "in the WAL": "wal_used_bytes"}
 TO_FOLLOWER, IN_CHUNKS = "to a follower", "in chunks"
 
 
@@ -313,7 +313,7 @@ def traffic(system):
     return {name: (after[name] - before[name]) / appended * 100 for name in after} | {IN_CHUNKS: in_chunks * 100}
 
 
-DEFAULT_POD = ("--memory-bytes-max=1GiB", "--wal-bytes-max=6GiB")
+DEFAULT_POD = ("--max-memory-bytes=1GiB", "--max-wal-bytes=6GiB")
 IN_PRODUCTION, BEST_CASE = (PyramidInProduction, KafkaInProduction, NatsInProduction), (Pyramid, Kafka, Nats)
 BATCH_UNITS = {RATE: "/s", UPLOADED: "/s", CPU: "µs", SERVER_CPU: "µs"}
 GROUPS = {
@@ -334,7 +334,7 @@ GROUPS = {
     "pyramid": [
         Row("HTTP: one append at a time", (PyramidOverHttp,), over_http, LATENCY | {"16 producers × 100 records": "/s"}),
         Row("Catch-up from the model of S3", (pyramid_with(s3_slowdown=1),), catch_up("from_chunks"), {RATE: "MB/s"}),
-        Row("A quiet tenant while a loud one overloads the Writer", (pyramid_with("--memory-bytes-max=1GiB"),), two_tenants,
+        Row("A quiet tenant while a loud one overloads the Writer", (pyramid_with("--max-memory-bytes=1GiB"),), two_tenants,
             {"p99 beside the loud one": "ms", "p99 alone": "ms", P99_RISE: "", "rate of the loud one": "/s"}),
     ],
     "limits": [
@@ -345,7 +345,7 @@ GROUPS = {
         interleaved(records=10, in_flight=64, appends=20_000),
         interleaved(records=1, in_flight=256, appends=100_000),
         Row("A quiet tenant while a loud one is throttled",
-            (pyramid_with("--memory-bytes-max=1GiB", "--wal-bytes-max=128MiB", "--segment-bytes=16MiB",
+            (pyramid_with("--max-memory-bytes=1GiB", "--max-wal-bytes=128MiB", "--segment-bytes=16MiB",
                           s3_slowdown=SLOWDOWN),), throttled_tenants,
             {"p50 beside the throttled one": "ms", "p50 alone": "ms", P50_RISE: ""}, baseline_runs=1),
     ],

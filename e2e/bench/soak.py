@@ -15,7 +15,6 @@ import sys
 import tempfile
 import threading
 import time
-import urllib.request
 from collections import Counter, defaultdict, deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -33,10 +32,10 @@ RECORD_BYTES, BUSY_APPEND_RECORDS = 1024, 100
 # A slow stream gets one record in this time, and each one becomes a chunk.
 SLOW_INTERVAL_SECONDS = 2
 BUSY_FLAGS = ("--max-bytes", "256MiB")
-SLOW_FLAGS = ("--chunk-age-ms", 1000)
+SLOW_FLAGS = ("--chunk-age", "1s")
 # Each replica has the memory of a default Pod. The short waits let deletions follow within minutes.
-WRITER_FLAGS = ("--memory-bytes-max", "3GiB", "--wal-bytes-max", "2GiB", "--chunk-age-ms", 30_000,
-                "--url-lifetime-seconds", 15)
+WRITER_FLAGS = ("--max-memory-bytes", "3GiB", "--max-wal-bytes", "2GiB", "--chunk-age", "30s",
+                "--url-lifetime", "15s")
 SAMPLES = 120
 # The summary compares the second and the last of this many parts. The first one is the warm-up.
 PARTS = 4
@@ -171,9 +170,8 @@ def check(system, application, appended):
         sys.exit(f"appended {appended}, received {application.received}: {application.errors}")
     totals = {"records appended and pushed": appended.total(), "records trimmed": sum(
         json.loads(line)["first_offset"] for line in system.stream("ls", "--output", "json").splitlines())}
-    replicas = json.loads((system.directory / ".pyramid/dev.json").read_text())["replicas"]
-    pages = "".join(urllib.request.urlopen(f"http://{it['ops']}/metrics").read().decode() for it in replicas)
-    return totals | {name: sum(map(int, re.findall(rf"(?m)^pyramid_writer_{name} (\d+)", pages))) for name in COUNTERS}
+    metrics = system.metrics()
+    return totals | {name: int(metrics[name]) for name in COUNTERS}
 
 
 def print_summary(charts):

@@ -16,7 +16,6 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections import Counter
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -239,13 +238,8 @@ class Pyramid(System):
         return [self.server.process.pid, *(int(Path(it["data_dir"], "pid").read_text()) for it in replicas)]
 
     def metrics(self):
-        """Returns the metrics without their prefix, each summed over its labels and the replicas."""
-        values, info = Counter(), self.info()
-        for replica in info["replicas"] if self.replicas > 1 else [info]:
-            with urllib.request.urlopen(f"http://{replica['ops']}/metrics", timeout=START_TIMEOUT) as response:
-                for name, value in re.findall(r"(?m)^pyramid_writer_(\w+).* (\S+)$", response.read().decode()):
-                    values[name] += float(value)
-        return values
+        info = self.info()
+        return writer_metrics(it["ops"] for it in (info["replicas"] if self.replicas > 1 else [info]))
 
     def wait_for_archive(self):
         """Waits until the whole log is archived, so that a load is charged for all its work, and the next for none."""
@@ -272,7 +266,7 @@ class PyramidReplicated(Pyramid):
 class PyramidInProduction(Production, Pyramid):
     """Each replica has the memory of a default Pod, and the WAL budget of a default volume."""
 
-    options = ("--memory-bytes-max=3GiB", "--wal-bytes-max=6GiB")
+    options = ("--max-memory-bytes=3GiB", "--max-wal-bytes=6GiB")
     s3_slowdown = 1
 
 
@@ -289,6 +283,22 @@ class PyramidOverHttp(Pyramid):
 def pyramid_with(*options, s3_slowdown=0):
     """Returns a setup with one replica and these flags."""
     return type("Pyramid", (Pyramid,), {"options": options, "s3_slowdown": s3_slowdown})
+
+
+def writer_metrics(addresses):
+    """Returns the metrics of replicas without their prefix, each summed over its labels and the replicas.
+
+    A metric that is declared but has no series is 0. An unknown name raises a KeyError.
+    """
+    values = {}
+    for address in addresses:
+        with urllib.request.urlopen(f"http://{address}/metrics", timeout=START_TIMEOUT) as response:
+            page = response.read().decode()
+        for name in re.findall(r"(?m)^# TYPE pyramid_writer_(\w+) gauge$", page):
+            values.setdefault(name, 0)
+        for name, value in re.findall(r"(?m)^pyramid_writer_(\w+).* (\S+)$", page):
+            values[name] = values.get(name, 0) + float(value)
+    return values
 
 
 def client_processor_seconds():

@@ -222,8 +222,8 @@ class Readers(ClientTestCase):
 
     def test_eventsource_survives_an_outage_of_the_writer(self):
         self.pyramid("certificate", "issue", "--identity=app", "--out=tls-app")
-        self.pyramid("sub", "create", "work", "--stream=orders", "--allow=app")
-        self.start("pyramid-pusher", "--writer=127.0.0.1:7400", "--tls=tls-app", "--chunk-directory=.pyramid/objects", "--pod-name=p",
+        self.pyramid("sub", "apply", "work", "--stream=orders", "--attach=app")
+        self.start("pyramid-pusher", "--writer=127.0.0.1:7400", "--tls=tls-app", "--store-dir=.pyramid/objects", "--pod-name=p",
                    "--subscriptions=work=1", "--local-listen=127.0.0.1:7511", "--ops-listen=127.0.0.1:7521")
         self.api.post(RECORDS, content="one").raise_for_status()
         before = self.follow(URL.replace("7410", "7511"))

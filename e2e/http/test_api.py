@@ -17,6 +17,8 @@ from cloudevents.core.v1.event import CloudEvent
 from harness import ROOT, TestCase
 
 SPEC = yaml.safe_load((ROOT / "docs/openapi.yaml").read_text())
+for nested in ["Record", "Header"]:  # Clients must tolerate other members, but this pusher must send none.
+    SPEC["components"]["schemas"][nested]["additionalProperties"] = False
 OPERATIONS = [(path, method, item[method]) for path, item in SPEC["paths"].items()
               for method in item if method != "parameters"]
 RECORDS = "/streams/orders/records"
@@ -125,9 +127,9 @@ class Api(TestCase):
         self.assert_problem(self.append("d", producer | {"Pyramid-Sequence": "2"}), 409, "OUT_OF_ORDER", expected_sequence=1)
         self.assert_problem(self.append("d", producer), 400, "INVALID")
         self.assertEqual(self.api.post(init, params={"resume": producer["Pyramid-Producer"]}).json()["next_sequence"], 1)
-        self.assert_problem(self.append("d", producer | {"Pyramid-Sequence": "1"}), 409, "FENCED")
+        self.assert_problem(self.append("d", producer | {"Pyramid-Sequence": "1"}), 409, "PRODUCER_FENCED")
         self.assert_problem(self.api.post(init, params={"resume": "7"}), 400, "INVALID")
-        self.pyramid("stream", "rm-producer", "orders", "shop", "--yes")
+        self.pyramid("stream", "remove-producer", "orders", "shop", "--yes")
         self.assert_problem(self.api.post(init), 404, "UNKNOWN_PRODUCER")
         self.assertIn("?allow_restart=true", self.api.post(init).json()["detail"])
         self.assertEqual(self.api.post(init, params={"allow_restart": "true"}).json()["next_sequence"], 0)
@@ -151,7 +153,7 @@ class Api(TestCase):
             ({"time_ms": everything[3]["time_ms"] + 1}, []),
         ]:
             self.assertEqual([it["offset"] for it in lines(self.api.get(RECORDS, params=query))], offsets, query)
-        self.assert_problem(self.api.get(RECORDS, params={"offset": 9}), 416, "BEYOND_NEXT", next_offset=4)
+        self.assert_problem(self.api.get(RECORDS, params={"offset": 9}), 416, "AHEAD_OF_STREAM", next_offset=4)
         for query in [{"offset": 1, "last": 1}, {"from": "1"}, {"form": "1:0:0"}]:
             self.assert_problem(self.api.get(RECORDS, params=query), 400, "INVALID")
 
@@ -197,13 +199,13 @@ class Api(TestCase):
 
     def check_cursors(self):
         cursor = {"Pyramid-Cursor": "outbox%201", "Content-Type": "application/x-ndjson"}
-        self.assertIsNone(self.append("", cursor).json()["position"])
+        self.assertIsNone(self.append("", cursor).json()["cursor_value"])
         self.assert_problem(self.append("1", cursor), 400, "INVALID")
-        self.assert_problem(self.append("1", cursor | {"Pyramid-Base": "0", "Pyramid-Next": "1"}), 409, "WRONG_CURSOR", position=None)
-        written = self.append("1", cursor | {"Pyramid-Base": "", "Pyramid-Next": "50%25"}).json()
-        self.assert_problem(self.append("", cursor), 409, "WRONG_CURSOR", position="50%")
-        moved = self.append("", cursor | {"Pyramid-Base": "50%25", "Pyramid-Next": "2"}).json()
-        self.assertEqual(moved, written | {"first_offset": written["next_offset"], "position": "2"})
+        self.assert_problem(self.append("1", cursor | {"Pyramid-Cursor-Base": "0", "Pyramid-Cursor-Next": "1"}), 409, "WRONG_CURSOR", cursor_value=None)
+        written = self.append("1", cursor | {"Pyramid-Cursor-Base": "", "Pyramid-Cursor-Next": "50%25"}).json()
+        self.assert_problem(self.append("", cursor), 409, "WRONG_CURSOR", cursor_value="50%")
+        moved = self.append("", cursor | {"Pyramid-Cursor-Base": "50%25", "Pyramid-Cursor-Next": "2"}).json()
+        self.assertEqual(moved, written | {"first_offset": written["next_offset"], "cursor_value": "2"})
 
     def check_relay(self):
         def post(base, to, records, stream="orders", **options):

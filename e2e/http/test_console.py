@@ -163,7 +163,7 @@ class Console(TestCase):
 
     def test_parked_failing_and_skipped_records_are_explained(self):
         self.start_application()
-        self.start_dev("--subscribe=orders=http://127.0.0.1:8081/", "--park-to=parked", "--park-max=1")
+        self.start_dev("--subscribe=orders=http://127.0.0.1:8081/", "--park-to=parked", "--park-max-in-a-row=1")
         self.pyramid("stream", "append", "orders", "tea", "bad", "milk")
         self.open(self.dev["console"])
         self.shows("dev-orders has parked 1 record, the last ")
@@ -186,7 +186,7 @@ class Console(TestCase):
         self.shows("recreated")
 
         # This one lags more, but the one that is stuck comes first.
-        self.pyramid("sub", "create", "absent", "--stream=orders", "--allow=pusher")
+        self.pyramid("sub", "apply", "absent", "--stream=orders", "--attach=pusher")
         self.pyramid("stream", "append", "orders", "error", "error", "bad", "bad", "tea")
         self.click("Subscriptions")
         expect(self.main.locator("h2")).to_have_text(["dev-orders retrying", "absent no pusher"])
@@ -229,7 +229,7 @@ class Console(TestCase):
         self.start_dev()
         for stream in ["orders", "returns"]:
             self.pyramid("stream", "create", stream)
-        self.pyramid("sub", "create", "billing", "--stream=orders", "--allow=pusher")
+        self.pyramid("sub", "apply", "billing", "--stream=orders", "--attach=pusher")
         status = httpx.get(f"{self.dev['console']}api/status").json()
         [billing] = status["subscriptions"]
         self.open(self.dev["console"])

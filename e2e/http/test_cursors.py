@@ -23,7 +23,7 @@ class Scenario(TestCase):
 
     def start_writer(self):
         # Only a drain archives the log, so a recovery loses everything after it.
-        self.dev_process = self.start_dev("--archive-interval-ms=600000", *self.dev_flags)
+        self.dev_process = self.start_dev("--archive-interval=10m", *self.dev_flags)
 
     def end(self):
         return self.api.get(f"/streams/{self.output}").json()["next_offset"]
@@ -102,7 +102,7 @@ class Relay(Scenario):
     def write_manifest(self, shards):
         spec = {"streams": [{"name": "orders"}], "target": {"protocol": "HTTP", "port": 8081},
                 "delivery": {"mode": "Exclusive", "shards": shards, "maxPushRecords": 25}}
-        manifest = {"apiVersion": "pyramid.dev/v1alpha1", "kind": "Subscription", "metadata": {"name": "relay"}, "spec": spec}
+        manifest = {"apiVersion": "pyramid.dev/v1", "kind": "Subscription", "metadata": {"name": "relay"}, "spec": spec}
         (self.directory / "app.yaml").write_text(json.dumps(manifest))
 
     def send(self, orders):
@@ -110,7 +110,7 @@ class Relay(Scenario):
         return [it for it in orders if it["cents"] >= 5000]
 
     def cursor(self, name):
-        return self.api.post("/streams/large-orders/records", headers={"Pyramid-Cursor": quote(name)}).json()["position"]
+        return self.api.post("/streams/large-orders/records", headers={"Pyramid-Cursor": quote(name)}).json()["cursor_value"]
 
     def test_relay(self):
         self.write_manifest(shards=1)

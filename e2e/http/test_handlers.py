@@ -183,9 +183,9 @@ class Handlers(TestCase):
     def results(self, *flags):
         result = self.run_command(*TEST_APP, *flags)
         rules = [json.loads(line) for line in result.stdout.splitlines()]
-        self.assertEqual((len(rules), result.returncode), (19, int(any(rule["fix"] for rule in rules))), result)
+        self.assertEqual((len(rules), result.returncode), (19, 3 if any(rule["fix"] for rule in rules) else 0), result)
         self.assertIn("warning: this writes", result.stderr)
-        return {rule["rule"]: rule["result"] for rule in rules}
+        return {rule["check"]: rule["state"] for rule in rules}
 
     def failed_rules(self, application):
         class Handler(BaseHTTPRequestHandler):
@@ -209,7 +209,7 @@ class Handlers(TestCase):
                 results = self.results("--bad-record=bad", "--count-command", "curl -s 127.0.0.1:8081")
             finally:
                 server.shutdown()
-        return [rule for rule, result in results.items() if result == "FAIL"]
+        return [rule for rule, result in results.items() if result == "failed"]
 
     def test_each_wrong_handler_fails_its_rule(self):
         self.assertEqual(self.failed_rules(Application()), [])
@@ -248,10 +248,10 @@ class Handlers(TestCase):
         self.run_command("sh", "-c", start)
         self.addCleanup(lambda: os.kill(int(pid_file.read_text()), signal.SIGKILL))
         results = self.results("--restart", f"{stop}; {start}")
-        self.assertEqual(list(results.values()), ["PASS"] * 14 + ["NOT SEEN"] * 4 + ["PASS"])
-        self.assertEqual(self.results("--restart", "true")["The position survives a restart"], "NOT SEEN")
+        self.assertEqual(list(results.values()), ["ok"] * 14 + ["not_seen"] * 4 + ["ok"])
+        self.assertEqual(self.results("--restart", "true")["The position survives a restart"], "not_seen")
         results = self.results("--restart", f"{stop}; rm consumer.db*; {start}")
-        self.assertEqual(results["The position survives a restart"], "FAIL")
+        self.assertEqual(results["The position survives a restart"], "failed")
 
     def test_browser_cannot_push_to_the_samples(self):
         flags = ["--no-sandbox", "--host-resolver-rules=MAP attacker.test 127.0.0.1"]

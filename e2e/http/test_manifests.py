@@ -8,7 +8,7 @@ from harness import TestCase
 
 
 def stream(name, **retention):
-    return {"apiVersion": "pyramid.dev/v1alpha1", "kind": "Stream", "metadata": {"name": name}, "spec": {"retention": retention}}
+    return {"apiVersion": "pyramid.dev/v1", "kind": "Stream", "metadata": {"name": name}, "spec": {"retention": retention}}
 
 
 class Manifests(TestCase):
@@ -54,7 +54,7 @@ class Manifests(TestCase):
     def test_reload_raises_the_shards_but_never_lowers_them(self):
         def subscription(shards):
             spec = {"streams": [{"name": "orders"}], "delivery": {"shards": shards}}
-            return {"apiVersion": "pyramid.dev/v1alpha1", "kind": "Subscription", "metadata": {"name": "billing"}, "spec": spec}
+            return {"apiVersion": "pyramid.dev/v1", "kind": "Subscription", "metadata": {"name": "billing"}, "spec": spec}
 
         (self.directory / "billing.yaml").write_text(json.dumps(subscription(2)))
         self.start_dev("-f", "billing.yaml")

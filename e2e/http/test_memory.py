@@ -81,12 +81,12 @@ class Memory(harness.TestCase):
         # Zeros arrive compressed and grow most in JSON. Noise fills the connection to the Writer.
         for stream, content in zip(BACKLOGS * 8, itertools.cycle([bytes(len(NOISE)), NOISE])):
             self.api.post(f"/streams/{stream}/records", content=content).raise_for_status()
-        self.pyramid("sub", "create", "s", "--allow=pusher", *(f"--stream={stream}" for stream in BACKLOGS))
+        self.pyramid("sub", "apply", "s", "--attach=pusher", *(f"--stream={stream}" for stream in BACKLOGS))
         self.start_stalled_application()
         self.pusher = self.start(
             "sh", "-c", 'echo 0 >"$0" && exec "$@"', self.create_cgroup() / "cgroup.procs",
             "pyramid-pusher", "--writer=127.0.0.1:7400", "--tls=.pyramid/tls/pusher", "--pod-name=pod",
-            "--subscriptions=s=http://127.0.0.1:8081/", f"--chunk-directory={self.directory}/.pyramid/objects",
+            "--subscriptions=s=http://127.0.0.1:8081/", f"--store-dir={self.directory}/.pyramid/objects",
             f"--local-listen=127.0.0.1:{PORT}", "--ops-listen=127.0.0.1:0", stdout=subprocess.PIPE)
         self.assertTrue(self.pusher.stdout.readline(), self.logged())
         self.until("a push stalls", lambda: self.pushes)

@@ -88,7 +88,7 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
 
     def test_parked_records(self):
         db = self.database()
-        subscription = "{apiVersion: pyramid.dev/v1alpha1, kind: Subscription, metadata: {name: %s}, spec: {%s, target: {protocol: HTTP, port: 8081}}}"
+        subscription = "{apiVersion: pyramid.dev/v1, kind: Subscription, metadata: {name: %s}, spec: {%s, target: {protocol: HTTP, port: 8081}}}"
         (self.directory / "app.yaml").write_text("\n---\n".join([
             subscription % ("billing", "streams: [{name: orders}], onReject: {parkTo: {name: orders-parked}}"),
             subscription % ("repair", "streams: [{name: orders-parked}]")]))
@@ -139,9 +139,9 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
     def test_two_pods_apply_each_parked_record_once(self):
         db = self.database()
         self.start_dev()
-        for name, stream, flags in [("repair", "orders-parked", []), ("billing", "orders", ["--park-to=orders-parked", "--park-max=1000"])]:
+        for name, stream, flags in [("repair", "orders-parked", []), ("billing", "orders", ["--park-to=orders-parked", "--park-max-in-a-row=1000"])]:
             self.pyramid("stream", "create", stream)
-            self.pyramid("sub", "create", name, f"--stream={stream}", "--allow=pusher", *flags)
+            self.pyramid("sub", "apply", name, f"--stream={stream}", "--attach=pusher", *flags)
 
         def start_pod(number):
             # Pod 1 rejects each 100th original, and Pod 2 each 200th. Record 99 is parked, but cannot be omitted.
@@ -151,7 +151,7 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
             return [self.start_python("-c", source), self.start(
                 "pyramid-pusher", "--writer=127.0.0.1:7400", "--tls=.pyramid/tls/pusher", f"--pod-name=pod-{number}",
                 f"--subscriptions=billing=http://127.0.0.1:808{number}/,repair=http://localhost:808{number}/",
-                "--local-listen=127.0.0.1:0", "--ops-listen=127.0.0.1:0", "--chunk-directory=.pyramid/objects")]
+                "--local-listen=127.0.0.1:0", "--ops-listen=127.0.0.1:0", "--store-dir=.pyramid/objects")]
 
         def is_applied(*streams):
             positions = dict(db.execute("SELECT * FROM positions").fetchall())

@@ -44,7 +44,7 @@ class Splits(Database):
     def write_manifest(self, shards):
         spec = {"streams": [{"name": "orders"}], "target": {"protocol": "HTTP", "port": 8081},
                 "delivery": {"mode": "Exclusive", "shards": shards}}
-        manifest = {"apiVersion": "pyramid.dev/v1alpha1", "kind": "Subscription", "metadata": {"name": "billing"}, "spec": spec}
+        manifest = {"apiVersion": "pyramid.dev/v1", "kind": "Subscription", "metadata": {"name": "billing"}, "spec": spec}
         (self.directory / "app.yaml").write_text(json.dumps(manifest))
 
     def raise_shards(self, shards):
@@ -115,7 +115,8 @@ class Splits(Database):
         self.append_orders()
         self.wait_applied("orders")
         self.raise_shards(4)
-        self.until("all shards halt", lambda: self.pyramid("sub", "status", "billing").count("HALTED_SHARDS") >= 4)
+        self.until("all shards halt",
+                   lambda: self.pyramid("sub", "status", "billing").count("HALTED_SHARD_MISMATCH") >= 4)
         self.append_orders()
         self.assertEqual((self.offsets(), self.db.execute("SELECT FROM invoices").rowcount), ({"orders": 1000}, 1000))
         old.kill()

@@ -14,33 +14,33 @@ tests:
       - alertname: PyramidWriterNoLeader
         eval_time: 1m
         exp_alerts:
-          - exp_labels: {severity: critical, namespace: a, name: bad}
+          - exp_labels: {severity: critical, namespace: a, writer: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_writer_replicas{namespace="a",pod="good"}', values: 3x20}
-      - {series: 'pyramid_writer_replicas{namespace="a",pod="bad"}', values: 3x20}
-      - {series: 'pyramid_writer_replicas_acknowledging{namespace="a",pod="good"}', values: 2x20}
-      - {series: 'pyramid_writer_replicas_acknowledging{namespace="a",pod="bad"}', values: 1x20}
+      - {series: 'pyramid_writer_voters{namespace="a",pod="good"}', values: 3x20}
+      - {series: 'pyramid_writer_voters{namespace="a",pod="bad"}', values: 3x20}
+      - {series: 'pyramid_writer_voters_acknowledging{namespace="a",pod="good"}', values: 2x20}
+      - {series: 'pyramid_writer_voters_acknowledging{namespace="a",pod="bad"}', values: 1x20}
     alert_rule_test:
-      - {alertname: PyramidMajorityLost, eval_time: 0m}
-      - alertname: PyramidMajorityLost
+      - {alertname: PyramidWriterQuorumLost, eval_time: 0m}
+      - alertname: PyramidWriterQuorumLost
         eval_time: 1m
         exp_alerts:
           - exp_labels: {severity: critical, namespace: a, pod: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_writer_replicas{namespace="a",pod="good"}', values: 3x20}
-      - {series: 'pyramid_writer_replicas_acknowledging{namespace="a",pod="good"}', values: 3x20}
+      - {series: 'pyramid_writer_voters{namespace="a",pod="good"}', values: 3x20}
+      - {series: 'pyramid_writer_voters_acknowledging{namespace="a",pod="good"}', values: 3x20}
       - {series: 'pyramid_writer_leader{namespace="a",pod="good"}', values: 1x20}
-      - {series: 'pyramid_writer_replicas{namespace="a",pod="bad"}', values: 3x20}
-      - {series: 'pyramid_writer_replicas_acknowledging{namespace="a",pod="bad"}', values: 2x20}
+      - {series: 'pyramid_writer_voters{namespace="a",pod="bad"}', values: 3x20}
+      - {series: 'pyramid_writer_voters_acknowledging{namespace="a",pod="bad"}', values: 2x20}
       - {series: 'pyramid_writer_leader{namespace="a",pod="bad"}', values: 1x20}
-      - {series: 'pyramid_writer_replicas{namespace="a",pod="cut"}', values: 3x20}
-      - {series: 'pyramid_writer_replicas_acknowledging{namespace="a",pod="cut"}', values: 1x20}
+      - {series: 'pyramid_writer_voters{namespace="a",pod="cut"}', values: 3x20}
+      - {series: 'pyramid_writer_voters_acknowledging{namespace="a",pod="cut"}', values: 1x20}
       - {series: 'pyramid_writer_leader{namespace="a",pod="cut"}', values: 0x20}
     alert_rule_test:
-      - {alertname: PyramidReplicaLost, eval_time: 1m}
-      - alertname: PyramidReplicaLost
+      - {alertname: PyramidReplicaUnavailable, eval_time: 1m}
+      - alertname: PyramidReplicaUnavailable
         eval_time: 2m
         exp_alerts:
           - exp_labels: {severity: warning, namespace: a, pod: bad}
@@ -82,7 +82,7 @@ tests:
         eval_time: 1m
         exp_alerts:
           - exp_labels: {severity: critical, namespace: a, pod: bad}
-      - alertname: PyramidWriterFenced
+      - alertname: PyramidReplicaFenced
         eval_time: 2m
         exp_alerts:
           - exp_labels: {severity: critical, namespace: a, pod: bad}
@@ -91,12 +91,12 @@ tests:
       - {series: 'pyramid_writer_wal_full{namespace="a",pod="good"}', values: 0x20}
       - {series: 'pyramid_writer_wal_full{namespace="a",pod="bad"}', values: 1x20}
       - {series: 'pyramid_writer_wal_full{namespace="a",pod="follower"}', values: 1x20}
-      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="good",tenant="shop",pool="wal"}', values: 100x20}
-      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="good",tenant="shop",pool="wal"}', values: 100x20}
-      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="good",tenant="shop",pool="calls"}', values: 101x20}
-      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="good",tenant="shop",pool="calls"}', values: 100x20}
-      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="one-tenant",tenant="shop",pool="wal"}', values: 101x20}
-      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="one-tenant",tenant="shop",pool="wal"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="good",tenant="shop",pool="wal"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="good",tenant="shop",pool="wal"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="good",tenant="shop",pool="calls"}', values: 101x20}
+      - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="good",tenant="shop",pool="calls"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="one-tenant",tenant="shop",pool="wal"}', values: 101x20}
+      - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="one-tenant",tenant="shop",pool="wal"}', values: 100x20}
       - {series: 'pyramid_writer_role{namespace="a",pod="bad",role="follower"}', values: 0x20}
       - {series: 'pyramid_writer_role{namespace="a",pod="follower",role="follower"}', values: 1x20}
     alert_rule_test:
@@ -113,8 +113,8 @@ tests:
       - {series: 'pyramid_writer_wal_max_bytes{namespace="a",pod="good"}', values: 100x20}
       - {series: 'pyramid_writer_wal_max_bytes{namespace="a",pod="bad"}', values: 100x20}
     alert_rule_test:
-      - {alertname: PyramidWriterLogFilling, eval_time: 4m}
-      - alertname: PyramidWriterLogFilling
+      - {alertname: PyramidWriterWALFilling, eval_time: 4m}
+      - alertname: PyramidWriterWALFilling
         eval_time: 5m
         exp_alerts:
           - exp_labels: {severity: warning, namespace: a, pod: bad}
@@ -142,11 +142,8 @@ tests:
           - exp_labels: {severity: critical, namespace: a, pod: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_writer_open_seal_age_max_seconds{namespace="a",pod="good"}', values: 1800x20}
-      - {series: 'pyramid_writer_open_seal_age_max_seconds{namespace="a",pod="bad"}', values: 1801x20}
-      - {series: 'pyramid_writer_open_seal_age_max_seconds{namespace="a",pod="follower"}', values: 1801x20}
-      - {series: 'pyramid_writer_role{namespace="a",pod="bad",role="follower"}', values: 0x20}
-      - {series: 'pyramid_writer_role{namespace="a",pod="follower",role="follower"}', values: 1x20}
+      - {series: 'pyramid_writer_oldest_sealed_chunk_age_seconds{namespace="a",pod="good"}', values: 1800x20}
+      - {series: 'pyramid_writer_oldest_sealed_chunk_age_seconds{namespace="a",pod="bad"}', values: 1801x20}
     alert_rule_test:
       - {alertname: PyramidShippingBehind, eval_time: 14m}
       - alertname: PyramidShippingBehind
@@ -170,8 +167,8 @@ tests:
           - exp_labels: {severity: critical, namespace: a, pod: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_writer_chunks_lost{namespace="a",pod="good"}', values: 0x20}
-      - {series: 'pyramid_writer_chunks_lost{namespace="a",pod="bad"}', values: 0 1x20}
+      - {series: 'pyramid_writer_known_losses{namespace="a",pod="good"}', values: 0x20}
+      - {series: 'pyramid_writer_known_losses{namespace="a",pod="bad"}', values: 0 1x20}
     alert_rule_test:
       - {alertname: PyramidChunksLost, eval_time: 0m}
       - alertname: PyramidChunksLost
@@ -190,28 +187,32 @@ tests:
           - exp_labels: {severity: warning, namespace: a, pod: bad, kind: stream}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_writer_state_memory_bytes{namespace="a",pod="good"}', values: 80x20}
-      - {series: 'pyramid_writer_state_memory_max_bytes{namespace="a",pod="good"}', values: 100x20}
-      - {series: 'pyramid_writer_state_memory_bytes{namespace="a",pod="bad"}', values: 81x20}
-      - {series: 'pyramid_writer_state_memory_max_bytes{namespace="a",pod="bad"}', values: 100x20}
-      - {series: 'pyramid_writer_state_memory_bytes{namespace="a",pod="follower"}', values: 81x20}
-      - {series: 'pyramid_writer_state_memory_max_bytes{namespace="a",pod="follower"}', values: 100x20}
+      - {series: 'pyramid_writer_metadata_memory_bytes{namespace="a",pod="good"}', values: 80x20}
+      - {series: 'pyramid_writer_metadata_memory_max_bytes{namespace="a",pod="good"}', values: 100x20}
+      - {series: 'pyramid_writer_metadata_memory_bytes{namespace="a",pod="bad"}', values: 81x20}
+      - {series: 'pyramid_writer_metadata_memory_max_bytes{namespace="a",pod="bad"}', values: 100x20}
+      - {series: 'pyramid_writer_metadata_memory_bytes{namespace="a",pod="follower"}', values: 81x20}
+      - {series: 'pyramid_writer_metadata_memory_max_bytes{namespace="a",pod="follower"}', values: 100x20}
       - {series: 'pyramid_writer_role{namespace="a",pod="bad",role="follower"}', values: 0x20}
       - {series: 'pyramid_writer_role{namespace="a",pod="follower",role="follower"}', values: 1x20}
     alert_rule_test:
-      - {alertname: PyramidStateLarge, eval_time: 14m}
-      - alertname: PyramidStateLarge
+      - {alertname: PyramidWriterMetadataFilling, eval_time: 14m}
+      - alertname: PyramidWriterMetadataFilling
         eval_time: 15m
         exp_alerts:
           - exp_labels: {severity: warning, namespace: a, pod: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="leader",tenant="good",pool="calls"}', values: 90x20}
-      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="leader",tenant="good",pool="calls"}', values: 100x20}
-      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="leader",tenant="bad",pool="calls"}', values: 91x20}
-      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="leader",tenant="bad",pool="calls"}', values: 100x20}
-      - {series: 'pyramid_writer_tenant_used{namespace="a",pod="follower",tenant="bad",pool="calls"}', values: 91x20}
-      - {series: 'pyramid_writer_tenant_limit{namespace="a",pod="follower",tenant="bad",pool="calls"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="good",pool="calls"}', values: 90x20}
+      - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="leader",tenant="good",pool="calls"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="bad",pool="calls"}', values: 91x20}
+      - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="leader",tenant="bad",pool="calls"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_connections{namespace="a",pod="leader",tenant="good"}', values: 90x20}
+      - {series: 'pyramid_writer_tenant_max_connections{namespace="a",pod="leader",tenant="good"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_connections{namespace="a",pod="leader",tenant="bad"}', values: 91x20}
+      - {series: 'pyramid_writer_tenant_max_connections{namespace="a",pod="leader",tenant="bad"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="follower",tenant="bad",pool="calls"}', values: 91x20}
+      - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="follower",tenant="bad",pool="calls"}', values: 100x20}
       - {series: 'pyramid_writer_role{namespace="a",pod="follower",role="follower"}', values: 1x20}
     alert_rule_test:
       - {alertname: PyramidTenantAtLimit, eval_time: 4m}
@@ -219,6 +220,7 @@ tests:
         eval_time: 5m
         exp_alerts:
           - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: calls}
+          - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: connections}
   - interval: 1m
     input_series:
       - {series: 'pyramid_pusher_streams{state="RETRYING",namespace="a",pod="good"}', values: 1x20}
@@ -243,8 +245,8 @@ tests:
           - exp_labels: {severity: warning, namespace: a, pod: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_pusher_attached{namespace="a",pod="good"}', values: 2x20}
-      - {series: 'pyramid_pusher_attached{namespace="a",pod="bad"}', values: 1x20}
+      - {series: 'pyramid_pusher_subscriptions_attached{namespace="a",pod="good"}', values: 2x20}
+      - {series: 'pyramid_pusher_subscriptions_attached{namespace="a",pod="bad"}', values: 1x20}
       - {series: 'pyramid_pusher_subscriptions{namespace="a",pod="good"}', values: 2x20}
       - {series: 'pyramid_pusher_subscriptions{namespace="a",pod="bad"}', values: 2x20}
     alert_rule_test:
@@ -258,8 +260,8 @@ tests:
       - {series: 'pyramid_pusher_appends_failing{namespace="a",pod="good"}', values: 1x5 0x15}
       - {series: 'pyramid_pusher_appends_failing{namespace="a",pod="bad"}', values: 1x20}
     alert_rule_test:
-      - {alertname: PyramidAppendsFailingInPod, eval_time: 9m}
-      - alertname: PyramidAppendsFailingInPod
+      - {alertname: PyramidPusherAppendsFailing, eval_time: 9m}
+      - alertname: PyramidPusherAppendsFailing
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, namespace: a, pod: bad}
@@ -281,51 +283,51 @@ tests:
           - exp_labels: {severity: critical, pod: pusher}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_operator_authority_not_after_timestamp_seconds', values: 5187600x150}
+      - {series: 'pyramid_operator_root_certificate_not_after_timestamp_seconds', values: 5187600x150}
     alert_rule_test:
-      - {alertname: PyramidAuthorityExpiring, eval_time: 120m}
-      - alertname: PyramidAuthorityExpiring
+      - {alertname: PyramidRootCertificateExpiring, eval_time: 120m}
+      - alertname: PyramidRootCertificateExpiring
         eval_time: 121m
         exp_alerts:
           - exp_labels: {severity: critical}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_condition{namespace="a",kind="Writer",type="Ready",name="good",status="True"}', values: 1x20}
-      - {series: 'pyramid_condition{namespace="a",kind="Writer",type="Ready",name="bad",status="True"}', values: 0x20}
-      - {series: 'pyramid_condition{namespace="a",kind="Writer",type="Ready",name="bad",status="False"}', values: 1x20}
+      - {series: 'pyramid_operator_writer_condition{namespace="a",type="Ready",writer="good",status="True"}', values: 1x20}
+      - {series: 'pyramid_operator_writer_condition{namespace="a",type="Ready",writer="bad",status="True"}', values: 0x20}
+      - {series: 'pyramid_operator_writer_condition{namespace="a",type="Ready",writer="bad",status="False"}', values: 1x20}
     alert_rule_test:
       - {alertname: PyramidWriterNotReady, eval_time: 9m}
       - alertname: PyramidWriterNotReady
         eval_time: 10m
         exp_alerts:
-          - exp_labels: {severity: critical, namespace: a, name: bad}
+          - exp_labels: {severity: critical, namespace: a, writer: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_condition{namespace="a",kind="Writer",type="Degraded",name="good",status="True"}', values: 0x20}
-      - {series: 'pyramid_condition{namespace="a",kind="Writer",type="Degraded",name="good",status="False"}', values: 1x20}
-      - {series: 'pyramid_condition{namespace="a",kind="Writer",type="Degraded",name="bad",status="True"}', values: 1x20}
+      - {series: 'pyramid_operator_writer_condition{namespace="a",type="Degraded",writer="good",status="True"}', values: 0x20}
+      - {series: 'pyramid_operator_writer_condition{namespace="a",type="Degraded",writer="good",status="False"}', values: 1x20}
+      - {series: 'pyramid_operator_writer_condition{namespace="a",type="Degraded",writer="bad",status="True"}', values: 1x20}
     alert_rule_test:
       - {alertname: PyramidWriterDegraded, eval_time: 14m}
       - alertname: PyramidWriterDegraded
         eval_time: 15m
         exp_alerts:
-          - exp_labels: {severity: warning, namespace: a, name: bad}
+          - exp_labels: {severity: warning, namespace: a, writer: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_condition{namespace="a",kind="Writer",type="ReplicasSpread",name="good",status="False"}', values: 0x65}
-      - {series: 'pyramid_condition{namespace="a",kind="Writer",type="ReplicasSpread",name="good",status="Unknown"}', values: 1x65}
-      - {series: 'pyramid_condition{namespace="a",kind="Writer",type="ReplicasSpread",name="bad",status="False"}', values: 1x65}
+      - {series: 'pyramid_operator_writer_condition{namespace="a",type="ReplicasSpread",writer="good",status="False"}', values: 0x65}
+      - {series: 'pyramid_operator_writer_condition{namespace="a",type="ReplicasSpread",writer="good",status="Unknown"}', values: 1x65}
+      - {series: 'pyramid_operator_writer_condition{namespace="a",type="ReplicasSpread",writer="bad",status="False"}', values: 1x65}
     alert_rule_test:
       - {alertname: PyramidReplicasShareNode, eval_time: 59m}
       - alertname: PyramidReplicasShareNode
         eval_time: 60m
         exp_alerts:
-          - exp_labels: {severity: warning, namespace: a, name: bad}
+          - exp_labels: {severity: warning, namespace: a, writer: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_objects{type="Stalled",status="True",kind="Writer"}', values: 0x20}
-      - {series: 'pyramid_objects{type="Stalled",status="True",kind="Stream"}', values: 2x20}
-      - {series: 'pyramid_objects{type="Stalled",status="False",kind="Writer"}', values: 1x20}
+      - {series: 'pyramid_operator_object_conditions{type="Stalled",status="True",kind="Writer"}', values: 0x20}
+      - {series: 'pyramid_operator_object_conditions{type="Stalled",status="True",kind="Stream"}', values: 2x20}
+      - {series: 'pyramid_operator_object_conditions{type="Stalled",status="False",kind="Writer"}', values: 1x20}
     alert_rule_test:
       - {alertname: PyramidObjectsStalled, eval_time: 9m}
       - alertname: PyramidObjectsStalled
@@ -406,8 +408,8 @@ tests:
       - {series: 'pyramid_writer_subscription_lag_records{namespace="a",pod="w",subscription="bad"}', values: 1x20}
       - {series: 'pyramid_writer_subscription_pushers{namespace="a",pod="w",subscription="unknown"}', values: 0x20}
     alert_rule_test:
-      - {alertname: PyramidSubscriptionNoConsumers, eval_time: 14m}
-      - alertname: PyramidSubscriptionNoConsumers
+      - {alertname: PyramidSubscriptionNoPushers, eval_time: 14m}
+      - alertname: PyramidSubscriptionNoPushers
         eval_time: 15m
         exp_alerts:
           - exp_labels: {severity: warning, namespace: a, subscription: bad}

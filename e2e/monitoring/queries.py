@@ -103,7 +103,7 @@ def start_dev(run, programs):
     port = run.line("application").strip().rsplit(":")[-1]
     run.start("dev", programs / "pyramid", "dev", "--replicas", "3", "--data-dir", "data", "--output", "json",
               "--listen", f"{LOOPBACK}:0", "--admin-listen", f"{LOOPBACK}:0", "--local-listen", f"{LOOPBACK}:0",
-              "--subscribe", f"orders={port}", "--chunk-age-ms", 1000)
+              "--subscribe", f"orders={port}", "--chunk-age", "1s")
     dev = json.loads(run.line("dev"))
     run.start("producer", programs / "orders", "produce", "--pusher", f"http://{dev['local']}", "--rate", 100)
     # Produce a refusal too.
@@ -143,7 +143,7 @@ def start_operator(run, programs):
 
     run.until("the API server is ready", ready)
     output(TOOLS / "helm", "install", "pyramid", CHART, "--kubeconfig", config, "--namespace", NAMESPACE,
-           "--create-namespace", "--no-hooks", "--set", "defaultWriter.spec.objectStorage.bucket=events")
+           "--create-namespace", "--no-hooks", "--set", "defaultWriter.spec.objectStore.bucket=events")
     settings = run.directory / "settings.yaml"
     settings.write_text(output(*kubectl, "get", "configmap", "pyramid-operator", "--namespace", NAMESPACE,
                                "--output", r"jsonpath={.data.settings\.yaml}"))
@@ -220,7 +220,7 @@ def scale_from_zero(run, programs, dev, prometheus):
     """Checks the lag that KEDA sees, and the alerts, while a consumer is absent, runs and leaves."""
     query = re.search("query: (.+)", (ROOT / "docs/examples/keda/scaledobject.yaml").read_text()).group(1)
     name, stream = re.search('subscription="(.+?)"', query).group(1), "shop/orders"
-    alerts = {"PyramidSubscriptionLagging", "PyramidSubscriptionNoConsumers"}
+    alerts = {"PyramidSubscriptionLagging", "PyramidSubscriptionNoPushers"}
 
     def pyramid(*arguments):
         return output(programs / "pyramid", *arguments, cwd=run.directory, env={"PYRAMID_DATA_DIR": "data"})
@@ -234,15 +234,16 @@ def scale_from_zero(run, programs, dev, prometheus):
         run.until(f"lag {lag} with the alerts {firing}", is_reached)
         print(f"KEDA sees a lag of {lag}; firing: {sorted(firing)}")
 
-    identity = re.search("spiffe://[^ ;,\n]+", pyramid("certificate", "issue", "--identity", "keda", "--out", "keda"))
+    issued = pyramid("certificate", "issue", "--ca-dir", "data", "--identity", "keda", "--out", "keda")
+    identity = re.search("spiffe://[^ ;,\n]+", issued)
     pyramid("stream", "create", stream)
-    pyramid("sub", "create", name, "--stream", stream, "--allow", identity.group())
+    pyramid("sub", "apply", name, "--stream", stream, "--attach", identity.group())
     expect(0, set())
     pyramid("stream", "append", stream, "tea")
     expect(1, alerts)
     run.start("pusher", programs / "pyramid-pusher", "--writer", dev["writer"], "--tls", "keda",
               "--subscriptions", name, "--app-port", run.line("application").strip().rsplit(":")[-1],
-              "--local-listen", f"{LOOPBACK}:0", "--ops-listen", f"{LOOPBACK}:0", "--chunk-directory", "data/objects")
+              "--local-listen", f"{LOOPBACK}:0", "--ops-listen", f"{LOOPBACK}:0", "--store-dir", "data/objects")
     expect(0, set())
     pusher = run.processes.pop()
     pusher.terminate()
@@ -259,8 +260,6 @@ def problems(page):
     are described under their full names."""
     counters = "|".join(re.findall("^# TYPE (.+) counter$", page, re.MULTILINE))
     page = re.sub(f"^(# (?:HELP|TYPE) (?:{counters})) ", r"\1_total ", page, flags=re.MULTILINE)
-    page = re.sub("^# TYPE (.+) info$", r"# TYPE \1_info gauge", page, flags=re.MULTILINE)
-    page = re.sub("^# HELP (.+_build) ", r"# HELP \1_info ", page, flags=re.MULTILINE)
     command = [TOOLS / "promtool", "check", "metrics"]
     return subprocess.run(command, input=page, capture_output=True, text=True).stderr.splitlines()
 

@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
 # Releases programs to a registry on loopback, and installs from it on a new local cluster whose nodes
 # have only the pause image. The bucket is that of the evaluation manifest.
-# Usage: install-test.sh PROGRAMS ARCH, from the root of the checkout. `make release-test` runs it.
+# Usage: install-test.sh PROGRAMS ARCH LAUNCHER, from the root of the checkout. LAUNCHER is the program
+# pyramid-cluster, which is not released. `make release-test` runs it.
 set -euo pipefail
 programs=$1
 arch=$2
+launcher=$3
 address=127.0.0.1:${REGISTRY_PORT:-5071}
 registry=$address/pyramid
 unset HTTPS_PROXY HTTP_PROXY https_proxy http_proxy
@@ -18,7 +20,7 @@ finish() {
         kubectl logs --namespace pyramid-system default-writer-0 --tail=20 --request-timeout=10s >&2 || true
     fi
     kill "${servers[@]}" 2>/dev/null || true
-    "$programs/pyramid-cluster" down --state "$dir/cluster"
+    "$launcher" down --state "$dir/cluster"
     rm -rf "$dir"
     exit "$code"
 }
@@ -60,7 +62,7 @@ buildah=(buildah --root "$dir/buildah" --runroot "$dir/buildah-run" --storage-dr
 
 step "Start the cluster"
 e2e/cluster/images.sh "$programs" "$dir/preloaded" pause
-exports=$(PYRAMID_IMAGES=$dir/preloaded "$programs/pyramid-cluster" up --state "$dir/cluster")
+exports=$(PYRAMID_IMAGES=$dir/preloaded "$launcher" up --state "$dir/cluster")
 eval "$exports"
 running=yes
 # A node has no route to this host, so each gets a server on its own loopback. containerd accepts plain
@@ -79,9 +81,9 @@ kubectl create namespace pyramid-system
 kubectl --namespace pyramid-system create secret generic bucket \
     --from-literal=accessKeyId=pyramid --from-literal=secretAccessKey=pyramid-secret
 helm install pyramid "oci://$registry/charts/pyramid" --plain-http --namespace pyramid-system --wait --timeout 600s \
-    --set defaultWriter.spec.objectStorage.bucket=pyramid \
-    --set defaultWriter.spec.objectStorage.endpoint=http://s3.pyramid-s3.svc:8333 \
-    --set defaultWriter.spec.objectStorage.credentialsSecretRef.name=bucket
+    --set defaultWriter.spec.objectStore.bucket=pyramid \
+    --set defaultWriter.spec.objectStore.endpoint=http://s3.pyramid-s3.svc:8333 \
+    --set defaultWriter.spec.objectStore.credentialsSecretRef.name=bucket
 
 step "Append two records and read them"
 kubectl create namespace shop

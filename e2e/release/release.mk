@@ -5,7 +5,7 @@ ARCHS := amd64 arm64
 OUT := target/publish
 RELEASE = OUT="$(OUT)" REGISTRY="$(REGISTRY)" PLAIN_HTTP="$(PLAIN_HTTP)" e2e/release/release.sh
 
-.PHONY: release release-check release-linux release-macos release-files release-push release-test demo-arm64
+.PHONY: freeze release release-check release-linux release-macos release-files release-push release-test demo-arm64
 
 ##@ Release (see docs/internals/releasing.md)
 
@@ -16,6 +16,9 @@ release: release-check tools $(SYFT)/installed ## build the images for ARCHS and
 	for arch in $(ARCHS); do $(MAKE) release-linux ARCH=$$arch || exit 1; done
 	$(MAKE) release-files
 	$(MAKE) release-push
+
+freeze: tools $(PYTHON) ## record this version's interfaces, which `make lint` then protects from breaking changes
+	$(PYTHON)/bin/python -B e2e/compatibility/check.py --freeze
 
 release-check: ## check REGISTRY, and that Cargo.toml, the chart and TAG name the same version
 	@$(RELEASE) check $(TAG)
@@ -38,9 +41,12 @@ release-files: tools $(SYFT)/installed ## package the chart for REGISTRY, and wr
 release-push: tools ## push the images for ARCHS and the chart to REGISTRY
 	$(RELEASE) push "$(ARCHS)" "$(IMAGES)"
 
-release-test: cluster-tools $(if $(PREBUILT),,build) ## release the debug programs to a local registry, and install from it on the local cluster
+# The builds are not prerequisites, so that a missing tool is reported before them. The launcher of the
+# cluster always comes from the debug build.
+release-test: cluster-tools ## release the optimised programs, or those in PREBUILT, to a local registry, and install from it on the local cluster
 	$(call require,docker-registry,on Debian: apt-get install docker-registry)
-	MAKE="$(MAKE)" e2e/release/install-test.sh $(or $(PREBUILT),$(TARGET)/debug) $(HOST_ARCH)
+	$(MAKE) $(if $(PREBUILT),,programs) build
+	MAKE="$(MAKE)" e2e/release/install-test.sh $(or $(PREBUILT),$(DIST)) $(HOST_ARCH) $(TARGET)/debug/pyramid-cluster
 
 demo-arm64: $(ZIGBUILD) ## build the demo for arm64, and run it under qemu
 	$(call require,qemu-aarch64,on Debian: apt-get install qemu-user)

@@ -605,9 +605,9 @@ kubectl --namespace pyramid-system create secret generic bucket \
 /// The shell command that installs the chart as the quickstart does. More flags can be appended.
 pub const INSTALL_COMMAND: &str = r#"
 helm install pyramid helm/pyramid --namespace pyramid-system --wait --timeout 600s \
-  --set defaultWriter.spec.objectStorage.bucket="$S3_BUCKET" \
-  --set defaultWriter.spec.objectStorage.endpoint="$S3_ENDPOINT" \
-  --set defaultWriter.spec.objectStorage.credentialsSecretRef.name=bucket"#;
+  --set defaultWriter.spec.objectStore.bucket="$S3_BUCKET" \
+  --set defaultWriter.spec.objectStore.endpoint="$S3_ENDPOINT" \
+  --set defaultWriter.spec.objectStore.credentialsSecretRef.name=bucket"#;
 
 /// The minimum and maximum interval between two polls of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -92,8 +92,8 @@ struct PendingAppend {
     records: Bytes,
     /// The sequence number, used only by producers.
     sequence: u64,
-    /// The expected next offset and its epoch, used only by conditional appenders.
-    expected: Option<(u64, u32)>,
+    /// The expected end of the stream, used only by conditional appenders.
+    expected: Option<pb::Position>,
 }
 
 /// An attempt that has no response yet.
@@ -120,8 +120,8 @@ pub struct Appender {
     sessions: u32,
     /// Whether the replica of the current session has failed or does not lead.
     needs_other_replica: bool,
-    /// The next offset and epoch that a conditional appender observed last.
-    last_tail: Option<(u64, u32)>,
+    /// The end of the stream that a conditional appender observed last.
+    last_tail: Option<pb::Position>,
 }
 
 impl Appender {
@@ -272,14 +272,14 @@ impl Appender {
         let request = InitProducerRequest { stream, name, resume_id, allow_restart: false };
         match timeout(RESPONSE_TIMEOUT, client.init_producer(request)).await {
             Ok(Ok(response)) => {
-                let pb::InitProducerResponse { id, epoch, next_sequence, known, .. } = response;
+                let pb::InitProducerResponse { id, epoch, next_sequence, existed, .. } = response;
                 recorder.ok(
                     &self.name,
                     op,
                     OperationResult::InitProducer { id, epoch, next_sequence },
                 );
                 ensure!(
-                    known == self.producer.is_some() || self.producer.is_none(),
+                    existed == self.producer.is_some() || self.producer.is_none(),
                     ProtocolViolation(format!("the Writer forgot a known producer: {response:?}"))
                 );
                 self.producer = Some((id, epoch));
@@ -310,15 +310,16 @@ impl Appender {
         }
     }
 
-    async fn tail(&mut self, client: &ServiceClient) -> anyhow::Result<(u64, u32)> {
+    async fn tail(&mut self, client: &ServiceClient) -> anyhow::Result<pb::Position> {
         let recorder = &self.load.recorder;
         let call = Invocation::Tail { stream: self.stream.clone(), session: 0 };
         let op = recorder.invoke(&self.name, call);
-        let request = GetStreamRequest { stream: self.stream.clone(), min_next_offset: None };
+        let request = GetStreamRequest { stream: self.stream.clone() };
         match timeout(RESPONSE_TIMEOUT, client.get_stream(request)).await {
             Ok(Ok(stream)) => {
                 recorder.ok(&self.name, op, OperationResult::Tail { next: stream.next_offset });
-                Ok((stream.next_offset, stream.epoch))
+                let pb::StreamInfo { stream_id, epoch, next_offset: offset, .. } = stream;
+                Ok(pb::Position { stream_id, epoch, offset })
             }
             lost => {
                 let reason = describe_failure(lost);
@@ -353,7 +354,7 @@ impl Appender {
         Some(item)
     }
 
-    fn generate_append(&mut self, expected: Option<(u64, u32)>) -> PendingAppend {
+    fn generate_append(&mut self, expected: Option<pb::Position>) -> PendingAppend {
         let count = u64::from(self.rng.random_range(1..=self.load.sizes.records_max));
         let (numbers, records) = self.load.generate(count, &mut self.rng);
         let sequence = self.next_sequence;
@@ -366,8 +367,7 @@ impl Appender {
             stream: self.stream.clone(),
             stream_id: None,
             records: item.records.clone(),
-            expected_next_offset: item.expected.map(|(next, _)| next),
-            epoch: item.expected.map_or(0, |(_, epoch)| epoch),
+            expected_next: item.expected,
             producer: self.producer.map(|(id, epoch)| pb::Producer {
                 id,
                 epoch,
@@ -391,7 +391,7 @@ impl Appender {
             stream: self.stream.clone(),
             session: 0,
             records: item.numbers.clone(),
-            expected: item.expected.map(|(next, _)| next),
+            expected: item.expected.map(|next| next.offset),
             producer,
         };
         self.load.recorder.invoke(&self.name, call)
@@ -409,10 +409,12 @@ impl Appender {
                 next_offset,
                 epoch,
                 duplicate,
+                stream_id,
                 ..
             }) => {
                 if self.kind == AppenderKind::Conditional {
-                    self.last_tail = next_offset.map(|next| (next, epoch));
+                    self.last_tail =
+                        next_offset.map(|offset| pb::Position { stream_id, epoch, offset });
                 }
                 let outcome =
                     OperationResult::Appended { first: first_offset, next: next_offset, duplicate };
@@ -454,7 +456,7 @@ impl Appender {
             return Ok(SessionStep::Break);
         }
         if refusal.reason() == Reason::WalFull {
-            let remedies = ["free space on the volume", "raise --wal-bytes-max"];
+            let remedies = ["free space on the volume", "raise --max-wal-bytes"];
             let helps = refusal.retry && remedies.iter().any(|it| refusal.message.contains(it));
             ensure!(helps, ProtocolViolation(format!("refusal suggests no remedy: {reason}")));
             self.load.wal_full_refusals.send_modify(|refused| *refused += 1);

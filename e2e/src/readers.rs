@@ -134,7 +134,7 @@ impl SourceStream {
         loop {
             let call = Invocation::Tail { stream: self.stream.clone(), session: 0 };
             let op = self.recorder.invoke(&name, call);
-            let request = GetStreamRequest { stream: self.stream.clone(), min_next_offset: None };
+            let request = GetStreamRequest { stream: self.stream.clone() };
             match WriterClient::new(channels.current()).get_stream(request).await {
                 Ok(info) => {
                     let next = info.into_inner().next_offset;
@@ -250,7 +250,7 @@ impl SourceStream {
         Ok(())
     }
 
-    /// Reads to the end. Like every client, it resumes after `Moved`, a lost connection or a
+    /// Reads to the end. Like every client, it resumes after `ContinueAt`, a lost connection or a
     /// retryable refusal.
     async fn read_to_end(
         &self,
@@ -303,7 +303,7 @@ fn is_corruption(item: &read_response::Item) -> bool {
 /// Decodes an item into its record runs, and the end offset if the read caught up.
 fn decode_item(item: read_response::Item) -> anyhow::Result<(Vec<RecordRun>, Option<u64>)> {
     match item {
-        read_response::Item::Start(_) | read_response::Item::Moved(_) => Ok((vec![], None)),
+        read_response::Item::Start(_) | read_response::Item::ContinueAt(_) => Ok((vec![], None)),
         read_response::Item::Batches(batches) => {
             let pieces =
                 batches.batches.into_iter().map(|batch| decode_run(&Batch::decode(batch)?));

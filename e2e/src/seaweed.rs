@@ -234,7 +234,7 @@ impl Seaweed {
         Ok([
             ("--object-store", format!("s3://{}", self.new_bucket().await?)),
             ("--store-endpoint", endpoint),
-            ("--s3-region", REGION.to_owned()),
+            ("--store-region", REGION.to_owned()),
             ("--store-credentials", dir.join("credentials").display().to_string()),
         ])
     }

@@ -186,7 +186,7 @@ impl WriterApi {
 
     /// Returns the state of a stream.
     pub async fn stream(&self, stream: &str) -> anyhow::Result<pb::StreamInfo> {
-        let request = pb::GetStreamRequest { stream: stream.to_owned(), min_next_offset: None };
+        let request = pb::GetStreamRequest { stream: stream.to_owned() };
         Ok(self.client.get_stream(request).await?)
     }
 
@@ -219,14 +219,14 @@ impl WriterApi {
         loop {
             let from = locations.last().map_or(0, |last| last.next_offset);
             let (stream, start) = (stream.to_owned(), Some(pb::read_request::Start::Offset(from)));
-            let request =
-                pb::ReadRequest { stream, start, want_locations: true, ..Default::default() };
+            let chunk_versions = pyramid_storage::chunk::READABLE_VERSIONS.to_vec();
+            let request = pb::ReadRequest { stream, start, chunk_versions, ..Default::default() };
             let mut responses = calls.read(request).await?.into_inner();
             while let Some(item) = responses.message().await?.and_then(|response| response.item) {
                 match item {
                     Item::Chunk(location) => locations.push(location),
                     Item::CaughtUp(_) => return Ok(locations),
-                    Item::Start(_) | Item::Moved(_) => {}
+                    Item::Start(_) | Item::ContinueAt(_) => {}
                     Item::Batches(_) => bail!("the stream is not completely shipped"),
                     Item::Refused(refusal) => bail!("{refusal:?}"),
                 }

@@ -3,7 +3,7 @@
 #
 #   defaultWriter:
 #     spec:
-#       objectStorage:
+#       objectStore:
 #         bucket: my-events
 #
 # `make reference` generates docs/reference/chart.md from the comment above each value.
@@ -11,24 +11,18 @@
 # Labels added to all objects of the chart.
 commonLabels: {}
 
-# The location of all images, and the image of the operator.
+# The location of all images.
 image:
   # The registry and path that hold pyramid-operator, pyramid-writer, pyramid-pusher and pyramid,
   # such as "registry.example.com/pyramid". A chart that `make release` pushed defaults to its own
   # registry.
   # "localhost" only works on nodes that have the images preloaded.
   registry: localhost
-  # The tag of the operator image. If empty, it is the chart's appVersion.
-  tag: ""
-  # The digest of the operator image, such as "sha256:...". Takes precedence over the tag.
-  digest: ""
-  # The pull policy of the operator image.
-  pullPolicy: IfNotPresent
 
 # Pull Secrets for the operator and Writer images, for example `[{name: registry}]`.
 imagePullSecrets: []
 
-# Settings for the Pods of all Writers.
+# Settings for all Writers.
 writer:
   # The image for Writers that do not specify one.
   image:
@@ -44,6 +38,12 @@ writer:
   podSecurityContext:
     fsGroup: 65532
     fsGroupChangePolicy: OnRootMismatch
+  # How long a chunk URL that a Writer gives to a pusher is valid. The chunks of a permanently
+  # deleted Stream stay in the bucket for at least twice this time. Changing this restarts Writers.
+  chunkURLLifetimeSeconds: 300
+  # How long after an update of a Writer its feature level is raised. Until then, it writes the
+  # formats of the previous version, to which you can roll back.
+  featureLevelDelaySeconds: 86400
 
 # Settings for the pusher, which is injected into the Pods of applications.
 pusher:
@@ -70,13 +70,20 @@ pusher:
     limits:
       memory: 128Mi
 
-# The operator's service account.
-serviceAccount:
-  # Annotations for the operator's service account.
-  annotations: {}
-
-# The operator's Deployment.
+# Settings for the operator.
 operator:
+  # The image of the operator.
+  image:
+    # The tag of the operator image. If empty, it is the chart's appVersion.
+    tag: ""
+    # The digest of the operator image, such as "sha256:...". Takes precedence over the tag.
+    digest: ""
+    # The pull policy of the operator image.
+    pullPolicy: IfNotPresent
+  # The operator's service account.
+  serviceAccount:
+    # Annotations for the operator's service account.
+    annotations: {}
   # The number of replicas. Every replica serves the webhook and issues certificates. The leader
   # also runs the controllers.
   replicas: 2
@@ -84,6 +91,8 @@ operator:
   logLevel: info
   # "text" for humans, or "json" for log collectors.
   logFormat: text
+  # The minimum interval between status updates of statistics such as nextOffset and lagRecords.
+  statusIntervalSeconds: 30
   # The resources of each replica, which caches all Streams and Subscriptions. Set the memory limit
   # to at least 128 MiB plus 8 KiB per object: 256Mi is enough for 16,000 objects, and 1Gi for
   # 100,000.
@@ -119,9 +128,6 @@ operator:
   # with a Calico or Cilium overlay network. The namespace must admit such Pods, and the ports must
   # be free on the nodes.
   hostNetwork: false
-  # The DNS policy of the Pods. If empty, it is ClusterFirst, or ClusterFirstWithHostNet with
-  # hostNetwork.
-  dnsPolicy: ""
   # The ports that the operator listens on.
   ports:
     # The port of the admission webhook. 0 selects 10250, or 10260 with hostNetwork.
@@ -131,15 +137,11 @@ operator:
     # The port of the health probes and metrics.
     ops: 8444
 
-# Namespaces in which Writers may run, in addition to the release namespace. The operator can manage
-# StatefulSets, PersistentVolumeClaims and Secrets only in these. "*" allows all namespaces and is
-# equivalent to cluster-admin: the operator could read any Secret and run Pods as any service
-# account.
+# Namespaces in which Writers may run, in addition to the release namespace. Create them first. The
+# operator can manage StatefulSets, PersistentVolumeClaims and Secrets only in these. "*" allows all
+# namespaces and is equivalent to cluster-admin: the operator could read any Secret and run Pods as
+# any service account.
 writerNamespaces: []
-# The entries of writerNamespaces that the chart should create, for example `[events]`. All others
-# must exist before installation; do not list existing namespaces here. Created namespaces are kept
-# when the release is uninstalled or when they are removed from this list.
-createNamespaces: []
 
 # The Writer "default" in the release namespace, which hosts the Streams that reference no Writer.
 defaultWriter:
@@ -148,7 +150,7 @@ defaultWriter:
   create: true
   # Additional annotations, for example `{pyramid.dev/backed-up-keys: FINGERPRINT}`.
   annotations: {}
-  # The Writer's spec; see "kubectl explain writer.spec". objectStorage.bucket is required. Here,
+  # The Writer's spec; see "kubectl explain writer.spec". objectStore.bucket is required. Here,
   # replicas defaults to 3, and allowedStreams to {from: All}.
   spec: {}
 
@@ -180,7 +182,7 @@ pki:
   # Defaults to the cluster domain with a random suffix, which is chosen at the first start.
   trustDomain: ""
   # The lifetime of the root certificate. It must be at least an hour plus ten times the longest of
-  # the operator, pod and unbound lifetimes. The operator rotates the root after two thirds of it.
+  # the operator, pod and user lifetimes. The operator rotates the root after two thirds of it.
   rootLifetimeSeconds: 157680000
   # The lifetime of Writer certificates.
   writerLifetimeSeconds: 2592000
@@ -189,26 +191,7 @@ pki:
   # The lifetime of pusher certificates.
   podLifetimeSeconds: 86400
   # The lifetime of certificates for users and programs that present a service account token.
-  unboundLifetimeSeconds: 3600
-
-# The operator's intervals and timeouts.
-waits:
-  # The interval at which a stable object is reconciled again.
-  resyncSeconds: 300
-  # The interval at which an object that is making progress is reconciled again.
-  progressSeconds: 5
-  # The minimum interval between status updates of statistics such as nextOffset and lagRecords.
-  statsSeconds: 30
-  # The interval at which the configuration of Writers is compared with the objects.
-  driftSeconds: 300
-  # The duration of the leader lease: how long other replicas wait after the leader is cut off.
-  leaseSeconds: 15
-  # How long a chunk URL that a Writer gives to a pusher is valid. The chunks of a permanently
-  # deleted Stream stay in the bucket for at least twice this time. Changing this restarts Writers.
-  chunkUrlSeconds: 300
-  # How long after an update of a Writer its feature level is raised. Until then, it writes the
-  # formats of the previous version, to which you can roll back.
-  featureLevelSeconds: 86400
+  userLifetimeSeconds: 3600
 
 # The DNS domain of the cluster, used in the host names of the operator and of Writers.
 clusterDomain: cluster.local

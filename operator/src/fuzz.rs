@@ -27,11 +27,10 @@ pub type FuzzTarget = fn(&[u8]);
 pub const TARGETS: [(&str, FuzzTarget); 2] = [("review", review), ("annotations", annotations)];
 
 /// The injection annotations, in the order of the input lines.
-const ANNOTATIONS: [&str; 9] = [
+const ANNOTATIONS: [&str; 8] = [
     annotation::SUBSCRIPTIONS,
     annotation::APPEND,
     annotation::INJECT,
-    annotation::APP_PORT,
     annotation::READINESS,
     annotation::PUSHER_CPU_REQUEST,
     annotation::PUSHER_CPU_LIMIT,

@@ -349,7 +349,7 @@ pub(crate) fn strip_writer(guarded: &mut DeserializeGuard<Writer>) {
     };
     let read = json!({
         "replicas": writer.spec.replicas,
-        "objectStorage": writer.spec.object_storage,
+        "objectStore": writer.spec.object_store,
         "allowedStreams": writer.spec.allowed_streams,
     });
     if let Ok(spec) = serde_json::from_value(read) {
@@ -358,7 +358,7 @@ pub(crate) fn strip_writer(guarded: &mut DeserializeGuard<Writer>) {
     let Some(status) = &mut writer.status else { return };
     (status.recovery, status.keys) = (None, Vec::new());
     for member in &mut status.members {
-        (member.image, member.node, member.problem) = (None, None, None);
+        (member.image, member.node_name, member.message) = (None, None, None);
     }
     for condition in &mut status.conditions {
         condition.message = String::new();
@@ -613,13 +613,13 @@ mod tests {
     fn cached_writer_has_no_pod_settings_or_reports() {
         let spec = json!({
             "replicas": 3,
-            "objectStorage": {"bucket": "abc", "caConfigMapRef": {"name": "ca"}},
+            "objectStore": {"bucket": "abc", "caConfigMapRef": {"name": "ca"}},
             "allowedStreams": {"from": "All"},
         });
         let small = json!({"metadata": {"name": "w"}, "spec": spec, "status": {"epoch": 2}});
         let mut large = small.clone();
         large["metadata"]["annotations"] = json!({"note": "x"});
-        large["spec"]["scheduling"] = json!({"nodeSelector": {"a": "b"}});
+        large["spec"]["pod"] = json!({"nodeSelector": {"a": "b"}});
         large["status"]["recovery"] = json!({"streamCount": 1, "streams": []});
         let mut guarded = DeserializeGuard(Ok(serde_json::from_value(large).unwrap()));
         strip_writer(&mut guarded);

@@ -87,7 +87,7 @@ impl Outcome {
 
 label_enum! {
     /// An RPC of the Writer's admin API.
-    AdminCall: "rpc" {
+    AdminCall: "method" {
         GetInfo => "GetInfo",
         Bootstrap => "Bootstrap",
         Recover => "Recover",
@@ -116,10 +116,10 @@ outcome_enum! {
     /// The outcome of a certificate request.
     pub IssueOutcome {
         /// A certificate was issued to a Pod that requests a pusher.
-        Pod => ("pod", ""),
+        Pod => ("issued", "pod"),
         /// A short-lived certificate was issued for a token that is not bound to such a Pod, as the
         /// CLI sends, because an access list names its service account.
-        Unbound => ("unbound", ""),
+        Unbound => ("issued", "unbound"),
         /// The token is for another audience.
         OtherAudience => ("denied", "audience"),
         /// The token has expired.
@@ -182,14 +182,15 @@ outcome_enum! {
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     reconciles: Counters<(Controller, Outcome)>,
-    reconcile_latency: Histograms<Controller>,
+    reconcile_duration: Histograms<Controller>,
     leader: Gauge,
-    admin_calls: Histograms<(AdminCall, Outcome)>,
+    admin_calls: Counters<(AdminCall, Outcome)>,
+    admin_call_duration: Histogram,
     pub(crate) drift_corrected: Counter,
     /// The number of certificate requests, by outcome.
     pub issuer_requests: Counters<IssueOutcome>,
     pub(crate) injections: Counters<ReviewOutcome>,
-    pub(crate) injection_latency: Histogram,
+    pub(crate) injection_duration: Histogram,
     pub(crate) request_panics: Counter,
     pub(crate) bundle_writes: Counter,
     objects: ObjectMetrics,
@@ -199,12 +200,13 @@ impl Metrics {
     /// Records a completed reconcile.
     pub(crate) fn record_reconcile(&self, controller: Controller, is_ok: bool, latency: Duration) {
         self.reconciles.inc((controller, Outcome::from_success(is_ok)));
-        self.reconcile_latency.observe(controller, latency);
+        self.reconcile_duration.observe(controller, latency);
     }
 
     /// Records a completed call to a Writer.
     pub(crate) fn record_admin_call(&self, call: AdminCall, is_ok: bool, latency: Duration) {
-        self.admin_calls.observe((call, Outcome::from_success(is_ok)), latency);
+        self.admin_calls.inc((call, Outcome::from_success(is_ok)));
+        self.admin_call_duration.observe(latency);
     }
 
     /// Records whether this replica is the leader. A follower exports no object metrics.
@@ -226,7 +228,7 @@ impl Metrics {
         tls: &Tls,
         ca_not_after_ms: impl Fn() -> u64 + Send + Sync + 'static,
     ) -> Registry {
-        let mut registry = Registry::with_prefix("pyramid");
+        let mut registry = Registry::with_prefix("pyramid_operator");
         let help = "Certificate requests, by result and reason";
         registry.register("issuer_requests", help, self.issuer_requests.clone());
         register(&mut registry, self.objects.clone());
@@ -234,39 +236,43 @@ impl Metrics {
         registry.register("injections", help, self.injections.clone());
         let help = "Time to process an admission review";
         registry.register_with_unit(
-            "injection",
+            "injection_duration",
             help,
             Unit::Seconds,
-            self.injection_latency.clone(),
+            self.injection_duration.clone(),
         );
-
-        let operator = registry.sub_registry_with_prefix("operator");
-        let help = "Completed reconciles, by controller and result";
-        operator.register("reconcile", help, self.reconciles.clone());
+        let help = "Completed reconciles, by controller and result. Stable";
+        registry.register("reconcile", help, self.reconciles.clone());
         let help = "Duration of reconciles, by controller";
-        operator.register_with_unit(
-            "reconcile",
+        registry.register_with_unit(
+            "reconcile_duration",
             help,
             Unit::Seconds,
-            self.reconcile_latency.clone(),
+            self.reconcile_duration.clone(),
         );
-        operator.register("leader", "1 if this replica is the leader", self.leader.clone());
-        let help = "Duration of admin calls to Writers, by RPC and result";
-        operator.register_with_unit("admin_call", help, Unit::Seconds, self.admin_calls.clone());
+        registry.register("leader", "1 if this replica is the leader. Stable", self.leader.clone());
+        let help = "Admin calls to Writers, by method and result";
+        registry.register("admin_calls", help, self.admin_calls.clone());
+        registry.register_with_unit(
+            "admin_call_duration",
+            "Duration of admin calls to Writers",
+            Unit::Seconds,
+            self.admin_call_duration.clone(),
+        );
         let help = "Writer settings that were corrected because they had drifted from the \
                     Kubernetes objects";
-        operator.register("drift_corrected", help, self.drift_corrected.clone());
+        registry.register("drift_corrected", help, self.drift_corrected.clone());
         let help = "Webhook or issuer requests that panicked, which indicates a bug";
-        operator.register("request_panics", help, self.request_panics.clone());
+        registry.register("request_panics", help, self.request_panics.clone());
         let help = "Updates of the CA bundle in the webhook configuration";
-        operator.register("webhook_bundle_writes", help, self.bundle_writes.clone());
+        registry.register("webhook_bundle_writes", help, self.bundle_writes.clone());
         let watched = tls.clone();
         let certificate = move || {
-            let TlsStatus { not_after_ms, reloads, reload_failures, .. } = watched.status();
-            Some(Certificate { not_after_ms, reloads, reload_failures })
+            let TlsStatus { not_after_ms, reload_failures, .. } = watched.status();
+            Some(Certificate { not_after_ms, reload_failures })
         };
-        register_certificate(operator, Arc::new(certificate));
-        register(operator, TlsCollector { tls: tls.clone(), ca_not_after_ms });
+        register_certificate(&mut registry, Arc::new(certificate));
+        register(&mut registry, TlsCollector { tls: tls.clone(), ca_not_after_ms });
         registry
     }
 }
@@ -279,11 +285,7 @@ struct TlsCollector<F> {
 
 impl<F: Fn() -> u64 + Send + Sync + 'static> Collector for TlsCollector<F> {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
-        scrape.info(
-            "build",
-            "Version of the operator",
-            &[("version", env!("CARGO_PKG_VERSION"))],
-        )?;
+        scrape.build_info(env!("CARGO_PKG_VERSION"))?;
         let TlsStatus { handshakes, refused, .. } = self.tls.status();
         let help = "Completed TLS handshakes of the webhook and the issuer";
         scrape.counter("handshakes", None, help, handshakes)?;
@@ -294,9 +296,9 @@ impl<F: Fn() -> u64 + Send + Sync + 'static> Collector for TlsCollector<F> {
             refused.into_iter().map(|(reason, count)| ([("reason", reason.as_str())], count)),
         )?;
         scrape.gauge(
-            "authority_not_after_timestamp",
+            "root_certificate_not_after_timestamp",
             Some(Unit::Seconds),
-            "Expiry of the root CA certificate, in seconds since the Unix epoch",
+            "Expiry of the root CA certificate, in seconds since the Unix epoch. Stable",
             Duration::from_millis((self.ca_not_after_ms)()).as_secs_f64(),
         )
     }
@@ -336,7 +338,7 @@ mod tests {
         metrics.record_admin_call(AdminCall::PutStreams, false, Duration::from_millis(3));
         metrics.issuer_requests.inc(IssueOutcome::Pod);
         metrics.injections.inc(ReviewOutcome::Port);
-        metrics.injection_latency.observe(Duration::from_millis(2));
+        metrics.injection_duration.observe(Duration::from_millis(2));
         metrics.set_leader(true);
         metrics.request_panics.inc();
         metrics.bundle_writes.inc();
@@ -346,24 +348,25 @@ mod tests {
             r#"pyramid_operator_reconcile_total{controller="stream",result="ok"} 1"#,
             r#"pyramid_operator_reconcile_total{controller="stream",result="error"} 1"#,
             r#"pyramid_operator_reconcile_total{controller="writer",result="ok"} 0"#,
-            r#"pyramid_operator_reconcile_seconds_count{controller="stream"} 2"#,
-            r#"pyramid_operator_admin_call_seconds_count{rpc="PutStreams",result="error"} 1"#,
+            r#"pyramid_operator_reconcile_duration_seconds_count{controller="stream"} 2"#,
+            r#"pyramid_operator_admin_calls_total{method="PutStreams",result="error"} 1"#,
+            "pyramid_operator_admin_call_duration_seconds_count 1",
             "pyramid_operator_leader 1",
             "pyramid_operator_drift_corrected_total 1",
             "pyramid_operator_request_panics_total 1",
             "pyramid_operator_webhook_bundle_writes_total 1",
             "pyramid_operator_handshakes_total 0",
             r#"pyramid_operator_handshakes_refused_total{reason="timeout"} 0"#,
-            r#"pyramid_issuer_requests_total{result="pod",reason=""} 1"#,
-            r#"pyramid_issuer_requests_total{result="denied",reason="audience"} 0"#,
-            r#"pyramid_injections_total{result="refused",reason="port"} 1"#,
-            r#"pyramid_injections_total{result="injected",reason=""} 0"#,
-            r#"pyramid_injection_seconds_bucket{le="0.0025"} 1"#,
-            r#"pyramid_injection_seconds_bucket{le="0.001"} 0"#,
+            r#"pyramid_operator_issuer_requests_total{result="issued",reason="pod"} 1"#,
+            r#"pyramid_operator_issuer_requests_total{result="denied",reason="audience"} 0"#,
+            r#"pyramid_operator_injections_total{result="refused",reason="port"} 1"#,
+            r#"pyramid_operator_injections_total{result="injected",reason=""} 0"#,
+            r#"pyramid_operator_injection_duration_seconds_bucket{le="0.0025"} 1"#,
+            r#"pyramid_operator_injection_duration_seconds_bucket{le="0.001"} 0"#,
         ] {
             assert!(text.lines().any(|line| line == expected), "{expected} in\n{text}");
         }
-        for name in ["certificate", "authority"] {
+        for name in ["certificate", "root_certificate"] {
             let series = format!("\npyramid_operator_{name}_not_after_timestamp_seconds ");
             assert!(text.contains(&series), "{series} in\n{text}");
         }

@@ -28,7 +28,7 @@ const REFUSALS: [&str; 8] = [
     reasons::INVALID_SPEC,
     reasons::KEY_LOST,
     reasons::KEY_MISMATCH,
-    reasons::REFUSED_BY_SERVER,
+    reasons::REFUSED_BY_API_SERVER,
     reasons::SERVICE_ACCOUNT_NOT_ALLOWED,
 ];
 
@@ -136,7 +136,7 @@ mod tests {
         let conditions: Vec<Value> = conditions.iter().map(condition).collect();
         let writer = json!({
             "metadata": {"name": "default", "generation": 2},
-            "spec": {"objectStorage": {"bucket": "abc"}},
+            "spec": {"objectStore": {"bucket": "abc"}},
             "status": {
                 "observedGeneration": observed, "observedSettings": "current",
                 "conditions": conditions,
@@ -148,9 +148,9 @@ mod tests {
     #[test]
     fn writer_needs_its_key_and_an_applied_spec() {
         let (key, outage) = (("KeyBackedUp", "BackupUnconfirmed"), ("Ready", "QuorumLost"));
-        let refusal = ("Ready", "RefusedByServer");
+        let refusal = ("Ready", "RefusedByAPIServer");
         assert_eq!(verdict(2, &[key, outage]), Verdict::Accepted);
-        assert_eq!(verdict(2, &[key, refusal]), Verdict::Refused("RefusedByServer: why".into()));
+        assert_eq!(verdict(2, &[key, refusal]), Verdict::Refused("RefusedByAPIServer: why".into()));
         for pending in [verdict(2, &[outage]), verdict(1, &[key]), verdict(1, &[refusal])] {
             assert!(matches!(pending, Verdict::Pending(_)), "{pending:?}");
         }
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn status_of_the_previous_operator_decides_nothing() {
-        for condition in [("KeyBackedUp", "BackupConfirmed"), ("Ready", "RefusedByServer")] {
+        for condition in [("KeyBackedUp", "BackupConfirmed"), ("Ready", "RefusedByAPIServer")] {
             let pending = judge(&writer(2, &[condition]), Some("next"));
             assert!(matches!(pending, Verdict::Pending(_)), "{pending:?}");
         }

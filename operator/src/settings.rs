@@ -107,7 +107,7 @@ pub struct PkiSettings {
     /// The lifetime of certificates issued for a Pod-bound token.
     pub pod_lifetime_seconds: u32,
     /// The lifetime of certificates issued to users and programs whose token is not bound to a Pod.
-    pub unbound_lifetime_seconds: u32,
+    pub user_lifetime_seconds: u32,
 }
 
 impl Default for PkiSettings {
@@ -117,7 +117,7 @@ impl Default for PkiSettings {
             writer_lifetime_seconds: 30 * 86_400,
             operator_lifetime_seconds: 86_400,
             pod_lifetime_seconds: 86_400,
-            unbound_lifetime_seconds: 3_600,
+            user_lifetime_seconds: 3_600,
         }
     }
 }
@@ -127,7 +127,7 @@ impl PkiSettings {
     pub(crate) fn client_lifetime_seconds_max(self) -> u32 {
         self.operator_lifetime_seconds
             .max(self.pod_lifetime_seconds)
-            .max(self.unbound_lifetime_seconds)
+            .max(self.user_lifetime_seconds)
     }
 
     /// Returns an error for the first lifetime that is below its minimum.
@@ -139,7 +139,7 @@ impl PkiSettings {
             ("writerLifetimeSeconds", self.writer_lifetime_seconds, LIFETIME_SECONDS_MIN),
             ("operatorLifetimeSeconds", self.operator_lifetime_seconds, LIFETIME_SECONDS_MIN),
             ("podLifetimeSeconds", self.pod_lifetime_seconds, LIFETIME_SECONDS_MIN),
-            ("unboundLifetimeSeconds", self.unbound_lifetime_seconds, LIFETIME_SECONDS_MIN),
+            ("userLifetimeSeconds", self.user_lifetime_seconds, LIFETIME_SECONDS_MIN),
         ]
         .into_iter()
         .find(|(_, seconds, min)| seconds < min)
@@ -340,7 +340,7 @@ pusher:
                 writer_lifetime_seconds: 2_592_000,
                 operator_lifetime_seconds: 86_400,
                 pod_lifetime_seconds: 86_400,
-                unbound_lifetime_seconds: 3_600,
+                user_lifetime_seconds: 3_600,
             },
             waits: TimingSettings {
                 resync_seconds: 300,
@@ -374,7 +374,7 @@ pusher:
   imagePullSecrets: [registry]
 pki:
   {rootLifetimeSeconds: 7230, writerLifetimeSeconds: 361, operatorLifetimeSeconds: 362,
-   podLifetimeSeconds: 363, unboundLifetimeSeconds: 360}
+   podLifetimeSeconds: 363, userLifetimeSeconds: 360}
 waits:
   {resyncSeconds: 1, progressSeconds: 2, statsSeconds: 3, driftSeconds: 4, leaseSeconds: 5, chunkUrlSeconds: 6,
    featureLevelSeconds: 7}
@@ -413,7 +413,7 @@ waits:
                 writer_lifetime_seconds: 361,
                 operator_lifetime_seconds: 362,
                 pod_lifetime_seconds: 363,
-                unbound_lifetime_seconds: 360,
+                user_lifetime_seconds: 360,
             },
             waits: TimingSettings {
                 resync_seconds: 1,
@@ -463,7 +463,7 @@ waits:
             ("writerLifetimeSeconds", LIFETIME_SECONDS_MIN),
             ("operatorLifetimeSeconds", LIFETIME_SECONDS_MIN),
             ("podLifetimeSeconds", LIFETIME_SECONDS_MIN),
-            ("unboundLifetimeSeconds", LIFETIME_SECONDS_MIN),
+            ("userLifetimeSeconds", LIFETIME_SECONDS_MIN),
         ] {
             assert!(with(&format!("{name}: {min}")).is_ok(), "{name}");
             let short = min - 1;

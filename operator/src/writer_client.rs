@@ -671,30 +671,30 @@ impl AdminError {
             Reason::NotLeader
             | Reason::Unavailable
             | Reason::WalFull
-            | Reason::Fenced
+            | Reason::StaleTerm
             | Reason::Dropped => {
                 let retry_after = Duration::from_millis(refusal.retry_after_ms.into());
                 Self::Unavailable { message, retry_after }
             }
             Reason::ResourceExhausted => Self::ShareExhausted { message },
             Reason::NotFound => Self::NotFound { message },
-            Reason::AlreadyExists | Reason::StreamRecreated | Reason::StaleRevision => {
-                Self::Conflict { message }
-            }
-            Reason::Foreign => Self::OtherCluster { message },
+            Reason::AlreadyExists | Reason::StreamRecreated => Self::Conflict { message },
+            Reason::WrongCluster => Self::OtherCluster { message },
             Reason::Invalid
             | Reason::Closed
             | Reason::TooManyProducers
             | Reason::Trimmed
-            | Reason::BeyondNext
+            | Reason::AheadOfStream
+            | Reason::EpochAhead
             | Reason::EpochChanged => Self::Invalid { message },
             Reason::Unimplemented => Self::Unimplemented { message },
             Reason::Denied => Self::Denied { message },
             Reason::Unspecified
             | Reason::WrongOffset
+            | Reason::ProducerFenced
             | Reason::OutOfOrder
             | Reason::UnknownProducer
-            | Reason::Recovered
+            | Reason::WriterRecovered
             | Reason::KeyChanged
             | Reason::WrongCursor
             | Reason::TooManyCursors

@@ -183,14 +183,14 @@ fn is_conflict(reason: Reason) -> bool {
         reason,
         Reason::WrongOffset
             | Reason::KeyChanged
-            | Reason::BeyondNext
+            | Reason::AheadOfStream
             | Reason::WrongCursor
             | Reason::StreamRecreated
             | Reason::EpochChanged
-            | Reason::Fenced
+            | Reason::ProducerFenced
             | Reason::OutOfOrder
             | Reason::UnknownProducer
-            | Reason::Recovered
+            | Reason::WriterRecovered
     )
 }
 

@@ -107,7 +107,7 @@ pub enum Error {
     #[error(
         "the application at {address} did not respond within {deadline:?}; check what is \
          blocking it, lower the Subscription's spec.delivery.maxPushRecords, or raise its \
-         ackTimeoutSeconds or the pusher's --push-timeout-ms"
+         pushTimeoutSeconds or the pusher's --push-timeout"
     )]
     Timeout { address: String, deadline: Duration },
     /// The application returned an error, or an HTTP response that the protocol does not define.

@@ -231,7 +231,8 @@ impl AttachmentTask {
                 Ok(())
             }
             Some(Response::Refused(refusal)) => Err(refusal),
-            None => Err(connection_lost("the Writer sent an empty response")),
+            // A newer Writer may send other messages. Each assignment is complete without them.
+            None => Ok(()),
         }
     }
 

@@ -5,17 +5,19 @@ use std::num::ParseIntError;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pyramid_protocol::limits::{NAME_BYTES_MAX, SHARDS_MAX};
+use pyramid_protocol::limits::{NAME_BYTES_MAX, PUSH_BYTES_MAX, SHARDS_MAX};
 use pyramid_runtime::net::is_loopback;
-use pyramid_runtime::{Entropy, SystemEntropy};
+use pyramid_runtime::{Entropy, SystemEntropy, duration, size};
 
 use crate::application::{PushLimits, Target};
 use crate::health::Readiness;
 
 /// The default number of concurrent pushes to one application. It covers all shards of a stream.
 pub const DEFAULT_PUSHES_MAX: usize = SHARDS_MAX as usize;
-/// The largest value of `--pushes-max`.
+/// The largest value of `--max-concurrent-pushes`.
 const PUSHES_MAX_LIMIT: usize = 65_536;
+/// The longest `--push-timeout`, which is also the longest that a subscription can set.
+const PUSH_TIMEOUT_MAX: Duration = Duration::from_millis(u32::MAX as u64);
 /// The maximum number of subscriptions per pod.
 pub(crate) const SUBSCRIPTIONS_MAX: usize = 64;
 
@@ -29,11 +31,16 @@ const NETWORK_HEADING: &str = "Network options";
 const STORE_HEADING: &str = "Object store options";
 const PUSH_HEADING: &str = "Push options";
 
-/// Parses a port, returning `DEFAULT` for a URL. Kubernetes also sets `…_PORT` variables: a Service
+/// Parses a port, or returns the default for a URL. Kubernetes sets `…_PORT` variables: a Service
 /// named `pyramid-app` causes `PYRAMID_APP_PORT=tcp://10.0.0.1:80` in every pod of its namespace.
 /// Such a value is not meant as a setting.
-pub(crate) fn parse_port_or_default<const DEFAULT: u16>(text: &str) -> Result<u16, ParseIntError> {
-    if text.contains("://") { Ok(DEFAULT) } else { text.parse() }
+fn parse_port_or_default(text: &str) -> Result<u16, ParseIntError> {
+    if text.contains("://") { Ok(APP_PORT) } else { text.parse() }
+}
+
+fn parse_push_bytes(text: &str) -> Result<u32, String> {
+    let bytes = size::within(1..=PUSH_BYTES_MAX as u64)(text)?;
+    u32::try_from(bytes).map_err(|error| error.to_string())
 }
 
 /// The flags of `pyramid-pusher`.
@@ -63,7 +70,7 @@ pub struct Args {
 
     /// Port on 127.0.0.1 where the application serves pyramid.v1.Consumer.
     #[arg(long, env = "PYRAMID_APP_PORT", default_value_t = APP_PORT, value_name = "PORT",
-          value_parser = parse_port_or_default::<APP_PORT>)]
+          value_parser = parse_port_or_default)]
     app_port: u16,
 
     /// Name that identifies this pusher within its subscriptions. Of several pushers with one name,
@@ -88,8 +95,8 @@ pub struct Args {
     readiness: Readiness,
 
     /// Directory to read chunks from if the Writer uses a `file:` object store.
-    #[arg(long, env = "PYRAMID_CHUNK_DIRECTORY", value_name = "DIR", help_heading = STORE_HEADING)]
-    chunk_directory: Option<PathBuf>,
+    #[arg(long, env = "PYRAMID_STORE_DIR", value_name = "DIR", help_heading = STORE_HEADING)]
+    store_dir: Option<PathBuf>,
 
     /// Directory with `tls.key`, `tls.crt` and `ca.crt`, reloaded when they change. Without it, the
     /// pusher connects without TLS, to loopback addresses only.
@@ -105,27 +112,28 @@ pub struct Args {
     #[arg(long, env = "PYRAMID_STORE_HTTP", help_heading = STORE_HEADING)]
     store_http: bool,
 
-    /// Timeout for one push in milliseconds, unless the subscription sets one. If a single record
-    /// keeps timing out, the timeout is increased, up to 5 minutes.
-    #[arg(long, env = "PYRAMID_PUSH_TIMEOUT_MS", default_value_t = 30_000, value_name = "MS",
-        value_parser = clap::value_parser!(u32).range(1..), help_heading = PUSH_HEADING)]
-    push_timeout_ms: u32,
+    /// Timeout for one push, unless the subscription sets one. If a single record keeps timing out,
+    /// the timeout is increased, up to 5 minutes.
+    #[arg(long, env = "PYRAMID_PUSH_TIMEOUT", default_value = "30s", value_name = "DURATION",
+        value_parser = duration::within(Duration::from_millis(1)..=PUSH_TIMEOUT_MAX),
+        help_heading = PUSH_HEADING)]
+    push_timeout: Duration,
 
     /// Maximum number of concurrent pushes to one application, across streams and shards (1 to 65536).
-    #[arg(long, env = "PYRAMID_PUSHES_MAX", default_value_t = DEFAULT_PUSHES_MAX, value_name = "N",
-        help_heading = PUSH_HEADING)]
-    pushes_max: usize,
+    #[arg(long, env = "PYRAMID_MAX_CONCURRENT_PUSHES", default_value_t = DEFAULT_PUSHES_MAX,
+        value_name = "N", help_heading = PUSH_HEADING)]
+    max_concurrent_pushes: usize,
 
     /// Maximum number of records in one push. A push over HTTP never has more than 4096.
-    #[arg(long, env = "PYRAMID_PUSH_RECORDS_MAX", value_name = "N",
+    #[arg(long, env = "PYRAMID_MAX_PUSH_RECORDS", value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..), help_heading = PUSH_HEADING)]
-    push_records_max: Option<u32>,
+    max_push_records: Option<u32>,
 
-    /// Maximum size of the records in one push. A larger record is pushed alone. Defaults to 3 MiB
-    /// for gRPC and 1 MiB for HTTP.
-    #[arg(long, env = "PYRAMID_PUSH_BYTES_MAX", value_name = "BYTES",
-        value_parser = clap::value_parser!(u32).range(1..=3 << 20), help_heading = PUSH_HEADING)]
-    push_bytes_max: Option<u32>,
+    /// Maximum size of the records in one push (at most 3MiB). A larger record is pushed alone.
+    /// Defaults to 3 MiB for gRPC and 1 MiB for HTTP.
+    #[arg(long, env = "PYRAMID_MAX_PUSH_BYTES", value_name = "SIZE",
+        value_parser = parse_push_bytes, help_heading = PUSH_HEADING)]
+    max_push_bytes: Option<u32>,
 }
 
 /// The validated settings of a pusher.
@@ -144,7 +152,7 @@ pub struct Config {
     /// The condition under which the pod reports ready.
     pub readiness: Readiness,
     /// The only directory under which `file:` chunk locations may be opened.
-    pub chunk_directory: Option<PathBuf>,
+    pub store_dir: Option<PathBuf>,
     /// The directory with the key, certificate and trust bundle, or `None` to disable TLS.
     pub tls: Option<PathBuf>,
     /// A file with the CAs to trust when fetching chunks.
@@ -211,7 +219,7 @@ pub enum Error {
     #[error("too many subscriptions: {given}, but the limit per pod is {SUBSCRIPTIONS_MAX}")]
     TooMany { given: usize },
     /// The push concurrency is out of range.
-    #[error("--pushes-max {given}: must be between 1 and {PUSHES_MAX_LIMIT}")]
+    #[error("--max-concurrent-pushes {given}: must be between 1 and {PUSHES_MAX_LIMIT}")]
     Pushes { given: usize },
 }
 
@@ -219,15 +227,18 @@ impl TryFrom<Args> for Config {
     type Error = Error;
 
     fn try_from(args: Args) -> Result<Self, Error> {
-        let (texts, app_port, pushes_max) = (args.subscriptions, args.app_port, args.pushes_max);
+        let (texts, app_port, pushes_max) =
+            (args.subscriptions, args.app_port, args.max_concurrent_pushes);
         if texts.len() > SUBSCRIPTIONS_MAX {
             return Err(Error::TooMany { given: texts.len() });
         }
         if !(1..=PUSHES_MAX_LIMIT).contains(&pushes_max) {
             return Err(Error::Pushes { given: pushes_max });
         }
-        let Args { push_records_max, push_bytes_max, .. } = args;
-        let limits = PushLimits { push_records_max, push_bytes_max };
+        let limits = PushLimits {
+            push_records_max: args.max_push_records,
+            push_bytes_max: args.max_push_bytes,
+        };
         let mut subscriptions: Vec<Subscription> = Vec::new();
         for text in texts {
             let subscription = parse_subscription(&text, app_port, limits)
@@ -237,7 +248,6 @@ impl TryFrom<Args> for Config {
             }
             subscriptions.push(subscription);
         }
-        let push_timeout = Duration::from_millis(args.push_timeout_ms.into());
         Ok(Self {
             writers: args.writer,
             subscriptions,
@@ -245,12 +255,12 @@ impl TryFrom<Args> for Config {
             local: Some(args.local_listen),
             ops: Some(args.ops_listen),
             readiness: args.readiness,
-            chunk_directory: args.chunk_directory,
+            store_dir: args.store_dir,
             tls: args.tls,
             object_store_ca: args.store_ca,
             object_store_http: args.store_http,
             pushes_max,
-            timing: Timing { push_timeout, ..Timing::DEFAULT },
+            timing: Timing { push_timeout: args.push_timeout, ..Timing::DEFAULT },
         })
     }
 }
@@ -306,7 +316,7 @@ mod tests {
             local: Some("127.0.0.1:7410".parse().unwrap()),
             ops: Some("127.0.0.1:7411".parse().unwrap()),
             readiness: Readiness::Local,
-            chunk_directory: None,
+            store_dir: None,
             tls: None,
             object_store_ca: None,
             object_store_http: false,
@@ -314,6 +324,12 @@ mod tests {
             timing: Timing::DEFAULT,
         };
         assert_eq!(config("x,y=z=7"), Ok(expected));
+    }
+
+    #[test]
+    fn port_of_a_kubernetes_service_is_ignored() {
+        assert_eq!(parse_port_or_default("tcp://10.0.0.1:80"), Ok(APP_PORT));
+        assert_eq!(parse_port_or_default("80"), Ok(80));
     }
 
     #[test]
@@ -347,7 +363,7 @@ mod tests {
     #[test]
     fn push_concurrency_must_be_in_range() {
         let pushes_max = |given: usize| {
-            let flag = format!("--pushes-max={given}");
+            let flag = format!("--max-concurrent-pushes={given}");
             let flags = ["pusher", "--writer", "a:1", "--subscriptions", "x", &flag];
             Config::try_from(Command::try_parse_from(flags).unwrap().args).map(|it| it.pushes_max)
         };
@@ -356,6 +372,24 @@ mod tests {
         }
         for given in [0, PUSHES_MAX_LIMIT + 1] {
             assert_eq!(pushes_max(given), Err(Error::Pushes { given }));
+        }
+    }
+
+    #[test]
+    fn push_size_and_timeout_must_be_in_range() {
+        for (flag, is_valid) in [
+            ("--max-push-bytes=0", false),
+            ("--max-push-bytes=1", true),
+            ("--max-push-bytes=3MiB", true),
+            ("--max-push-bytes=3145729", false),
+            ("--push-timeout=30000", false),
+            ("--push-timeout=0s", false),
+            ("--push-timeout=1ms", true),
+            ("--push-timeout=4294967295ms", true),
+            ("--push-timeout=4294967296ms", false),
+        ] {
+            let flags = ["pusher", "--writer", "a:1", "--subscriptions", "x", flag];
+            assert_eq!(Command::try_parse_from(flags).is_ok(), is_valid, "{flag}");
         }
     }
 

@@ -46,7 +46,7 @@ impl HaltedShards {
     ) -> Option<Self> {
         let after = |offset: Offset| offset.get().saturating_add(1)..u64::MAX;
         let (stored, offsets) = match *halt {
-            HaltReason::StreamReplaced { stored, .. } => (stored, 0..u64::MAX),
+            HaltReason::StreamRecreated { stored, .. } => (stored, 0..u64::MAX),
             HaltReason::EpochChanged { stored, safe } => {
                 (stored, after(safe.unwrap_or(stream.next_offset)))
             }
@@ -121,7 +121,7 @@ fn fit_names(key: &SubscribedStream, commands: impl Fn(&str, &str) -> String) ->
 
 fn cause(halt: &HaltReason) -> String {
     match halt {
-        HaltReason::StreamReplaced { stored, now } => {
+        HaltReason::StreamRecreated { stored, now } => {
             format!("the application is at {stored}, but the stream was recreated with id {now}")
         }
         HaltReason::EpochChanged { stored, safe } => {
@@ -192,7 +192,7 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
             let retry = command("retry", subscription, "");
             return format!("; fix the cause and run {retry}, or run {skip}");
         }
-        HaltReason::StreamReplaced { stored, .. } => {
+        HaltReason::StreamRecreated { stored, .. } => {
             (stored, "decide what to do with the old records, then", Some(Offset::START))
         }
         HaltReason::EpochChanged { stored, safe } => (stored, "undo their effects, then", safe),
@@ -292,7 +292,7 @@ mod tests {
         let stream_id = StreamId::new(8).unwrap();
         let stored = Position { stream_id, epoch: 1, offset: Offset::new(3) };
         for (halt, to) in [
-            (HaltReason::StreamReplaced { stored, now: stream_id }, "8:2:5"),
+            (HaltReason::StreamRecreated { stored, now: stream_id }, "8:2:5"),
             (HaltReason::Trimmed { stored }, "8:2:5"),
             (HaltReason::RecordsLost { stored, end: Offset::new(7) }, "8:2:7"),
             (HaltReason::EpochChanged { stored, safe: Some(Offset::new(9)) }, "8:2:9"),

@@ -254,8 +254,8 @@ impl Local for LocalService {
         &self,
         request: Request<pb::WaitAppliedRequest>,
     ) -> Result<Response<pb::WaitAppliedResponse>, Status> {
-        let accepted = Box::pin(applied::wait(self, request.into_inner())).await?;
-        Ok(Response::new(pb::WaitAppliedResponse { accepted: Some(accepted.into()) }))
+        let position = Box::pin(applied::wait(self, request.into_inner())).await?;
+        Ok(Response::new(pb::WaitAppliedResponse { position: Some(position.into()) }))
     }
 
     async fn status(
@@ -263,7 +263,8 @@ impl Local for LocalService {
         _request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let connected = self.board.is_attached();
-        Ok(Response::new(pb::StatusResponse { connected, streams: self.board.all() }))
+        let streams = self.board.all().into_iter().map(pb::StreamStatus::from).collect();
+        Ok(Response::new(pb::StatusResponse { connected, streams }))
     }
 
     async fn stop_pushes(

@@ -20,7 +20,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Reads Pyramid streams and pushes them to the local application.
 ///
-/// Without a subcommand, the pusher runs standalone and connects to the Writer given by the flags.
+/// The flags are for a standalone pusher. On Kubernetes, the operator injects and configures it.
 #[derive(Debug, clap::Parser)]
 #[command(
     name = "pyramid-pusher",
@@ -37,11 +37,14 @@ struct Command {
     logs: logs::Args,
 }
 
+// These are hidden, because only the webhook uses them.
 #[derive(Debug, clap::Subcommand)]
 enum RunMode {
     /// Run as an injected sidecar in a Kubernetes pod.
+    #[command(hide = true)]
     Run(Box<PodArgs>),
     /// Stop the pushes of this pod's pusher, and wait for those in flight. Appends keep working.
+    #[command(hide = true)]
     StopPushes(graceful_stop::Args),
 }
 

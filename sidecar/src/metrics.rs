@@ -20,7 +20,8 @@ use crate::status::StatusBoard;
 /// The prefix of all metric names.
 const PREFIX: &str = "pyramid_pusher";
 
-/// The maximum number of per-stream series for one metric. Beyond it, only totals are exported.
+/// The maximum number of per-stream series for one metric. Beyond it, the lags are omitted, and
+/// the other metrics keep their first series.
 const SERIES_MAX: usize = 1_000;
 
 /// The outcome of a push that the application responded to.
@@ -39,7 +40,7 @@ pub(crate) enum PushOutcome {
 }
 
 impl Label for PushOutcome {
-    const NAME: &'static str = "outcome";
+    const NAME: &'static str = "result";
     const ALL: &'static [Self] =
         &[Self::Accepted, Self::WrongOffset, Self::NotReady, Self::Rejected, Self::Invalid];
 
@@ -107,17 +108,17 @@ impl From<&application::Error> for PushFailure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReadSource {
     Writer,
-    Chunk,
+    ObjectStore,
 }
 
 impl Label for ReadSource {
     const NAME: &'static str = "source";
-    const ALL: &'static [Self] = &[Self::Writer, Self::Chunk];
+    const ALL: &'static [Self] = &[Self::Writer, Self::ObjectStore];
 
     fn text(self) -> &'static str {
         match self {
             Self::Writer => "writer",
-            Self::Chunk => "chunk",
+            Self::ObjectStore => "object_store",
         }
     }
 }
@@ -128,9 +129,9 @@ pub(crate) struct Metrics {
     /// Counts pushes with records.
     pushes: Counters<PushOutcome>,
     /// Counts pushes without records.
-    position_checks: Counters<PushOutcome>,
+    empty_pushes: Counters<PushOutcome>,
     pub(crate) push_failures: Counters<PushFailure>,
-    push_latency: Histogram,
+    push_duration: Histogram,
     pushed_records: Counter,
     pushed_bytes: Counter,
     pub(crate) skipped_records: Counter,
@@ -145,7 +146,7 @@ impl Metrics {
     pub(crate) fn record_read(&self, origin: BatchOrigin, bytes: usize) {
         let from = match origin {
             BatchOrigin::Writer => ReadSource::Writer,
-            BatchOrigin::Chunk => ReadSource::Chunk,
+            BatchOrigin::Chunk => ReadSource::ObjectStore,
         };
         self.read.inc_by(from, u64::try_from(bytes).unwrap_or(u64::MAX));
     }
@@ -168,9 +169,9 @@ impl Metrics {
         let outcome = if step.is_ok() { classified } else { PushOutcome::Invalid };
         if pushed.records() > 0 {
             self.pushes.inc(outcome);
-            self.push_latency.observe(took);
+            self.push_duration.observe(took);
         } else {
-            self.position_checks.inc(outcome);
+            self.empty_pushes.inc(outcome);
         }
         step
     }
@@ -187,7 +188,7 @@ impl Metrics {
                 return;
             }
         };
-        self.position_checks.inc(outcome);
+        self.empty_pushes.inc(outcome);
     }
 
     /// Builds the registry with all metrics of the pusher.
@@ -202,24 +203,24 @@ impl Metrics {
     fn register(&self, registry: &mut Registry) {
         registry.register(
             "pushes",
-            "Pushes with records that the application responded to, by outcome",
+            "Pushes with records that the application responded to, by result. Stable",
             self.pushes.clone(),
         );
         registry.register(
-            "position_checks",
-            "Empty pushes that query or move the application's position, by outcome",
-            self.position_checks.clone(),
+            "empty_pushes",
+            "Pushes without records, which query or move the application's position, by result",
+            self.empty_pushes.clone(),
         );
         registry.register(
             "push_failures",
-            "Pushes that got no response and are retried, by reason",
+            "Pushes that got no response and are retried, by reason. Stable",
             self.push_failures.clone(),
         );
         registry.register_with_unit(
-            "push_latency",
-            "Time from sending a push with records until the application responds",
+            "push_duration",
+            "Time from sending a push with records until the application responds. Stable",
             Unit::Seconds,
-            self.push_latency.clone(),
+            self.push_duration.clone(),
         );
         registry.register(
             "pushed_records",
@@ -233,7 +234,7 @@ impl Metrics {
         );
         registry.register(
             "parked_records",
-            "Rejected records that were copied to a parking stream",
+            "Rejected records that were copied to a parking stream. Stable",
             self.parked_records.clone(),
         );
         registry.register_with_unit(
@@ -244,7 +245,7 @@ impl Metrics {
         );
         registry.register_with_unit(
             "read",
-            "Size of the batches read, by source",
+            "Size of the batches read, by source: writer or object_store. Stable",
             Unit::Bytes,
             self.read.clone(),
         );
@@ -266,26 +267,26 @@ struct StatusCollector(StatusBoard);
 
 impl Collector for StatusCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
-        scrape.info("build", "Build information", &[("version", env!("CARGO_PKG_VERSION"))])?;
+        scrape.build_info(env!("CARGO_PKG_VERSION"))?;
         let links = self.0.links();
         let attached =
             links.iter().filter(|link| link.detached_for.is_some_and(|lost| lost.is_zero()));
         scrape.gauge(
             "subscriptions",
             None,
-            "Number of subscriptions that this pusher serves",
+            "Number of subscriptions that this pusher serves. Stable",
             links.len(),
         )?;
         scrape.gauge(
-            "attached",
+            "subscriptions_attached",
             None,
-            "Number of this pusher's subscriptions that are attached to the Writer",
+            "Number of this pusher's subscriptions that are attached to the Writer. Stable",
             attached.count(),
         )?;
         scrape.gauge(
             "appends_failing",
             None,
-            "1 if the application's appends through this pusher fail or wait for over 10 s",
+            "1 if the application's appends through this pusher fail or wait for over 10 s. Stable",
             u64::from(self.0.appends().error().is_some()),
         )?;
         self.encode_streams(scrape)
@@ -300,7 +301,7 @@ impl StatusCollector {
         // A stream with shards has the values of its worst one.
         let (mut lags, mut retrying) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
         for stream in &streams {
-            let Some(report) = &stream.report else { continue };
+            let report = &stream.report;
             *states.entry(report.state().text()).or_default() += 1;
             let labels = [("subscription", &*stream.subscription), ("stream", &*report.stream)];
             if report.state() == PushState::Retrying {
@@ -316,22 +317,23 @@ impl StatusCollector {
         scrape.gauges(
             "streams",
             None,
-            "Number of streams or their shards, by the delivery state reported to the Writer",
+            "Number of streams or their shards, by the delivery state reported to the Writer. \
+             Stable",
             states.iter().map(|(state, count)| ([(PushState::NAME, *state)], *count)),
         )?;
         let lag_series = if lags.len() > SERIES_MAX { 0 } else { lags.len() };
         scrape.gauges(
             "stream_lag_records",
             None,
-            "Records not yet accepted by the application, by subscription and stream (up to \
-             1000 streams)",
+            "Records not yet accepted by the application; absent if there are more than 1000 \
+             streams. Labels: subscription, stream. Stable",
             lags.iter().take(lag_series).map(|(labels, lag)| (*labels, *lag)),
         )?;
         scrape.gauges(
             "stream_retrying",
             Some(Unit::Seconds),
-            "Time that a stream has been RETRYING, by subscription and stream (up to 1000 \
-             streams)",
+            "Time that a stream has been RETRYING; limited to the first 1000 series. Labels: \
+             subscription, stream",
             retrying.into_iter().take(SERIES_MAX),
         )?;
         self.encode_failed_pushes(scrape)?;
@@ -340,9 +342,7 @@ impl StatusCollector {
             None,
             "Records not yet accepted by applications, summed over all streams",
             lags.values().fold(0_u64, |sum, lag| sum.saturating_add(*lag)),
-        )?;
-        let largest = lags.values().copied().max().unwrap_or(0);
-        scrape.gauge("lag_max_records", None, "Largest lag of any stream", largest)
+        )
     }
 
     fn encode_failed_pushes(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
@@ -360,8 +360,8 @@ impl StatusCollector {
         scrape.gauges(
             "stream_retrying_offset",
             None,
-            "First offset of a failed push that is being retried, by subscription, stream and \
-             reason (up to 1000 streams)",
+            "First offset of a failed push that is being retried; limited to the first 1000 \
+             series. Labels: subscription, stream, reason",
             offsets.into_iter().take(SERIES_MAX),
         )
     }

@@ -157,7 +157,7 @@ pub(crate) enum ProtocolViolation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HaltReason {
     /// The name now belongs to a different stream, as confirmed by the leader.
-    StreamReplaced {
+    StreamRecreated {
         stored: Position,
         /// The id of the stream that now has the name.
         now: StreamId,
@@ -207,11 +207,11 @@ impl HaltReason {
     /// Returns the state to report for this halt.
     pub(crate) fn state(&self) -> PushState {
         match self {
-            Self::StreamReplaced { .. } => PushState::HaltedStreamReplaced,
+            Self::StreamRecreated { .. } => PushState::HaltedStreamRecreated,
             Self::EpochChanged { .. } | Self::SiblingPastLoss { .. } => {
                 PushState::HaltedEpochChanged
             }
-            Self::Shards(_) => PushState::HaltedShards,
+            Self::Shards(_) => PushState::HaltedShardMismatch,
             Self::Trimmed { .. } => PushState::HaltedTrimmed,
             Self::RecordsLost { .. } => PushState::HaltedRecordsLost,
             Self::AheadOfStream { .. } => PushState::HaltedAheadOfStream,
@@ -380,17 +380,17 @@ pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Refu
             }
             _ => RefusalAction::Retry,
         },
-        Reason::BeyondNext | Reason::StreamRecreated => RefusalAction::QueryLeader,
+        Reason::AheadOfStream | Reason::StreamRecreated => RefusalAction::QueryLeader,
         Reason::Unspecified
         | Reason::Invalid
         | Reason::NotFound
         | Reason::Closed
         | Reason::WrongOffset
-        | Reason::StaleRevision
-        | Reason::Fenced
+        | Reason::EpochAhead
+        | Reason::ProducerFenced
         | Reason::OutOfOrder
         | Reason::UnknownProducer
-        | Reason::Recovered
+        | Reason::WriterRecovered
         | Reason::KeyChanged
         | Reason::WrongCursor
         | Reason::TooManyCursors
@@ -403,7 +403,8 @@ pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Refu
         | Reason::Unavailable
         | Reason::AlreadyExists
         | Reason::Dropped
-        | Reason::Foreign
+        | Reason::WrongCluster
+        | Reason::StaleTerm
         | Reason::Internal
         | Reason::Unimplemented
         | Reason::Denied => RefusalAction::Retry,
@@ -413,7 +414,7 @@ pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Refu
 /// Checks a stored position against the leader's view, and returns the resulting halt, if any.
 pub(crate) fn check_against_leader(stored: Position, stream: StreamView) -> Option<HaltReason> {
     if stored.stream_id != stream.stream_id && !Canary::IgnoresStreamId.is_planted() {
-        return Some(HaltReason::StreamReplaced { stored, now: stream.stream_id });
+        return Some(HaltReason::StreamRecreated { stored, now: stream.stream_id });
     }
     if stored.epoch > stream.epoch {
         // The leader does not know this epoch yet.
@@ -715,7 +716,7 @@ mod tests {
 
     #[test]
     fn possibly_stale_refusals_are_checked_with_the_leader() {
-        for reason in [Reason::BeyondNext, Reason::StreamRecreated] {
+        for reason in [Reason::AheadOfStream, Reason::StreamRecreated] {
             assert_eq!(
                 classify_refused_read(position_at(4), &Refusal::new(reason, "test")),
                 RefusalAction::QueryLeader
@@ -730,7 +731,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_confirms_replaced_and_ahead_halts() {
+    fn leader_confirms_recreated_and_ahead_halts() {
         let replaced = position_in_stream(8, 10);
         for (stored, halt) in [
             (position_in_epoch(2, 20), None),
@@ -751,7 +752,7 @@ mod tests {
             (position_in_epoch(3, 21), None),
             (
                 replaced,
-                Some(HaltReason::StreamReplaced { stored: replaced, now: stream().stream_id }),
+                Some(HaltReason::StreamRecreated { stored: replaced, now: stream().stream_id }),
             ),
         ] {
             assert_eq!(check_against_leader(stored, stream()), halt, "{stored}");
@@ -793,11 +794,11 @@ mod tests {
     fn each_halt_has_a_state() {
         let halts = [
             (
-                HaltReason::StreamReplaced {
+                HaltReason::StreamRecreated {
                     stored: position_at(4),
                     now: StreamId::new(8).unwrap(),
                 },
-                PushState::HaltedStreamReplaced,
+                PushState::HaltedStreamRecreated,
             ),
             (
                 HaltReason::EpochChanged { stored: position_at(4), safe: Some(Offset::new(3)) },

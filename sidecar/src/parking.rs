@@ -29,8 +29,8 @@ pub(crate) enum NotParked {
     Refused(String),
     /// The application may be rejecting everything.
     #[error(
-        "the limit of consecutive parked records is reached ({0}; see maxInARow or --park-max); \
-         a retry parks up to {0} more, and a skip parks none"
+        "the limit of consecutive parked records is reached ({0}; see maxInARow or \
+         --park-max-in-a-row); a retry parks up to {0} more, and a skip parks none"
     )]
     TooMany(u32),
     /// Two subscriptions could otherwise pass a record back and forth forever.

@@ -160,7 +160,6 @@ fn upstream_pool(
             .filter(is_not_wildcard)
             .map(|stream| qualified_name(namespace, stream))
             .collect(),
-        app_port: config.app_port,
         connect: Arc::clone(connect),
         entropy: Arc::clone(entropy),
         call_timeout: config.timing.call_timeout,
@@ -235,7 +234,6 @@ struct UpstreamPool {
     subscriptions: Vec<(String, Arc<str>)>,
     /// The qualified names of the streams that the application intends to append to.
     append: Vec<String>,
-    app_port: Option<u16>,
     connect: Arc<dyn Connect>,
     entropy: Arc<dyn Entropy>,
     call_timeout: Duration,
@@ -264,7 +262,7 @@ impl UpstreamPool {
                 continue;
             };
             let application = Target {
-                address: format!("127.0.0.1:{}", self.app_port.unwrap_or(key.port)),
+                address: format!("127.0.0.1:{}", key.port),
                 http_path: key.http_path.clone(),
                 limits: key.limits,
             };

@@ -115,7 +115,7 @@ impl Environment {
             allows_plain_http: config.object_store_http,
         };
         let mut fetcher = Fetcher::new().with_http(http).map_err(Error::ObjectStoreCa)?;
-        if let Some(directory) = &config.chunk_directory {
+        if let Some(directory) = &config.store_dir {
             fetcher = fetcher.with_directory(directory.clone());
         }
         let tls =
@@ -334,8 +334,8 @@ fn serve_ops(
 
 /// Returns the metrics for the current certificate.
 pub(crate) fn certificate_metrics(tls: &Tls) -> Certificate {
-    let TlsStatus { not_after_ms, reloads, reload_failures, .. } = tls.status();
-    Certificate { not_after_ms, reloads, reload_failures }
+    let TlsStatus { not_after_ms, reload_failures, .. } = tls.status();
+    Certificate { not_after_ms, reload_failures }
 }
 
 /// Returns a function that creates one of `parts` equal partitions of the budget.

@@ -47,7 +47,7 @@ impl StreamSettings {
                 StartFrom::Earliest | StartFrom::Unspecified => StartFrom::Earliest,
             },
             paused: assignment.paused,
-            push_timeout: match assignment.ack_timeout_ms {
+            push_timeout: match assignment.push_timeout_ms {
                 0 => default_timeout,
                 ms => Duration::from_millis(ms.into()),
             },
@@ -80,6 +80,18 @@ impl StreamSettings {
             || self.skips.has_new_move(&before.skips)
             || (self.parking.is_some() && self.is_reconfigured(before))
     }
+}
+
+/// Returns why this version must not push the streams of an assignment from a newer Writer. A guess
+/// could start at the wrong record, or push without a lease.
+pub(crate) fn unsupported_reason(assignment: &pb::Assignment) -> Option<&'static str> {
+    if pb::DeliveryMode::try_from(assignment.mode).is_err() {
+        return Some("this pusher does not support the subscription's delivery mode; upgrade it");
+    }
+    if StartFrom::try_from(assignment.start_from).is_err() {
+        return Some("this pusher does not support the subscription's start position; upgrade it");
+    }
+    None
 }
 
 /// Returns the short form of a retry token that is stored with the count of parked records.
@@ -120,7 +132,7 @@ mod tests {
     fn rejection_ends_with_a_retry_its_skip_or_a_parking_change() {
         let nothing: Change = |_, _| {};
         let park: Change = |all, _| all.parking = Some(pb::Parking::default());
-        let timeout: Change = |all, _| all.ack_timeout_ms = 5;
+        let timeout: Change = |all, _| all.push_timeout_ms = 5;
         let cases: [(Change, Change, bool); 9] = [
             (nothing, |all, _| all.retry_token = "1".to_owned(), true),
             (nothing, |_, one| one.skips = vec![skip(4)], true),

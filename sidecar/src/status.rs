@@ -130,6 +130,22 @@ impl FailedPush {
     }
 }
 
+/// The report on one stream or shard, with what only this pusher shows.
+#[derive(Debug)]
+pub(crate) struct ReportedStream {
+    pub(crate) subscription: String,
+    pub(crate) report: pb::StreamReport,
+    pub(crate) stream_next_offset: u64,
+}
+
+impl From<ReportedStream> for pb::StreamStatus {
+    fn from(reported: ReportedStream) -> Self {
+        let ReportedStream { subscription, report, stream_next_offset } = reported;
+        let pb::StreamReport { stream, shard, accepted, state, message, .. } = report;
+        Self { subscription, stream, shard, accepted, state, message, stream_next_offset }
+    }
+}
+
 /// The status board that all tasks of a pusher share. Clones are cheap.
 #[derive(Clone, Debug)]
 pub(crate) struct StatusBoard(Arc<BoardInner>);
@@ -289,14 +305,14 @@ impl StatusBoard {
     }
 
     /// Returns the status of all streams.
-    pub(crate) fn all(&self) -> Vec<pb::StreamStatus> {
+    pub(crate) fn all(&self) -> Vec<ReportedStream> {
         self.0
             .statuses
             .lock()
             .iter()
-            .map(|(key, status)| pb::StreamStatus {
+            .map(|(key, status)| ReportedStream {
                 subscription: key.subscription.to_string(),
-                report: Some(report(key, status, self.stalled_for(key, status))),
+                report: report(key, status, self.stalled_for(key, status)),
                 stream_next_offset: status.stream_next.get(),
             })
             .collect()
@@ -527,7 +543,7 @@ mod tests {
                 (status.state, status.push_records) = (state, push_records);
             });
             tokio::time::advance(Duration::from_secs(3)).await;
-            let report = board.all().remove(0).report.unwrap();
+            let report = board.all().remove(0).report;
             retrying.push((report.retrying_ms, report.push_records));
         }
         assert_eq!(retrying, [(0, 0), (3_000, 8), (6_000, 4), (0, 0), (3_000, 1)]);
@@ -552,7 +568,7 @@ mod tests {
             let accepted = pb::Position { stream_id: 1, epoch: 1, offset }.try_into().ok();
             board.update(&key, |status| (status.state, status.accepted) = (state, accepted));
             tokio::time::advance(wait).await;
-            assert_eq!(board.all().remove(0).report.unwrap().state(), expected, "{state:?}");
+            assert_eq!(board.all().remove(0).report.state(), expected, "{state:?}");
             assert_eq!(board.stalls().len(), usize::from(state != expected), "{state:?}");
         }
     }
@@ -583,7 +599,7 @@ mod tests {
         let key = SubscribedStream::whole(&subscription, "a");
         board.update(&key, |it| (it.state, it.message) = (PushState::Retrying, "500".to_owned()));
         board.set_wait(&key, WaitCause::Application);
-        let message = || board.all().remove(0).report.unwrap().message;
+        let message = || board.all().remove(0).report.message;
         tokio::time::advance(STALL_TIME).await;
         board.set_wait(&key, WaitCause::Memory);
         assert_eq!(message(), "500");

@@ -77,7 +77,7 @@ pub(crate) struct WorkerContext {
 impl WorkerContext {
     /// Fetches the leader's view of a stream. Fails with a message for the status.
     pub(crate) async fn stream_view(&self, stream: &StreamName) -> Result<StreamView, String> {
-        let request = pb::GetStreamRequest { stream: stream.to_string(), min_next_offset: None };
+        let request = pb::GetStreamRequest { stream: stream.to_string() };
         match self.read_context.client.get_stream(request).await {
             Ok(info) => StreamView::try_from(&info).map_err(|no_id| no_id.to_string()),
             Err(connection::Error::Refused(refusal)) => {

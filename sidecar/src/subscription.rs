@@ -25,7 +25,7 @@ use crate::lease::Lease;
 use crate::metrics::Metrics;
 use crate::position_checks::CheckSchedule;
 use crate::routes::{DeliveryRoute, Routes};
-use crate::settings::StreamSettings;
+use crate::settings::{StreamSettings, unsupported_reason};
 use crate::shard_group::ShardGroup;
 use crate::shared_reads::SharedReads;
 use crate::source::ReadContext;
@@ -230,6 +230,7 @@ impl WorkerSet {
     fn reconcile(&mut self, assigned: &ReceivedAssignment, stop: &CancellationToken) {
         let ReceivedAssignment { assignment, received_at, .. } = assigned;
         let push_timeout = self.shared.timing.push_timeout;
+        let unsupported = unsupported_reason(assignment);
         let mut wanted = BTreeMap::new();
         let mut skips = BTreeMap::new();
         for assigned in &assignment.streams {
@@ -244,6 +245,7 @@ impl WorkerSet {
             let skips = *skips.entry(&assigned.stream).or_insert(assigned.skips.as_slice());
             let settings =
                 StreamSettings::from_assignment(assignment, assigned, skips, push_timeout);
+            let settings = settings.filter(|_| unsupported.is_none());
             let lease = Lease::from_assignment(assignment.mode(), assigned, *received_at);
             wanted.insert(cursor, settings.map(|settings| (settings, lease)));
         }
@@ -269,7 +271,8 @@ impl WorkerSet {
                 (None, None) => {
                     self.shared.board.update(&self.key(&cursor), |status| {
                         status.state = PushState::Retrying;
-                        "the stream does not exist, or this pod may not read it"
+                        unsupported
+                            .unwrap_or("the stream does not exist, or this pod may not read it")
                             .clone_into(&mut status.message);
                     });
                 }

@@ -1,4 +1,4 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -6,7 +6,7 @@ spec:
   streams:
     - name: orders
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -17,4 +17,4 @@ spec:
     position: Earliest
   delivery:
     mode: Broadcast
-    ackTimeoutSeconds: 60
+    pushTimeoutSeconds: 60

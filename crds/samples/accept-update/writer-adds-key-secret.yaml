@@ -1,12 +1,12 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -14,5 +14,5 @@ spec:
   encryption:
     keySecretRef:
       name: b
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,19 +1,19 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   storage:
     storageClassName: fast
-  objectStorage:
+  objectStore:
     bucket: acme-events
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   storage:
     storageClassName: slow
-  objectStorage:
+  objectStore:
     bucket: acme-events

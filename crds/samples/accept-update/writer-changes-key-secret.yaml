@@ -1,4 +1,4 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -6,10 +6,10 @@ spec:
   encryption:
     keySecretRef:
       name: a
-  objectStorage:
+  objectStore:
     bucket: acme-events
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -17,5 +17,5 @@ spec:
   encryption:
     keySecretRef:
       name: b
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,14 +1,14 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   storage:
     size: 10Gi
-  objectStorage:
+  objectStore:
     bucket: acme-events
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -16,5 +16,5 @@ spec:
   replicas: 3
   storage:
     size: 20Gi
-  objectStorage:
+  objectStore:
     bucket: acme-events

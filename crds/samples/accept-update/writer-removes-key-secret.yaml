@@ -1,4 +1,4 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -6,13 +6,13 @@ spec:
   encryption:
     keySecretRef:
       name: a
-  objectStorage:
+  objectStore:
     bucket: acme-events
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,12 +1,12 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -14,6 +14,6 @@ spec:
   replicas: 1
   storage:
     size: 10Gi
-    whenDeleted: Retain
-  objectStorage:
+    deletionPolicy: Retain
+  objectStore:
     bucket: acme-events

@@ -1,4 +1,4 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Stream
 metadata:
   name: orders
@@ -10,7 +10,7 @@ spec:
     - serviceAccount: till
     - namespace: branch
       serviceAccount: till
-  subscribers:
+  readers:
     - namespace: reports
       serviceAccount: "*"
   managers: []

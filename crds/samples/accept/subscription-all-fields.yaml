@@ -1,4 +1,4 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -7,7 +7,7 @@ spec:
     - name: orders
     - name: orders
       namespace: branch
-  selector:
+  streamSelector:
     matchExpressions:
       - key: team
         operator: Exists
@@ -16,7 +16,7 @@ spec:
   state: Paused
   delivery:
     mode: Exclusive
-    ackTimeoutSeconds: 3600
+    pushTimeoutSeconds: 3600
     maxPushRecords: 1000000
     maxPushBytes: 3145728
   target:

@@ -1,8 +1,8 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
 spec:
-  selector:
+  streamSelector:
     matchLabels:
       team: shop

@@ -1,4 +1,4 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -6,12 +6,12 @@ spec:
   streams:
     - name: orders
   skips:
-    - {stream: orders, streamId: 7, epoch: 0, offset: 0, reason: éééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééé}
+    - {stream: orders, streamID: 7, epoch: 0, offset: 0, reason: éééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééé}
     - stream: orders
       namespace: branch
-      streamId: 9007199254740991
+      streamID: 9007199254740991
       epoch: 4294967295
       offset: 9007199254740991
       reason: trimmed
-      resumeAt: {streamId: 1, epoch: 0, offset: 0}
-    - {stream: orders, streamId: 7, epoch: 0, offset: 5, toOffset: 6, reason: shortest range}
+      resumeAt: {streamID: 1, epoch: 0, offset: 0}
+    - {stream: orders, streamID: 7, epoch: 0, offset: 5, toOffset: 6, reason: shortest range}

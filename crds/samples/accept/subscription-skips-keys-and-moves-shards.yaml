@@ -1,4 +1,4 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -6,6 +6,6 @@ spec:
   streams:
     - name: orders
   skips:
-    - {stream: orders, streamId: 7, epoch: 0, offset: 5, toOffset: 9, key: customer-17, reason: bad}
-    - {stream: orders, streamId: 7, epoch: 0, offset: 5, toOffset: 9, key: éééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééé, reason: bad}
-    - {stream: orders, streamId: 7, epoch: 0, offset: 5, toOffset: 9, reason: trimmed, resumeAt: {streamId: 7, epoch: 0, offset: 9}}
+    - {stream: orders, streamID: 7, epoch: 0, offset: 5, toOffset: 9, key: customer-17, reason: bad}
+    - {stream: orders, streamID: 7, epoch: 0, offset: 5, toOffset: 9, key: éééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééé, reason: bad}
+    - {stream: orders, streamID: 7, epoch: 0, offset: 5, toOffset: 9, reason: trimmed, resumeAt: {streamID: 7, epoch: 0, offset: 9}}

@@ -1,4 +1,4 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -8,16 +8,16 @@ spec:
   storage:
     size: 1Gi
     storageClassName: fast
-    whenDeleted: Delete
+    deletionPolicy: Delete
   chunks:
-    size: 16Mi
+    maxBytes: 16Mi
     maxAgeSeconds: 600
   encryption:
     keySecretRef:
       name: billing-kek
   allowedStreams:
     from: All
-  scheduling:
+  pod:
     nodeSelector:
       disk: nvme
     tolerations:
@@ -31,7 +31,7 @@ spec:
       memory: 512Mi
     limits:
       memory: 1.5Gi
-  objectStorage:
+  objectStore:
     bucket: acme-events
     prefix: production/billing
     region: eu-north-1

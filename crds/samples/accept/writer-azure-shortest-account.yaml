@@ -1,6 +1,6 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {provider: Azure, account: abc, bucket: acme-events}
+  objectStore: {provider: Azure, account: abc, bucket: acme-events}

@@ -1,10 +1,10 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   chunks:
-    size: 64Ki
+    maxBytes: 64Ki
     maxAgeSeconds: 1
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,10 +1,10 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   chunks:
-    size: 64Mi
+    maxBytes: 64Mi
     maxAgeSeconds: 86400
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,8 +1,8 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   replicas: 5
-  objectStorage:
+  objectStore:
     bucket: acme-events

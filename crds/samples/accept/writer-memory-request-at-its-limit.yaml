@@ -1,4 +1,4 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -8,5 +8,5 @@ spec:
       memory: 1Gi
     limits:
       memory: 1024Mi
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,9 +1,9 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {provider: Azure, account: acme, bucket: events}
+  objectStore: {provider: Azure, account: acme, bucket: events}
   pod:
     labels: {team: billing, app.kubernetes.io/component: log}
     annotations: {restartedAt: "2030-01-01"}
@@ -12,7 +12,6 @@ spec:
       - {name: PYRAMID_LOG, value: debug}
       - {name: HTTPS_PROXY, valueFrom: {secretKeyRef: {name: proxy, key: url}}}
     securityContext: {runAsUser: 1, runAsGroup: 1, fsGroup: 1, supplementalGroups: [1]}
-  scheduling:
     nodeSelector: {disk: nvme}
     tolerations: [{key: dedicated, operator: Exists}]
     priorityClassName: events

@@ -1,4 +1,4 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -11,5 +11,5 @@ spec:
       - name: shop
         bytesPerSecond: 999999Gi
         sharePercent: 90
-  objectStorage:
+  objectStore:
     bucket: acme-events

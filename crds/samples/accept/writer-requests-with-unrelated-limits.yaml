@@ -1,4 +1,4 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -8,5 +8,5 @@ spec:
       cpu: 4
     limits:
       memory: 1Gi
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,9 +1,9 @@
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   storage:
     size: 1025Mi
-  objectStorage:
+  objectStore:
     bucket: acme-events

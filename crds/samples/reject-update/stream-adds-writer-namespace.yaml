@@ -1,5 +1,5 @@
 # rejected by a rule: writerRef cannot be changed once set
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Stream
 metadata:
   name: orders
@@ -7,7 +7,7 @@ spec:
   writerRef:
     name: default
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Stream
 metadata:
   name: orders

@@ -1,5 +1,5 @@
 # rejected by a rule: writerRef cannot be changed once set
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Stream
 metadata:
   name: orders
@@ -8,7 +8,7 @@ spec:
     name: default
     namespace: pyramid-system
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Stream
 metadata:
   name: orders

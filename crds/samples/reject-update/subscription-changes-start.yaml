@@ -1,5 +1,5 @@
 # rejected by a rule: startFrom is immutable
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -7,7 +7,7 @@ spec:
   streams:
     - name: orders
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector

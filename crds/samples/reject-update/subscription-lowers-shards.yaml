@@ -1,5 +1,5 @@
 # rejected by a rule: delivery.shards cannot be lowered; run fewer Pods
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -9,7 +9,7 @@ spec:
   delivery:
     shards: 4
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector

@@ -1,14 +1,14 @@
-# rejected by a rule: objectStorage.account is immutable
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.account is immutable
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {provider: Azure, account: acme, bucket: events}
+  objectStore: {provider: Azure, account: acme, bucket: events}
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {provider: Azure, account: other, bucket: events}
+  objectStore: {provider: Azure, account: other, bucket: events}

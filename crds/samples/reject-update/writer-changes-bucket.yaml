@@ -1,16 +1,16 @@
-# rejected by a rule: objectStorage.bucket is immutable
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.bucket is immutable
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-others

@@ -1,18 +1,18 @@
-# rejected by a rule: objectStorage.prefix cannot be added, changed or removed
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.prefix cannot be added, changed or removed
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
     prefix: a
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
     prefix: b

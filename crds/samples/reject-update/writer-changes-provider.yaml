@@ -1,14 +1,14 @@
-# rejected by a rule: objectStorage.provider is immutable
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.provider is immutable
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {bucket: acme-events}
+  objectStore: {bucket: acme-events}
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {provider: GCS, bucket: acme-events}
+  objectStore: {provider: GCS, bucket: acme-events}

@@ -1,20 +1,20 @@
 # rejected by a rule: storage.size must be at most 64Ti
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   storage:
     size: 10Gi
-  objectStorage:
+  objectStore:
     bucket: acme-events
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   storage:
     size: 99999999Ei
-  objectStorage:
+  objectStore:
     bucket: acme-events

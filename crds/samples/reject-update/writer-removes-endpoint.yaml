@@ -1,17 +1,17 @@
-# rejected by a rule: objectStorage.endpoint cannot be added or removed
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.endpoint cannot be added or removed
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
     endpoint: https://a.example.com
 ---
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,5 +1,5 @@
 # rejected by the schema: spec.appenders[0].serviceAccount: Invalid value: "a/../b"
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Stream
 metadata:
   name: orders

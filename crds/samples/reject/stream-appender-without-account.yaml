@@ -1,5 +1,5 @@
 # rejected by the schema: spec.appenders[0].serviceAccount: Required value
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Stream
 metadata:
   name: orders

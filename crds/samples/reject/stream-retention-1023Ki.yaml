@@ -1,5 +1,5 @@
 # rejected by a rule: retention.maxBytes must be at least 1Mi
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Stream
 metadata:
   name: orders

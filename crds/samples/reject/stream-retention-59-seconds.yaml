@@ -1,5 +1,5 @@
 # rejected by the schema: spec.retention.maxAgeSeconds: Invalid value: 59
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Stream
 metadata:
   name: orders

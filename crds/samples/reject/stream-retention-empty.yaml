@@ -1,5 +1,5 @@
 # rejected by a rule: retention must set maxAgeSeconds or maxBytes; omit it to keep records forever
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Stream
 metadata:
   name: orders

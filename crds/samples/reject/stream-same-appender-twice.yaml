@@ -1,5 +1,5 @@
 # rejected by the schema: spec.appenders[1]: Duplicate value
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Stream
 metadata:
   name: orders

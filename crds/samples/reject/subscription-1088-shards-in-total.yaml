@@ -1,5 +1,5 @@
 # rejected by a rule: the number of streams times delivery.shards must be at most 1024
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector

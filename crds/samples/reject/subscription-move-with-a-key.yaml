@@ -1,5 +1,5 @@
 # rejected by a rule: key cannot be combined with resumeAt
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -7,4 +7,4 @@ spec:
   streams:
     - name: orders
   skips:
-    - {stream: orders, streamId: 7, epoch: 0, offset: 5, key: a, reason: bad, resumeAt: {streamId: 7, epoch: 0, offset: 9}}
+    - {stream: orders, streamID: 7, epoch: 0, offset: 5, key: a, reason: bad, resumeAt: {streamID: 7, epoch: 0, offset: 9}}

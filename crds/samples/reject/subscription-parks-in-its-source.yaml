@@ -1,5 +1,5 @@
 # rejected by a rule: onReject.parkTo must not be one of streams; park in a separate Stream
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector

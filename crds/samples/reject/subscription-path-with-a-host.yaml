@@ -1,5 +1,5 @@
 # rejected by the schema: spec.target.path: Invalid value
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector

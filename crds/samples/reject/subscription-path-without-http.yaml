@@ -1,5 +1,5 @@
 # rejected by a rule: target.path needs target.protocol HTTP
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector

@@ -1,5 +1,5 @@
 # rejected by the schema: spec.target.port: Invalid value: 65536
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector

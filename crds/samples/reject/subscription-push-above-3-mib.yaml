@@ -1,5 +1,5 @@
 # rejected by the schema: spec.delivery.maxPushBytes: Invalid value: 3145729
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector

@@ -1,5 +1,5 @@
 # rejected by a rule: ports 7410 and 7411 are reserved for the pusher
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector

@@ -1,5 +1,5 @@
 # rejected by the schema: spec.skips[1]: Duplicate value
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -7,5 +7,5 @@ spec:
   streams:
     - name: orders
   skips:
-    - {stream: orders, streamId: 7, epoch: 0, offset: 0, reason: bad}
-    - {stream: orders, streamId: 7, epoch: 0, offset: 0, reason: again}
+    - {stream: orders, streamID: 7, epoch: 0, offset: 0, reason: bad}
+    - {stream: orders, streamID: 7, epoch: 0, offset: 0, reason: again}

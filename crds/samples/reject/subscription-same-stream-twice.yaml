@@ -1,5 +1,5 @@
 # rejected by the schema: spec.streams[1]: Duplicate value
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector

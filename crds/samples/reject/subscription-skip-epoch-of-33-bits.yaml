@@ -1,5 +1,5 @@
 # rejected by the schema: spec.skips[0].epoch: Invalid value: 4294967296
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -7,4 +7,4 @@ spec:
   streams:
     - name: orders
   skips:
-    - {stream: orders, streamId: 7, epoch: 4294967296, offset: 0, reason: bad}
+    - {stream: orders, streamID: 7, epoch: 4294967296, offset: 0, reason: bad}

@@ -1,5 +1,5 @@
 # rejected by a rule: toOffset must be greater than offset
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -7,4 +7,4 @@ spec:
   streams:
     - name: orders
   skips:
-    - {stream: orders, streamId: 7, epoch: 0, offset: 5, toOffset: 5, reason: bad}
+    - {stream: orders, streamID: 7, epoch: 0, offset: 5, toOffset: 5, reason: bad}

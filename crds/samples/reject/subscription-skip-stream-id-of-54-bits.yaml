@@ -1,5 +1,5 @@
-# rejected by the schema: spec.skips[0].streamId: Invalid value: 9007199254740992
-apiVersion: pyramid.dev/v1alpha1
+# rejected by the schema: spec.skips[0].streamID: Invalid value: 9007199254740992
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
@@ -7,4 +7,4 @@ spec:
   streams:
     - name: orders
   skips:
-    - {stream: orders, streamId: 9007199254740992, epoch: 0, offset: 0, reason: bad}
+    - {stream: orders, streamID: 9007199254740992, epoch: 0, offset: 0, reason: bad}

@@ -1,5 +1,5 @@
 # rejected by the schema: spec.streams[0].name: Invalid value: "a/b"
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: projector

@@ -1,5 +1,5 @@
-# rejected by a rule: at least one of streams and selector must be set
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: at least one of streams and streamSelector must be set
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector

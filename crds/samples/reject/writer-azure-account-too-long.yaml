@@ -1,7 +1,7 @@
-# rejected by the schema: spec.objectStorage.account: Too long
-apiVersion: pyramid.dev/v1alpha1
+# rejected by the schema: spec.objectStore.account: Too long
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {provider: Azure, account: aaaaaaaaaaaaaaaaaaaaaaaaa, bucket: events}
+  objectStore: {provider: Azure, account: aaaaaaaaaaaaaaaaaaaaaaaaa, bucket: events}

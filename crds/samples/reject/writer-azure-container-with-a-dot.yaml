@@ -1,7 +1,7 @@
-# rejected by a rule: objectStorage.bucket is an Azure container, and must not contain dots or consecutive hyphens
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.bucket is an Azure container, and must not contain dots or consecutive hyphens
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {provider: Azure, account: acme, bucket: events.eu}
+  objectStore: {provider: Azure, account: acme, bucket: events.eu}

@@ -1,7 +1,7 @@
-# rejected by a rule: objectStorage.account is required for the provider Azure, and not allowed for others
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.account is required for the provider Azure, and not allowed for others
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {provider: Azure, bucket: events}
+  objectStore: {provider: Azure, bucket: events}

@@ -1,5 +1,5 @@
 # rejected by the schema: spec.resources.limits.memory: Invalid value: "lots"
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -7,5 +7,5 @@ spec:
   resources:
     limits:
       memory: lots
-  objectStorage:
+  objectStore:
     bucket: acme-events

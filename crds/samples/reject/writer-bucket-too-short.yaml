@@ -1,8 +1,8 @@
-# rejected by the schema: spec.objectStorage.bucket: Invalid value: "ac"
-apiVersion: pyramid.dev/v1alpha1
+# rejected by the schema: spec.objectStore.bucket: Invalid value: "ac"
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: ac

@@ -1,10 +1,10 @@
 # rejected by the schema: spec.chunks.maxAgeSeconds: Invalid value: 86401
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   chunks:
     maxAgeSeconds: 86401
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,10 +1,10 @@
 # rejected by the schema: spec.chunks.maxAgeSeconds: Invalid value: 0
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   chunks:
     maxAgeSeconds: 0
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,10 +1,10 @@
-# rejected by a rule: chunks.size must be from 64Ki to 64Mi
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: chunks.maxBytes must be from 64Ki to 64Mi
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   chunks:
-    size: "65535"
-  objectStorage:
+    maxBytes: "65535"
+  objectStore:
     bucket: acme-events

@@ -1,10 +1,10 @@
-# rejected by the schema: spec.chunks.size: Invalid value: "8MiB"
-apiVersion: pyramid.dev/v1alpha1
+# rejected by the schema: spec.chunks.maxBytes: Invalid value: "8MiB"
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   chunks:
-    size: 8MiB
-  objectStorage:
+    maxBytes: 8MiB
+  objectStore:
     bucket: acme-events

@@ -1,10 +1,10 @@
 # rejected by the schema: spec.storage.storageClassName: Invalid value: "fast?watch=true"
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   storage:
     storageClassName: fast?watch=true
-  objectStorage:
+  objectStore:
     bucket: acme-events

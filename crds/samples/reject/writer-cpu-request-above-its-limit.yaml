@@ -1,5 +1,5 @@
 # rejected by a rule: resources.requests.cpu must not exceed resources.limits.cpu
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -9,5 +9,5 @@ spec:
       cpu: 1
     limits:
       cpu: 999m
-  objectStorage:
+  objectStore:
     bucket: acme-events

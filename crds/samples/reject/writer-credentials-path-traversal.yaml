@@ -1,10 +1,10 @@
-# rejected by the schema: spec.objectStorage.credentialsSecretRef.name: Invalid value: "../configmaps/x"
-apiVersion: pyramid.dev/v1alpha1
+# rejected by the schema: spec.objectStore.credentialsSecretRef.name: Invalid value: "../configmaps/x"
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
     credentialsSecretRef:
       name: ../configmaps/x

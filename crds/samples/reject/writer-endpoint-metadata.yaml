@@ -1,9 +1,9 @@
-# rejected by a rule: objectStorage.endpoint must not point to an instance metadata service, such as 169.254.169.254; use the address of an object store
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.endpoint must not point to an instance metadata service, such as 169.254.169.254; use the address of an object store
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
     endpoint: http://169.254.169.254

@@ -1,9 +1,9 @@
-# rejected by a rule: objectStorage.endpoint must be an http or https URL
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.endpoint must be an http or https URL
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
     endpoint: s3.example.com

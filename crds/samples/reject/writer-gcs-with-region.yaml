@@ -1,7 +1,7 @@
-# rejected by a rule: objectStorage.region applies only to the provider S3
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.region applies only to the provider S3
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {provider: GCS, bucket: events, region: eu}
+  objectStore: {provider: GCS, bucket: events, region: eu}

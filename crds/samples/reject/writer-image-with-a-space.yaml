@@ -1,9 +1,9 @@
 # rejected by a rule: image must be a reference such as registry.example.com/pyramid-writer:0.1.0
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   image: pyramid-writer --debug
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,5 +1,5 @@
 # rejected by a rule: resources.requests.memory must not exceed resources.limits.memory
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -9,5 +9,5 @@ spec:
       memory: 1025Mi
     limits:
       memory: 1Gi
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,8 +1,8 @@
 # rejected by the schema: metadata.name: Too long: may not be more than 40
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events

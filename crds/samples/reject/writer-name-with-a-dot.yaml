@@ -1,8 +1,8 @@
 # rejected by the schema: metadata.name: Invalid value: "bill.ing"
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: bill.ing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,8 +1,8 @@
 # rejected by a rule: annotations of pyramid.dev, AppArmor and seccomp are not allowed here
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {bucket: acme-events}
+  objectStore: {bucket: acme-events}
   pod: {annotations: {container.apparmor.security.beta.kubernetes.io/writer: unconfined}}

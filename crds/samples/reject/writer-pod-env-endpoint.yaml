@@ -1,8 +1,8 @@
 # rejected by a rule: pod.env must not set AWS_ENDPOINT_URL, AWS_ENDPOINT_URL_S3 or a PYRAMID_ variable other than PYRAMID_LOG; use the fields of the Writer
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {bucket: acme-events}
+  objectStore: {bucket: acme-events}
   pod: {env: [{name: AWS_ENDPOINT_URL_S3, value: x}]}

@@ -1,8 +1,8 @@
 # rejected by the schema: spec.pod.securityContext.runAsUser: Invalid value: 0
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {bucket: acme-events}
+  objectStore: {bucket: acme-events}
   pod: {securityContext: {runAsUser: 0}}

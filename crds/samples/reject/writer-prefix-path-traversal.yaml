@@ -1,9 +1,9 @@
-# rejected by the schema: spec.objectStorage.prefix: Invalid value: "a/../b"
-apiVersion: pyramid.dev/v1alpha1
+# rejected by the schema: spec.objectStore.prefix: Invalid value: "a/../b"
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
     prefix: a/../b

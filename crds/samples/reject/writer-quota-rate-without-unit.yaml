@@ -1,5 +1,5 @@
 # rejected by the schema: spec.quotas.default.bytesPerSecond: Invalid value: "100"
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -7,5 +7,5 @@ spec:
   quotas:
     default:
       bytesPerSecond: "100"
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,5 +1,5 @@
 # rejected by the schema: spec.quotas.default.sharePercent: Invalid value: 91
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
@@ -7,5 +7,5 @@ spec:
   quotas:
     default:
       sharePercent: 91
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,9 +1,9 @@
-# rejected by a rule: objectStorage.region must consist of lowercase letters, digits and '-', such as eu-north-1
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.region must consist of lowercase letters, digits and '-', such as eu-north-1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
     region: evil.example/eu

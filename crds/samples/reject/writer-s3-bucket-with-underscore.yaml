@@ -1,7 +1,7 @@
-# rejected by a rule: objectStorage.bucket may contain underscores only with the provider GCS
-apiVersion: pyramid.dev/v1alpha1
+# rejected by a rule: objectStore.bucket may contain underscores only with the provider GCS
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage: {bucket: acme_events}
+  objectStore: {bucket: acme_events}

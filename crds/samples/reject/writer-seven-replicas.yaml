@@ -1,9 +1,9 @@
 # rejected by a rule: replicas must be 1, 3 or 5
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   replicas: 7
-  objectStorage:
+  objectStore:
     bucket: acme-events

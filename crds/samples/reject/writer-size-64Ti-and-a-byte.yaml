@@ -1,10 +1,10 @@
 # rejected by a rule: storage.size must be at most 64Ti
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   storage:
     size: "70368744177665"
-  objectStorage:
+  objectStore:
     bucket: acme-events

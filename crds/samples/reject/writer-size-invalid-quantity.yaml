@@ -1,10 +1,10 @@
 # rejected by a rule: storage.size must be a quantity of at least 1Gi
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   storage:
     size: big
-  objectStorage:
+  objectStore:
     bucket: acme-events

@@ -1,10 +1,10 @@
 # rejected by the schema: spec.allowedStreams.from: Unsupported value: "Selector"
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   allowedStreams:
     from: Selector
-  objectStorage:
+  objectStore:
     bucket: acme-events

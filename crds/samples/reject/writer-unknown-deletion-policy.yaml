@@ -1,10 +1,10 @@
-# rejected by the schema: spec.storage.whenDeleted: Unsupported value: "Recycle"
-apiVersion: pyramid.dev/v1alpha1
+# rejected by the schema: spec.storage.deletionPolicy: Unsupported value: "Recycle"
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
   storage:
-    whenDeleted: Recycle
-  objectStorage:
+    deletionPolicy: Recycle
+  objectStore:
     bucket: acme-events

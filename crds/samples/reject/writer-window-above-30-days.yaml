@@ -1,9 +1,9 @@
-# rejected by the schema: spec.objectStorage.recoveryWindowSeconds: Invalid value: 2592001
-apiVersion: pyramid.dev/v1alpha1
+# rejected by the schema: spec.objectStore.recoveryWindowSeconds: Invalid value: 2592001
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: billing
 spec:
-  objectStorage:
+  objectStore:
     bucket: acme-events
     recoveryWindowSeconds: 2592001

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::core::v1::{Affinity, Toleration, TopologySpreadConstraint};
 use kube::KubeSchema;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
@@ -24,12 +25,12 @@ const ANNOTATIONS_RULE: &str = concat!(
     "'^(pyramid[.]dev|[^/]*security[.](alpha|beta)[.]kubernetes[.]io)/'))"
 );
 /// The Writer's own variables include some for emergencies, such as `PYRAMID_READ_ONLY`. The AWS
-/// variables would add an endpoint, which `objectStorage` forbids.
+/// variables would add an endpoint, which `objectStore` forbids.
 const VARIABLE_RULE: &str =
     "self == 'PYRAMID_LOG' || !self.matches('^(PYRAMID_|AWS_ENDPOINT_URL(_S3)?$)')";
 
 /// Settings for the Pods of a Writer.
-#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("!has(self.serviceAccountName) || !has(self.serviceAccountAnnotations)")
@@ -65,6 +66,28 @@ pub struct PodSettings {
     /// writer.podSecurityContext.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub security_context: Option<SecuritySettings>,
+    /// The labels that a node must have to run a replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("maxProperties" = 32))]
+    pub node_selector: Option<BTreeMap<String, String>>,
+    /// The tolerations of the replica Pods.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 32), extend("x-kubernetes-list-type" = "atomic"))]
+    pub tolerations: Option<Vec<Toleration>>,
+    /// The PriorityClass of the replica Pods. It must exist, and must not be a system class.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 253), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
+    #[x_kube(validation = Rule::new("!self.startsWith('system-')")
+        .message("pod.priorityClassName must not be a system class, which could preempt the cluster's own Pods; create a PriorityClass"))]
+    pub priority_class_name: Option<String>,
+    /// The affinity of the replica Pods, in addition to a preference for nodes without another
+    /// replica. Pod affinity and anti-affinity apply only to Pods in the Writer's namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub affinity: Option<Affinity>,
+    /// Replaces the default constraints, which spread replicas over zones and nodes where possible.
+    /// A constraint without a labelSelector selects the Writer's Pods.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topology_spread_constraints: Option<Vec<TopologySpreadConstraint>>,
 }
 
 /// An environment variable.

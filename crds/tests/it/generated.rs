@@ -67,7 +67,7 @@ fn values_schema_covers_the_writer_spec() {
         schema["properties"].as_object().unwrap().keys().cloned().collect()
     };
     assert_eq!(names(values), names(spec));
-    for part in ["chunks", "objectStorage", "pod", "quotas", "scheduling", "storage"] {
+    for part in ["chunks", "objectStore", "pod", "quotas", "storage"] {
         assert_eq!(names(&values["properties"][part]), names(&spec["properties"][part]), "{part}");
     }
 }

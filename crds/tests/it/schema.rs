@@ -1,6 +1,7 @@
 //! Checks every schema for constructs that the API server would reject or silently mishandle.
 
 use pyramid_crds::definition;
+use pyramid_crds::writer::{Member, Role};
 use serde_json::{Value, json};
 
 /// Calls `visit` with the path of `schema` and of each subschema.
@@ -66,7 +67,7 @@ fn nothing_is_nullable() {
 #[test]
 fn lists_have_a_limit_and_a_list_type() {
     // These lists come from Kubernetes types.
-    let foreign = |path: &str| path.contains(".selector.") || path.contains(".tolerations[]");
+    let foreign = |path: &str| path.contains(".streamSelector.") || path.contains(".tolerations[]");
     assert_no_problems(|path, schema| {
         let ours = schema["type"] == "array" && !foreign(path);
         let bounded = schema["maxItems"].is_u64();
@@ -93,10 +94,21 @@ fn every_spec_field_has_a_size_limit() {
 #[test]
 fn selector_accepts_only_valid_operators() {
     let (_, schema) = schemas().remove(2);
-    let selector = &schema["properties"]["spec"]["properties"]["selector"];
+    let selector = &schema["properties"]["spec"]["properties"]["streamSelector"];
     let expression = &selector["properties"]["matchExpressions"]["items"]["properties"];
     let operators = json!(["In", "NotIn", "Exists", "DoesNotExist"]);
     assert_eq!(expression["operator"]["enum"], operators);
+}
+
+/// An older CLI, or the operator after a rollback, must still read the Writer.
+#[test]
+fn member_may_have_a_later_role() {
+    let (_, schema) = schemas().remove(0);
+    let members = &schema["properties"]["status"]["properties"]["members"];
+    let role = &members["items"]["properties"]["role"];
+    assert_eq!((&role["type"], role.get("enum")), (&json!("string"), None));
+    let member = json!({"name": "w-0", "id": "1", "role": "Witness"});
+    assert_eq!(serde_json::from_value::<Member>(member).unwrap().role, Role::Unknown);
 }
 
 #[test]
@@ -168,8 +180,8 @@ fn columns_and_short_names_match_the_docs() {
         })
         .collect();
     let expected = [
-        r#""pwr" "pyramid": Replicas Up Leader Streams Ready Degraded Reason RecoveryPoint Age"#,
-        r#""pstr" "pyramid": Writer Next Bytes Ready Reason RecoveryPoint Age"#,
+        r#""pwr" "pyramid": Replicas Up Leader Streams Ready Degraded Reason Recovery-Point Age"#,
+        r#""pstr" "pyramid": Writer Next Bytes Ready Reason Recovery-Point Age"#,
         r#""psub" "pyramid": Mode Streams Lag Lag-Seconds Parked Caught-Up Pushers Ready Reason Delivering Age"#,
     ];
     assert_eq!(shown, expected);

@@ -330,7 +330,7 @@ impl AdminConnection {
             let request = pb::ListCursorsRequest { stream: stream.to_string(), after };
             let page = self.call(request, |mut rpc, it| async move { rpc.list_cursors(it).await });
             let page = page.await?.map_err(status_error)?.into_inner();
-            let is_last = !page.has_more || page.cursors.is_empty();
+            let is_last = !page.more || page.cursors.is_empty();
             cursors.extend(page.cursors);
             if is_last {
                 return Ok(cursors);

@@ -1,4 +1,4 @@
-//! Opens the objects of a Writer without that Writer, for `pyramid recover` and `pyramid verify`.
+//! Opens the objects of a Writer without that Writer, for `pyramid recover`, `verify` and `export`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,10 +12,11 @@ use pyramid_writer::recover::{Error, Options, Recovery, RecoveryProgress, Recove
 use tokio::sync::watch;
 
 use crate::dev_dir::store;
+use crate::exit::EXIT_PROBLEMS;
 use crate::output;
 use crate::signals::{InterruptedError, ShutdownSignal};
 
-/// The exit code for damaged or missing objects, and for other failures.
+/// The exit code for a failure that has no other one.
 const EXIT_FAILED: u8 = 1;
 /// The exit code for an object store that could not be read completely (`EX_IOERR`).
 const EXIT_UNREADABLE: u8 = 74;
@@ -34,12 +35,12 @@ pub(crate) struct BucketArgs {
     pub(crate) objects: ObjectArgs,
 
     /// Key file of the Writer. Default: the key file in the data directory.
-    #[arg(long, alias = "kek", env = "PYRAMID_KEK_FILE", value_name = "FILE")]
+    #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
     pub(crate) kek_file: Option<PathBuf>,
 
     /// Cluster id, as 32 hexadecimal digits. Default: the only cluster in the object store.
     #[arg(long, value_name = "ID")]
-    cluster: Option<ClusterId>,
+    cluster_id: Option<ClusterId>,
 }
 
 /// The object store is unavailable. This implies nothing about the integrity of its contents.
@@ -56,9 +57,31 @@ pub(crate) struct StoreUnwritableError;
 pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     if error.is::<StoreUnavailableError>() || error.is::<StoreUnwritableError>() {
         EXIT_UNREADABLE
+    } else if error.downcast_ref::<Error>().is_some_and(is_damage) {
+        EXIT_PROBLEMS
     } else {
         EXIT_FAILED
     }
+}
+
+/// Returns whether the objects are damaged or incomplete, so that no other key or store would help.
+fn is_damage(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::NoLog { .. }
+            | Error::Damaged(_)
+            | Error::IncompleteExport(_)
+            | Error::OutcomeMismatch(_)
+            | Error::Image(_)
+    )
+}
+
+/// Refuses a negative age, which could mean the past or the future.
+pub(crate) fn parse_until(text: &str) -> Result<u64, String> {
+    if text.starts_with('-') {
+        return Err("expected a time, or an age without a sign, such as 15m".to_owned());
+    }
+    output::parse_time(text)
 }
 
 /// The objects of one cluster, and their keys.
@@ -76,10 +99,10 @@ impl BucketArgs {
     pub(crate) fn with_recorded_flags(self, data_dir: &Path) -> anyhow::Result<Self> {
         let (object_store, objects) =
             store::merge_recorded_flags(data_dir, self.object_store, self.objects)?;
-        Ok(Self { object_store, objects, kek_file: self.kek_file, cluster: self.cluster })
+        Ok(Self { object_store, objects, kek_file: self.kek_file, cluster_id: self.cluster_id })
     }
 
-    /// Opens the objects for reading. Without `--cluster`, the store must contain exactly one.
+    /// Opens the objects for reading. Without `--cluster-id`, the store must contain exactly one.
     pub(crate) async fn open(&self, data_dir: &Path) -> anyhow::Result<Bucket> {
         let url = match &self.object_store {
             Some(url) => url.clone(),
@@ -94,11 +117,11 @@ impl BucketArgs {
         }
         let store = settings.open_to_read().await;
         let store = store.map_err(anyhow::Error::from).context(StoreUnavailableError)?;
-        let cluster = match self.cluster {
+        let cluster = match self.cluster_id {
             Some(cluster) => cluster,
             None => find_sole_cluster(Arc::clone(&store), &prefix, &settings).await?,
         };
-        let names = ObjectNames::new(&prefix, cluster).context("--object-prefix")?;
+        let names = ObjectNames::new(&prefix, cluster).context("--store-prefix")?;
         Ok(Bucket { settings, prefix, store, names, keks })
     }
 }
@@ -154,12 +177,12 @@ async fn find_sole_cluster(
         (1, _) => with_file().map(|cluster| cluster.id).next().context("no cluster found"),
         (0, [orphan]) => Ok(orphan.id),
         (_, []) => Err(anyhow!(
-            "{location} contains no Pyramid objects; check --object-store and --object-prefix"
+            "{location} contains no Pyramid objects; check --object-store and --store-prefix"
         )),
         (_, several) => {
             let ids: Vec<_> = several.iter().map(|cluster| cluster.id.to_string()).collect();
             Err(anyhow!(
-                "{location} contains several clusters; pass --cluster with one of {}",
+                "{location} contains several clusters; pass --cluster-id with one of {}",
                 ids.join(", ")
             ))
         }

@@ -34,8 +34,8 @@ pub(crate) enum Command {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid certificate init --data-dir pki
-  pyramid certificate issue --data-dir pki --replica --host a.example.org --out a-tls
+  pyramid certificate init --ca-dir pki
+  pyramid certificate issue --ca-dir pki --replica --host a.example.org --out a-tls
 
 Copy the key file pki/kek and one replica certificate to each machine, and pass them to
 `pyramid-writer` as --kek-file and --tls. Run other commands with --tls pki/tls.
@@ -45,8 +45,8 @@ cannot be decrypted without it. Client certificates are valid for 90 days. Runni
 again renews those that are older than 45 days, and keeps the CA and the key file.")]
 pub(crate) struct InitArgs {
     /// Directory for the CA, the certificates and the key file. Created if it does not exist.
-    #[arg(long, env = "PYRAMID_DATA_DIR", value_name = "DIR")]
-    data_dir: PathBuf,
+    #[arg(long, value_name = "DIR")]
+    ca_dir: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
@@ -61,7 +61,7 @@ private key is not stored anywhere else. A certificate alone grants no permissio
 stream grant` to add them.")]
 pub(crate) struct IssueArgs {
     /// Identity to issue the certificate for: a name, or `spiffe://TRUST-DOMAIN/PATH` in the trust
-    /// domain of the data directory.
+    /// domain of the CA.
     #[arg(long, value_name = "IDENTITY", required_unless_present = "replica")]
     identity: Option<IdentityArg>,
 
@@ -83,21 +83,22 @@ pub(crate) struct IssueArgs {
     #[arg(long, value_name = "NAME")]
     host: Vec<String>,
 
-    /// Data directory that contains the CA. `pyramid dev` does not have to be running.
-    #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
-    data_dir: PathBuf,
+    /// Directory of `pyramid certificate init`, or the data directory of `pyramid dev`, which does
+    /// not have to be running.
+    #[arg(long, default_value = DATA_DIR, value_name = "DIR")]
+    ca_dir: PathBuf,
 }
 
 pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result<()> {
     match command {
         Command::Issue(args) => issue(args, output),
-        Command::Init(InitArgs { data_dir }) => init(&data_dir, output).await,
+        Command::Init(InitArgs { ca_dir }) => init(&ca_dir, output).await,
     }
 }
 
 /// Creates the files that are missing, and renews the certificates that are due.
-async fn init(data_dir: &Path, output: &mut Output) -> anyhow::Result<()> {
-    let dir = DevDir::open(data_dir).await?;
+async fn init(ca_dir: &Path, output: &mut Output) -> anyhow::Result<()> {
+    let dir = DevDir::open(ca_dir).await?;
     let certificates = DevCertificates::open(&dir.path, &[], Arc::new(SystemClock))?;
     let (tls, trust_domain) = (certificates::tls(&dir.path), certificates.trust_domain());
     let text = format!(
@@ -113,8 +114,8 @@ async fn init(data_dir: &Path, output: &mut Output) -> anyhow::Result<()> {
 /// Issues the certificate. Fails if the CA is missing or if the identity is outside its trust
 /// domain.
 fn issue(args: IssueArgs, output: &mut Output) -> anyhow::Result<()> {
-    let IssueArgs { identity, replica: _, out, days: lifetime_days, host, data_dir } = args;
-    let authority = certificates::load_ca(&data_dir)?;
+    let IssueArgs { identity, replica: _, out, days: lifetime_days, host, ca_dir } = args;
+    let authority = certificates::load_ca(&ca_dir)?;
     let identity = match identity {
         Some(identity) => identity.resolve(Some(authority.trust_domain()))?,
         None => certificates::writer(authority.trust_domain())?,

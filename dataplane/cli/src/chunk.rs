@@ -7,7 +7,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
 use pyramid_protocol::{Batch, StreamId};
 use pyramid_storage::chunk::{ChunkHeader, ChunkOutline, DigestChain, outline};
-use pyramid_storage::key_object::KeyObject;
+use pyramid_storage::key_object::{KeyObject, OpenError};
 use pyramid_storage::{Chunk, Keks};
 use serde_json::{Value, json};
 
@@ -167,6 +167,7 @@ fn open_key(
         match KeyObject::open(&name, &bytes, header.cluster_id, header.stream_id, keks) {
             Ok(object) if header.digests(&object.key).is_some() => return Ok(object),
             Ok(object) => other = Some(object),
+            Err(error @ OpenError::Unsupported { .. }) => return Err(error.into()),
             Err(error) => last_error = Some(error),
         }
     }

@@ -464,7 +464,7 @@ pub(crate) async fn explain_api_error(
 pub(crate) fn install_command(system: &str) -> String {
     format!(
         "helm install pyramid helm/pyramid --namespace {system} --create-namespace --set \
-         image.registry=REGISTRY --set defaultWriter.spec.objectStorage.bucket=BUCKET"
+         image.registry=REGISTRY --set defaultWriter.spec.objectStore.bucket=BUCKET"
     )
 }
 

@@ -78,7 +78,7 @@ pub(crate) struct Args {
     pub(crate) data_dir: Option<PathBuf>,
 
     /// URL of the pusher that handles appends and reads inside a Kubernetes pod.
-    #[arg(long, global = true, env = "PYRAMID_APPEND_ENDPOINT", value_name = "URL",
+    #[arg(long, global = true, env = "PYRAMID_PUSHER", value_name = "URL",
           help_heading = HELP_HEADING)]
     pusher: Option<String>,
 
@@ -422,7 +422,7 @@ impl WriterTarget {
             local: None,
             ops: None,
             readiness: Readiness::Local,
-            chunk_directory: dev.and_then(|dev| dev.objects.clone()),
+            store_dir: dev.and_then(|dev| dev.objects.clone()),
             tls: self.tls.as_ref().map(|credentials| credentials.user.clone()),
             object_store_ca: ca_file,
             object_store_http: allows_plain_http,

@@ -59,7 +59,7 @@ const FILES: [(&str, &str, &str); 7] = [
 #[command(after_help = "\
 Examples:
   pyramid console                              # Open the browser, and serve until Ctrl-C
-  pyramid console --no-open --console-port 7420  # Only print the address
+  pyramid console --no-open --port 7420        # Only print the address
 
 The console connects like the other commands: to the local `pyramid dev`, to --writer, or to one
 namespace of the cluster in your kubeconfig. It has your permissions, and changes nothing.
@@ -76,7 +76,7 @@ pub(crate) struct Args {
 
     /// Port on 127.0.0.1. Default: a free one.
     #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
-    console_port: u16,
+    port: u16,
 
     /// Do not open a browser.
     #[arg(long)]
@@ -94,7 +94,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             Source::Cluster(Box::new(cluster.open().await?), args.writer_name)
         }
     };
-    let console = Console::bind(args.console_port).await?;
+    let console = Console::bind(args.port).await?;
     let (url, interrupt) = (console.url(), ShutdownSignal::listen()?);
     let text = format!("The console is at {url}  (press Ctrl-C to stop)");
     ignore_closed(output.print(&text, &json!({ "url": url })))?;

@@ -82,7 +82,16 @@ const LOG_HEADING: &str = "Log options";
 
 const STOPPED_MESSAGE: &str = "stopped; all acknowledged records are on disk";
 
+/// The flags that come with the Writer's settings, but that few users of `pyramid dev` need.
+const HIDDEN_FLAGS: [&str; 4] = ["restore-cluster-file", "read-only", "url-lifetime", "orphan-age"];
+
+fn hide_rare_flag(flag: clap::Arg) -> clap::Arg {
+    let is_rare = flag.get_long().is_some_and(|name| HIDDEN_FLAGS.contains(&name));
+    if is_rare { flag.hide(true) } else { flag }
+}
+
 #[derive(Debug, clap::Args)]
+#[command(mut_args = hide_rare_flag)]
 #[command(after_help = "\
 Examples:
   pyramid dev
@@ -102,14 +111,14 @@ Examples:
     --local-listen 127.0.0.1:0                 # Run a second instance on free ports
 
 To push keys in parallel shards, run `pyramid sub scale dev-orders --shards 32`. With -f, a
-Subscription's spec.delivery sets shards, maxPushRecords and ackTimeoutSeconds.")]
+Subscription's spec.delivery sets shards, maxPushRecords and pushTimeoutSeconds.")]
 pub(crate) struct Args {
     /// Directory for the log, the chunks and the encryption key. Created if it does not exist.
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 
     /// Number of replicas. Several replicas run as child processes on 127.0.0.1, 127.0.0.2 and so
-    /// on, share --memory-bytes-max, and are restarted when they die. Default: the number that the
+    /// on, share --max-memory-bytes, and are restarted when they die. Default: the number that the
     /// data directory was created with, or 1.
     #[arg(long, env = "PYRAMID_REPLICAS", value_name = "N",
         value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|it| it.parse::<u8>()))]
@@ -219,16 +228,16 @@ fn divide_limits(
     volume: Option<Volume>,
     count: u8,
 ) -> anyhow::Result<LimitArgs> {
-    let bytes = limits.memory_bytes_max.unwrap_or_else(memory_limit);
+    let bytes = limits.max_memory_bytes.unwrap_or_else(memory_limit);
     let bytes_min = u64::from(count) * MEMORY_BYTES_MIN + PUSHER_MEMORY_BYTES;
     ensure!(
         bytes >= bytes_min,
         "{count} replicas and the pusher need at least {bytes_min} bytes of memory, but the limit \
-         is {bytes}; raise --memory-bytes-max or the limit of the container"
+         is {bytes}; raise --max-memory-bytes or the limit of the container"
     );
     Ok(LimitArgs {
-        memory_bytes_max: Some((bytes - PUSHER_MEMORY_BYTES) / u64::from(count)),
-        wal_bytes_max: Some(wal_bytes_max(limits, volume_share(volume, count))),
+        max_memory_bytes: Some((bytes - PUSHER_MEMORY_BYTES) / u64::from(count)),
+        max_wal_bytes: Some(wal_bytes_max(limits, volume_share(volume, count))),
         ..limits.clone()
     })
 }
@@ -239,7 +248,7 @@ fn volume_share(volume: Option<Volume>, count: u8) -> Option<Volume> {
 }
 
 fn wal_bytes_max(limits: &LimitArgs, volume: Option<Volume>) -> u64 {
-    limits.wal_bytes_max.unwrap_or_else(|| wal::default_bytes_max(volume))
+    limits.max_wal_bytes.unwrap_or_else(|| wal::default_bytes_max(volume))
 }
 
 /// Runs until a signal arrives or a component fails.
@@ -403,7 +412,7 @@ impl StartupContext<'_> {
         let objects = config.object_store.open().await;
         let objects = objects.with_context(|| format!("--object-store {label}"))?;
         // The replicas probe the store too, but the supervisor would restart them after a refusal.
-        let probe = config.object_store.probe(&objects, &config.object_prefix)?;
+        let probe = config.object_store.probe(&objects, &config.store_prefix)?;
         store.check(&objects, probe.filter(|_| is_first_start), label, is_first_start).await?;
         let (_, admins) = dev_dir::addresses(writer, admin, replicas);
         let supervisor = Supervisor {
@@ -475,7 +484,7 @@ impl StartupContext<'_> {
         }
         let url = serve_console(args, &running, tasks, stop).await?;
         let banner = banner(&running, &url, dir, &plan, &provisioned);
-        match output.print_all(banner.lines(), [StartupInfo { running: &running, console: &url }]) {
+        match output.print_all(banner.lines(), [StartupInfo::new(&running, &url)]) {
             // Keep running even if the parent process has closed standard output.
             Err(error) if error.is::<OutputClosed>() => Ok(()),
             printed => printed,
@@ -491,7 +500,7 @@ impl StartupContext<'_> {
             local: None,
             ops: None,
             readiness: Readiness::Local,
-            chunk_directory: store.directory.clone(),
+            store_dir: store.directory.clone(),
             tls: Some(identities.pusher_directory.clone()),
             object_store_ca: store.objects.store_ca.clone(),
             object_store_http: store.is_plain_http,
@@ -509,12 +518,41 @@ impl StartupContext<'_> {
     }
 }
 
-/// The JSON output. The console's address is a secret, so it is not in `dev.json`.
+/// The JSON output. Scripts depend on its fields, whereas `dev.json` is private.
 #[derive(serde::Serialize)]
 struct StartupInfo<'a> {
-    #[serde(flatten)]
-    running: &'a DevInfo,
+    pid: u32,
+    cluster_id: &'a str,
+    writer: SocketAddr,
+    admin: SocketAddr,
+    replicas: &'a [ReplicaInfo],
+    local: SocketAddr,
+    ops: Option<SocketAddr>,
+    pusher_ops: Option<SocketAddr>,
+    tls: &'a Path,
+    object_store: &'a str,
+    kek_file: &'a Path,
+    /// The console's address is a secret, so it is not in `dev.json`.
     console: &'a str,
+}
+
+impl<'a> StartupInfo<'a> {
+    fn new(running: &'a DevInfo, console: &'a str) -> Self {
+        Self {
+            pid: running.pid,
+            cluster_id: &running.cluster_id,
+            writer: running.writer,
+            admin: running.admin,
+            replicas: &running.replicas,
+            local: running.local,
+            ops: running.ops,
+            pusher_ops: running.pusher_ops,
+            tls: &running.tls,
+            object_store: &running.object_store,
+            kek_file: &running.kek_file,
+            console,
+        }
+    }
 }
 
 /// Starts the console, and returns its address.
@@ -808,8 +846,8 @@ mod tests {
                 only_dev.push(flag);
             }
         }
-        let expected = "allow-host as-replica console-port expose filename namespace park-max \
-                        park-to pusher-ops-listen replicas subscribe target";
+        let expected = "allow-host as-replica console-port expose filename namespace \
+                        park-max-in-a-row park-to pusher-ops-listen replicas subscribe target";
         assert_eq!(only_dev.join(" "), expected);
     }
 
@@ -831,26 +869,25 @@ mod tests {
                 }
             }
         }
-        // The injector sets this variable for the application, and `--pusher` defaults to it.
-        assert_eq!(Vec::from_iter(exceptions), ["PYRAMID_APPEND_ENDPOINT"]);
+        assert!(exceptions.is_empty(), "{exceptions:?}");
     }
 
     #[test]
     fn replicas_share_the_memory_and_the_volume() {
-        let divided = |memory_mib: u64, wal_bytes_max| {
+        let divided = |memory_mib: u64, max_wal_bytes| {
             let limits = LimitArgs {
-                archive_interval_ms: 2_000,
+                archive_interval: Duration::from_secs(2),
                 chunk_bytes: 1,
-                chunk_age_ms: 1,
-                wal_bytes_max,
+                chunk_age: Duration::from_millis(1),
+                max_wal_bytes,
                 segment_bytes: 1,
-                memory_bytes_max: Some(memory_mib << 20),
+                max_memory_bytes: Some(memory_mib << 20),
                 quota: Vec::new(),
                 other_memory_bytes: 0,
             };
             let volume = Volume { total_bytes: 30_000, free_bytes: 0 };
             let limits = divide_limits(&limits, Some(volume), 3).ok()?;
-            limits.memory_bytes_max.zip(limits.wal_bytes_max)
+            limits.max_memory_bytes.zip(limits.max_wal_bytes)
         };
         assert_eq!(divided(640, None), Some((192 << 20, 6000)));
         assert_eq!(divided(964, Some(7)), Some((300 << 20, 7)));

@@ -64,7 +64,7 @@ pub(crate) struct DevDir {
     pub(crate) kek_file: PathBuf,
     pub(crate) objects: PathBuf,
     /// A marker file that exists while the dev user may lack access to existing streams, because
-    /// the directory predates permissions or was recovered.
+    /// the directory was recovered or has lost its trust domain.
     pub(crate) grants_pending: PathBuf,
     /// Whether this process has created the key file.
     is_key_new: bool,
@@ -85,7 +85,7 @@ impl DevDir {
         let is_key_new = !kek_file.exists();
         create_key(&path, &kek_file)?;
         create_directory(&objects, 0o700)
-            .with_context(|| format!("--data-dir {}", path.display()))?;
+            .with_context(|| format!("directory {}", path.display()))?;
         let grants_pending = path.join(GRANTS_PENDING_FILE);
         Ok(Self { path, kek_file, objects, grants_pending, is_key_new, _lock: lock })
     }
@@ -109,7 +109,7 @@ pub(crate) struct LockedDir {
 
 /// Creates the directory if needed and locks it. Fails if it is in use or contains unrelated files.
 pub(crate) async fn lock(path: &Path) -> anyhow::Result<LockedDir> {
-    let at = || format!("--data-dir {}", path.display());
+    let at = || format!("directory {}", path.display());
     if path.is_file() {
         bail!("{} is not a directory", at());
     }
@@ -188,7 +188,7 @@ fn ensure_no_other_files(path: &Path) -> anyhow::Result<()> {
     let more = if names.len() > LISTED_FILES_MAX { ", …" } else { "" };
     names.truncate(LISTED_FILES_MAX);
     bail!(
-        "--data-dir {} contains unrelated files ({}{more}); choose an empty or new directory",
+        "directory {} contains unrelated files ({}{more}); choose an empty or new directory",
         path.display(),
         names.join(", ")
     )
@@ -290,7 +290,6 @@ pub(crate) struct DevInfo {
     /// The address of the `Admin` service.
     pub(crate) admin: SocketAddr,
     /// All replicas, if there are several. `writer`, `admin` and `ops` belong to the first one.
-    #[serde(default)]
     pub(crate) replicas: Vec<ReplicaInfo>,
     /// The address of the pusher's `Local` service.
     pub(crate) local: SocketAddr,

@@ -6,9 +6,9 @@ mod update;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::bail;
-use jiff::SignedDuration;
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
@@ -18,6 +18,7 @@ use kube::api::{ApiResource, DynamicObject, ListParams, PostParams};
 use pyramid_crds::condition::{find, reasons, types};
 use pyramid_crds::{Subscription, Writer, annotation, dry_run, writer};
 use pyramid_protocol::bootstrap::CONFIG_MAP;
+use pyramid_runtime::duration;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -27,6 +28,7 @@ use crate::cluster::{
     self, ChartRole, Cluster, DiscoveryConfig, SYSTEM_NAMESPACE, api_error_text, install_command,
     is_missing_crd, user,
 };
+use crate::exit::ProblemsError;
 use crate::output::{Output, OutputFormat, ignore_closed};
 
 #[derive(Debug, clap::Args)]
@@ -38,12 +40,13 @@ Examples:
 
 Checks the CRDs, operator, webhook, certificate issuer, Writers and your RBAC permissions, as
 well as the streams, subscriptions and Pods in the namespace. Only --round-trip makes changes.
-Exits with code 1 if any check fails.")]
+Exits with code 3 if any check fails, and with 1 if the checks cannot run.")]
 pub(crate) struct Args {
     /// First wait up to this long, such as 15m, until the Writers of the namespace and of the
     /// release namespace have finished their updates. Fails at once if one is stalled or paused.
-    #[arg(long, value_name = "DURATION")]
-    wait: Option<SignedDuration>,
+    #[arg(long, value_name = "DURATION",
+        value_parser = duration::within(Duration::ZERO..=Duration::MAX))]
+    wait: Option<Duration>,
 
     /// If all other checks pass, create the Stream pyramid-install-check, append a record, read it
     /// and delete the Stream.
@@ -125,7 +128,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     report(vec![crds])?;
     if is_installed {
         if let Some(timeout) = wait {
-            report(vec![update::wait(cluster, system_namespace, timeout.unsigned_abs()).await])?;
+            report(vec![update::wait(cluster, system_namespace, timeout).await])?;
         }
         report(vec![checker.check_operator().await])?;
         report(checker.check_root().await.into_iter().collect())?;
@@ -148,7 +151,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     }
     let failed = failed.get();
     if failed > 0 {
-        bail!("{failed} of the checks failed; see above");
+        bail!(ProblemsError(format!("{failed} of the checks failed; see above")));
     }
     Ok(())
 }
@@ -170,7 +173,7 @@ const WRITER_CONDITIONS: [(&str, &str); 5] = [
     (types::READY, "True"),
     (types::DEGRADED, "False"),
     (types::STORAGE_READY, "True"),
-    (types::OBJECT_STORAGE_READY, "True"),
+    (types::OBJECT_STORE_READY, "True"),
     (types::STALLED, "False"),
 ];
 
@@ -655,7 +658,7 @@ fn writer_warnings(conditions: &[Condition]) -> impl Iterator<Item = &str> {
 fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -> String {
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let (namespace, name) = (text(&writer.metadata.namespace), text(&writer.metadata.name));
-    let storage = &writer.spec.object_storage;
+    let storage = &writer.spec.object_store;
     let secret = storage.credentials_secret_ref.as_ref().map(|secret| &secret.name);
     match (reason, secret) {
         (reasons::CREDENTIALS_MISSING, Some(secret)) => {
@@ -678,7 +681,7 @@ fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -
                 "kubectl describe pvc --selector app.kubernetes.io/instance={name} --namespace {namespace}"
             )
         }
-        (reasons::NO_LEADER | reasons::BOOTSTRAPPING | reasons::UNREACHABLE, _) => {
+        (reasons::NO_LEADER | reasons::BOOTSTRAPPING | reasons::UPLOADS_FAILING, _) => {
             writer_logs_command(&namespace, &name)
         }
         _ => format!("kubectl describe pwr {name} --namespace {namespace}"),
@@ -697,7 +700,7 @@ fn stream_fix(namespace: &str, name: &str, reason: &str, system: &str) -> String
     match reason {
         reasons::NO_DEFAULT_WRITER => upgrade_command(
             system,
-            "defaultWriter.create=true --set defaultWriter.spec.objectStorage.bucket=BUCKET",
+            "defaultWriter.create=true --set defaultWriter.spec.objectStore.bucket=BUCKET",
         ),
         _ => format!("kubectl describe pstr {name} --namespace {namespace}"),
     }
@@ -754,10 +757,10 @@ mod tests {
     #[test]
     fn fix_depends_on_the_condition_reason() {
         let object: Writer = serde_json::from_value(json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": "Writer",
             "metadata": {"namespace": "sys", "name": "default"},
-            "spec": {"objectStorage": {"bucket": "abc", "credentialsSecretRef": {"name": "keys"}}},
+            "spec": {"objectStore": {"bucket": "abc", "credentialsSecretRef": {"name": "keys"}}},
         }))
         .unwrap();
         for (reason, prefix) in [
@@ -769,7 +772,7 @@ mod tests {
             assert!(command.starts_with(prefix), "{reason}: {command}");
         }
         let mut azure = object.clone();
-        azure.spec.object_storage.provider = writer::Provider::Azure;
+        azure.spec.object_store.provider = writer::Provider::Azure;
         let command = writer_fix(&azure, reasons::CREDENTIALS_MISSING, "sys", &[]);
         assert!(command.ends_with(" sys --from-literal=accountKey=KEY"), "{command}");
         let settings = "clusterDomain: x\nwriterNamespaces: [\"ops\",\"bank\"]\npusher:\n";
@@ -778,7 +781,7 @@ mod tests {
         assert!(command.ends_with(" --set 'writerNamespaces={ops,bank,sys}'"), "{command}");
         let bucket = "helm upgrade pyramid helm/pyramid --namespace sys --reset-then-reuse-values \
                       --set defaultWriter.create=true \
-                      --set defaultWriter.spec.objectStorage.bucket=BUCKET";
+                      --set defaultWriter.spec.objectStore.bucket=BUCKET";
         assert_eq!(stream_fix("shop", "orders", reasons::NO_DEFAULT_WRITER, "sys"), bucket);
         let other = "kubectl describe pstr orders --namespace shop";
         assert_eq!(stream_fix("shop", "orders", reasons::PENDING, "sys"), other);

@@ -190,7 +190,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             let (id, path) = (create_file(&kek_file, &new_file)?, new_file.display());
             output.print(
                 &format!("created key {id} in {path}; back up this file, and then run `{install}`"),
-                &json!({ "key": id, "file": path.to_string() }),
+                &json!({ "id": id, "kek_file": path.to_string() }),
             )
         }
         Command::Install(args) => install(args, backend.require_writer(alternative)?, output).await,
@@ -241,7 +241,7 @@ async fn install(
             "copy {path} to every replica; the rotation starts once all running replicas have it"
         ));
     }
-    let json = json!({ "key": id, "kek_file": path.to_string() });
+    let json = json!({ "id": id, "kek_file": path.to_string() });
     let installed = format!("installed key {id} in {path}");
     if no_wait {
         let text = format!("{installed}; track the rotation with `pyramid keys status`");
@@ -383,7 +383,7 @@ fn key_state(key: &pb::KekInfo) -> &'static str {
 fn to_json(key: &pb::KekInfo) -> Value {
     let waiting = Some(&key.waiting).filter(|reason| !reason.is_empty());
     json!({
-        "key": key.id,
+        "id": key.id,
         "stream_count": key.stream_count,
         "state": key_state(key),
         "waiting": waiting,

@@ -5,9 +5,9 @@
 //! [`cluster`]. [`dev_dir`] manages the data directory of `pyramid dev`, and [`output`] prints
 //! results and progress.
 //!
-//! The exit code is 0 on success, 1 on failure, 2 for invalid usage and 130 if interrupted.
-//! [`verify`] and [`recover`] exit with 74 if the object store is unreadable. A closed output pipe
-//! is not a failure.
+//! The exit code is 0 on success, 1 on failure, 2 for invalid usage, 3 if a check has found problems,
+//! and 130 if interrupted. [`verify`], [`recover`] and [`export`] exit with 74 if the object store is
+//! unreadable. A closed output pipe is not a failure.
 
 mod admin;
 mod backend;
@@ -25,6 +25,8 @@ mod console;
 mod dev;
 mod dev_dir;
 mod drain;
+mod exit;
+mod export;
 #[cfg(feature = "kubernetes")]
 mod install_check;
 mod keys;
@@ -42,13 +44,10 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
+use crate::exit::{EXIT_PROBLEMS, EXIT_USAGE, ProblemsError, UsageError};
 use crate::output::{Output, OutputClosed, OutputFormat, print_notice};
 use crate::signals::{EXIT_INTERRUPTED, InterruptedError};
 use crate::stream::control::ErrorList;
-use crate::stream::read::UsageError;
-
-/// The exit code for invalid usage, as in `clap`.
-const EXIT_USAGE: u8 = 2;
 
 /// The musl allocator is slow in multi-threaded programs.
 #[cfg(target_env = "musl")]
@@ -117,6 +116,8 @@ enum Command {
     Drain(drain::Args),
     /// Recover a Writer from its object store and key file.
     Recover(Box<recover::Args>),
+    /// Print a stream from the object store as it was at an earlier time, without changing anything.
+    Export(Box<export::Args>),
     /// Show and rotate encryption keys.
     Keys(keys::Args),
     /// Diagnose a Pyramid installation on Kubernetes and suggest fixes.
@@ -139,6 +140,7 @@ fn main() -> ExitCode {
         let result = match command {
             Command::Verify(args) => return Box::pin(verify::run(*args, &mut output)).await,
             Command::Recover(args) => return Box::pin(recover::run(*args, &mut output)).await,
+            Command::Export(args) => Box::pin(export::run(*args, &mut output)).await,
             Command::Dev(args) => Box::pin(dev::run(*args, &mut output)).await,
             Command::Stream(args) => Box::pin(stream::run(*args, &mut output)).await,
             Command::Tail(args) => Box::pin(stream::tail(*args, &mut output)).await,
@@ -176,6 +178,9 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
     }
     if error.is::<UsageError>() {
         return ExitCode::from(EXIT_USAGE);
+    }
+    if error.is::<ProblemsError>() {
+        return ExitCode::from(EXIT_PROBLEMS);
     }
     if error.is::<InterruptedError>() {
         return ExitCode::from(EXIT_INTERRUPTED);

@@ -16,11 +16,11 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
 use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
-use jiff::{Span, SpanRelativeTo, Timestamp};
+use jiff::Timestamp;
 use pyramid_protocol::json::{self, JsonRecord};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Position};
-use pyramid_runtime::{Clock, SystemClock};
+use pyramid_runtime::{Clock, SystemClock, duration, millis};
 use pyramid_telemetry::terminal;
 pub(crate) use pyramid_telemetry::terminal::shell_quote;
 use serde::Serialize;
@@ -176,10 +176,10 @@ pub(crate) async fn confirm(question: &str) -> anyhow::Result<()> {
 /// Explains how to get back the records of a trim or a removal. `stream` is the full name.
 pub(crate) fn undo_hint(stream: &str) -> String {
     // A name that starts with a dash must not be taken for a flag.
-    let separator = if stream.starts_with('-') { '=' } else { ' ' };
+    let separator = if stream.starts_with('-') { "-- " } else { "" };
     format!(
-        "Within the recovery window, `pyramid recover --until TIME --export{separator}{}` gets the \
-         records back",
+        "Within the recovery window, `pyramid export --until TIME {separator}{}` gets the records \
+         back",
         shell_quote(stream)
     )
 }
@@ -353,10 +353,8 @@ pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
 
 /// Parses a time in the past, such as `15m`, `1h30m` or `2d`, or one in the future, such as `+15m`.
 fn parse_relative_time(text: &str, now_ms: u64) -> Option<u64> {
-    // `Span` would take a time of day, such as 18:30:00, for a duration.
-    let span: Span = text.parse().ok().filter(|_| !text.contains(':'))?;
-    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
-    let distance_ms = u64::try_from(duration.unsigned_abs().as_millis()).ok()?;
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let distance_ms = millis(duration::parse(unsigned)?);
     Some(if text.starts_with('+') {
         now_ms.saturating_add(distance_ms)
     } else {
@@ -474,7 +472,6 @@ mod tests {
             ("250ms", NOW_MS - 250),
             ("15m", NOW_MS - 900_000),
             ("-15m", NOW_MS - 900_000),
-            ("15 minutes ago", NOW_MS - 900_000),
             ("1h30m", NOW_MS - 5_400_000),
             ("2d", NOW_MS - 172_800_000),
             ("1w", NOW_MS - 604_800_000),
@@ -484,7 +481,7 @@ mod tests {
             assert_eq!(parse_relative_time(text, NOW_MS), Some(expected), "{text}");
         }
         // Months and years have no fixed length.
-        for text in ["15", "m", "18:30:00", "1mo", "1y", "+15m ago", "99999999999999999999d"] {
+        for text in ["15", "m", "18:30:00", "1mo", "1y", "+-15m", "99999999999999999999d"] {
             assert_eq!(parse_relative_time(text, NOW_MS), None, "{text}");
         }
     }

@@ -8,9 +8,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, anyhow, ensure};
-use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Batch, Offset};
+use anyhow::{Context, ensure};
+use pyramid_protocol::Offset;
 use pyramid_runtime::{Clock, SystemClock, create_directory};
 use pyramid_storage::object_store::{Error as StoreError, Occasion, ProbeError};
 use pyramid_storage::{Keks, ObjectNames};
@@ -18,26 +17,23 @@ use pyramid_wal::disk::RealDisk;
 use pyramid_wal::{self as wal, WalIdentity};
 use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};
 use pyramid_writer::log::data_dir::{self, DataDir, DataDirState};
-use pyramid_writer::recover::{Error, Options, Recovery, RecoveryReport, SkippedObject};
+use pyramid_writer::recover::{Error, Loss, Options, RecoveryReport, SkippedObject};
 use serde_json::{Value, json};
 
 use crate::bucket::{
-    Bucket, BucketArgs, StoreUnavailableError, StoreUnwritableError, explain_error, with_progress,
+    Bucket, BucketArgs, StoreUnavailableError, StoreUnwritableError, explain_error, parse_until,
+    with_progress,
 };
 use crate::dev_dir::{self, DATA_DIR, store};
-use crate::output::{
-    self, Output, format_table, format_time, ignore_closed, pluralize, print_notice, print_record,
-    shell_quote,
-};
-use crate::signals::{InterruptedError, ShutdownSignal};
+use crate::exit::ProblemsError;
+use crate::output::{Output, format_table, format_time, ignore_closed, pluralize, shell_quote};
 use crate::stream::cursor;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid recover --dry-run                    # Show what is recoverable for ./.pyramid
-  pyramid recover --until 15m --export orders --output json > orders.jsonl  # Undo a mistake
-  pyramid recover --object-store s3://records --s3-region eu-central-1 --kek-file kek \\
+  pyramid recover --object-store s3://records --store-region eu-central-1 --kek-file kek \\
     --data-dir recovered
 
 Restores the Writer as it was at its newest complete point, usually seconds before it was lost, with
@@ -52,8 +48,9 @@ waits up to 20 seconds for the old Writer to respond, and is safe to interrupt a
 
 Exit codes:
   0   Success
-  1   The recovery failed or would lose data; with --dry-run, it would do so
+  1   The recovery failed
   2   Invalid usage
+  3   The recovery would lose data, or too many objects are damaged or missing
   74  The object store could not be read or written")]
 #[expect(clippy::struct_excessive_bools, reason = "each one is a flag")]
 pub(crate) struct Args {
@@ -87,34 +84,15 @@ pub(crate) struct Args {
 
     /// End at or before this time within the recovery window: RFC 3339, or an age such as 15m. All
     /// streams go back, and later changes are discarded. More than about a minute of them needs
-    /// --allow-loss. To read a stream without changing anything, add --export.
+    /// --allow-loss. To read a stream without changing anything, use `pyramid export`.
     #[arg(long, value_name = "TIME", value_parser = parse_until,
         conflicts_with = "from_chunks")]
     until: Option<u64>,
-
-    /// Recover nothing, but print the records of this stream as they were at --until, like
-    /// `pyramid stream read`. Only reads, so it is safe while the Writer is running.
-    #[arg(long, value_name = "STREAM", conflicts_with_all = ["dry_run", "take_over"])]
-    export: Option<String>,
-
-    /// Write the cursors that match the exported records to this file, for `pyramid stream cursor
-    /// set --file`.
-    #[arg(long, value_name = "FILE", requires = "export",
-        conflicts_with_all = ["dry_run", "take_over"])]
-    export_cursors: Option<PathBuf>,
 
     /// Show what would be recovered without making changes. Safe to use while the Writer is
     /// running.
     #[arg(long)]
     dry_run: bool,
-}
-
-/// Refuses a negative age, which could mean the past or the future.
-fn parse_until(text: &str) -> Result<u64, String> {
-    if text.starts_with('-') {
-        return Err("expected a time, or an age without a sign, such as 15m".to_owned());
-    }
-    output::parse_time(text)
 }
 
 /// Runs or plans the recovery and returns the exit code. After an error, nothing has been
@@ -129,10 +107,6 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
         until_ms: args.until,
         ..Options::default()
     };
-    if let Some(stream) = &args.export {
-        let cursors_file = args.export_cursors.as_deref();
-        return export(&bucket, options, stream, cursors_file, output).await.map(|()| 0);
-    }
     if args.dry_run {
         let recovery = with_progress(|progress| bucket.plan(options, progress)).await?;
         let report = recovery.report();
@@ -164,94 +138,6 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     };
     ignore_closed(print_report(&report, &bucket.names, Some(&next_command(&args)), output))?;
     Ok(0)
-}
-
-/// Prints the records on standard output, and where they end on standard error.
-async fn export(
-    bucket: &Bucket,
-    options: Options,
-    name: &str,
-    cursors_file: Option<&Path>,
-    output: &mut Output,
-) -> anyhow::Result<()> {
-    let recovery = with_progress(|progress| async move {
-        let opened = Recovery::open_stream(bucket.source(), options, Some(name), progress).await;
-        opened.map_err(explain_error)
-    })
-    .await?;
-    if options.allow_loss {
-        let causes = recovery.report().losses.iter().filter(|it| it.stream().is_none());
-        causes.for_each(|loss| print_notice(&loss.to_string()));
-    }
-    let print = |batch: &Batch| -> anyhow::Result<()> {
-        for record in batch.iter() {
-            let (offset, record) = record?;
-            print_record(None, offset, batch.append_time_ms, &record, output)?;
-        }
-        Ok(())
-    };
-    let interrupt = ShutdownSignal::listen()?;
-    tokio::select! {
-        biased;
-        () = interrupt.wait() => return Err(InterruptedError.into()),
-        exported = Box::pin(recovery.export(name, print)) => exported?,
-    }
-    output.flush()?;
-    let (report, time) = (recovery.report(), format_time(recovery.report().time_ms));
-    for left_out in &report.tail {
-        print_notice(&left_out.to_string());
-    }
-    if let Some(stream) = report.streams.iter().find(|stream| stream.name == name) {
-        stream.losses().for_each(|loss| print_notice(&loss.to_string()));
-        let known = recovery.state().stream(stream.stream_id).into_iter().flat_map(|it| &it.losses);
-        for loss in known.filter(|loss| loss.accepted) {
-            let (from, to) = (loss.base_offset, loss.next_offset);
-            print_notice(&format!(
-                "{name}: the loss of offsets {from} to {to} (exclusive) is accepted, so the export \
-                 may lack them"
-            ));
-        }
-        let (first, next) = (stream.first_offset, stream.next_offset);
-        print_notice(&format!(
-            "exported offsets {first} to {next} (exclusive) of {name}, as of {time}"
-        ));
-        if let Some(state) = recovery.state().stream(stream.stream_id) {
-            let cursors = state.cursors.after("").map(|(name, it)| pb::Cursor {
-                name: name.to_owned(),
-                value: it.value.clone(),
-                owner: it.owner.clone(),
-                time_ms: it.time_ms,
-            });
-            let cursors: Vec<_> = cursors.collect();
-            export_cursors(name, &cursors, state.cursors.has_lost(), cursors_file)?;
-        }
-    }
-    Ok(())
-}
-
-/// Writes the cursors to the file. Without one, it warns that they are left out.
-fn export_cursors(
-    name: &str,
-    cursors: &[pb::Cursor],
-    has_lost_cursors: bool,
-    file: Option<&Path>,
-) -> anyhow::Result<()> {
-    if has_lost_cursors {
-        print_notice(&format!("{name} had lost cursors, which you must set in a copy by hand"));
-    }
-    let count = pluralize(u64::try_from(cursors.len()).unwrap_or(u64::MAX), "cursor");
-    if let Some(file) = file {
-        let lines: String =
-            cursors.iter().map(|it| cursor::to_json(it).to_string() + "\n").collect();
-        fs::write(file, lines).with_context(|| format!("write {}", file.display()))?;
-        print_notice(&format!("exported {count} to {}", file.display()));
-    } else if !cursors.is_empty() {
-        print_notice(&format!(
-            "{name} has {count}, without which its producers would append everything to a copy \
-             again; export them with --export-cursors FILE"
-        ));
-    }
-    Ok(())
 }
 
 async fn build(bucket: &Bucket, options: Options, args: &Args) -> anyhow::Result<RecoveryReport> {
@@ -289,10 +175,11 @@ async fn build(bucket: &Bucket, options: Options, args: &Args) -> anyhow::Result
 
 /// Returns the error that follows a report with losses.
 fn refusal(report: &RecoveryReport) -> anyhow::Error {
-    anyhow!(
+    let message = format!(
         "a recovery would lose data, as listed above; {}. To accept the loss, use --allow-loss",
         report.advice()
-    )
+    );
+    ProblemsError(message).into()
 }
 
 /// Prints a line beside the report, unless the output is JSON.
@@ -350,15 +237,15 @@ fn install_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
 fn next_command(args: &Args) -> String {
     let Args { data_dir, bucket: BucketArgs { object_store, objects, .. }, segment_bytes, .. } =
         args;
-    let ObjectArgs { object_prefix, store_endpoint, s3_region, store_ca, store_credentials } =
+    let ObjectArgs { store_prefix, store_endpoint, store_region, store_ca, store_credentials } =
         objects;
     let path = |path: &Path| path.display().to_string();
     let flags = [
         ("--data-dir", Some(path(data_dir)).filter(|_| data_dir != Path::new(DATA_DIR))),
         ("--object-store", object_store.clone()),
-        ("--object-prefix", Some(object_prefix.clone()).filter(|prefix| !prefix.is_empty())),
+        ("--store-prefix", Some(store_prefix.clone()).filter(|prefix| !prefix.is_empty())),
         ("--store-endpoint", store_endpoint.clone()),
-        ("--s3-region", s3_region.clone()),
+        ("--store-region", store_region.clone()),
         ("--store-ca", store_ca.as_deref().map(path)),
         ("--store-credentials", store_credentials.as_deref().map(path)),
         ("--segment-bytes", (*segment_bytes != SEGMENT_BYTES).then(|| segment_bytes.to_string())),
@@ -376,7 +263,7 @@ fn print_report(
     next: Option<&str>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    output.print_all(to_text(report, names, next), [to_json(report, names, next)])
+    output.print_all(to_text(report, names, next), [to_json(report, names, next.is_some())])
 }
 
 /// Returns a table of the streams, and an empty line.
@@ -484,14 +371,15 @@ fn note_lines(report: &RecoveryReport) -> Vec<String> {
         let count = pluralize(count as u64, kind);
         lines.push(format!("not used, and kept for at least the orphan age: {count} {origin}"));
     }
-    lines.extend(report.warnings.iter().map(|warning| format!("warning: {warning}")));
+    lines.extend(report.warnings.iter().map(|it| format!("warning: {}", it.message)));
     lines
 }
 
 pub(crate) fn streams_json(report: &RecoveryReport) -> Vec<Value> {
     let streams = report.streams.iter().map(|stream| {
-        let range_json =
-            |range: &Range<Offset>| json!({"from": range.start.get(), "to": range.end.get()});
+        let range_json = |range: &Range<Offset>| {
+            json!({"from_offset": range.start.get(), "to_offset": range.end.get()})
+        };
         let missing = stream.missing.iter().map(range_json);
         let objects = stream.missing_objects.iter().filter_map(|(_, key)| key.as_ref());
         json!({
@@ -501,40 +389,37 @@ pub(crate) fn streams_json(report: &RecoveryReport) -> Vec<Value> {
             "first_offset": stream.first_offset.get(),
             "next_offset": stream.next_offset.get(),
             "newest_time_ms": stream.newest_ms,
-            "missing": missing.collect::<Vec<_>>(),
+            "missing_ranges": missing.collect::<Vec<_>>(),
             "missing_objects": objects.map(ToString::to_string).collect::<Vec<_>>(),
-            "accepted": stream.accepted.iter().map(range_json).collect::<Vec<_>>(),
+            "accepted_ranges": stream.accepted.iter().map(range_json).collect::<Vec<_>>(),
             "known_offset": stream.known_offset.get(),
         })
     });
     streams.collect()
 }
 
-fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> Value {
-    let losses = report.losses.iter();
-    let losses = losses.map(|loss| json!({"stream": loss.stream(), "message": loss.to_string()}));
+fn to_json(report: &RecoveryReport, names: &ObjectNames, is_recovered: bool) -> Value {
+    let loss_json = |loss: &Loss| json!({"stream": loss.stream(), "message": loss.to_string()});
+    let warnings = report.warnings.iter();
+    let warnings = warnings.map(|it| json!({"stream": it.stream, "message": it.message}));
     let ignored = report.ignored_objects.iter();
-    let ignored = ignored.map(|it| json!({"object": it.key.to_string(), "reason": it.reason}));
+    let ignored = ignored.map(|it| json!({"object": it.key.to_string(), "message": it.reason}));
     json!({
-        "recovered": next.is_some(),
+        "recovered": is_recovered,
         "complete": report.is_complete(),
         "cluster_id": names.cluster_id().to_string(),
         "epoch": report.epoch,
-        "replicas": 1,
         "snapshot": report.snapshot.as_ref().map(ToString::to_string),
         "log_index": report.index,
         "log_time_ms": report.time_ms,
-        "losses": losses.collect::<Vec<_>>(),
+        "losses": report.losses.iter().map(loss_json).collect::<Vec<_>>(),
         "newest_time_ms": report.newest_ms,
-        "left_out": report.tail.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "warnings": report.warnings,
+        "left_out": report.tail.iter().map(loss_json).collect::<Vec<_>>(),
+        "warnings": warnings.collect::<Vec<_>>(),
         "rebuilt_objects": report.rebuilt_objects.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "unchecked_chunks": report.unchecked_chunks,
         "ignored_objects": ignored.collect::<Vec<_>>(),
-        "later_chunks": report.later_chunks,
-        "late_objects": report.late_objects,
         "streams": streams_json(report),
-        "next_command": next,
     })
 }
 
@@ -542,7 +427,7 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
 mod tests {
     use pyramid_protocol::{Offset, StreamId};
     use pyramid_storage::ClusterId;
-    use pyramid_writer::recover::{Loss, RecoveredStream};
+    use pyramid_writer::recover::RecoveredStream;
 
     use super::*;
 

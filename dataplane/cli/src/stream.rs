@@ -47,8 +47,8 @@ enum Command {
     /// Create one or more streams.
     Create(control::CreateArgs),
     /// List streams.
-    #[command(visible_alias = "list")]
-    Ls(control::ListArgs),
+    #[command(visible_alias = "ls")]
+    List(control::ListArgs),
     /// Show the details of a stream.
     Info(control::InfoArgs),
     /// Append records from arguments, a file or standard input.
@@ -75,16 +75,17 @@ enum Command {
     #[command(subcommand)]
     Cursor(cursor::Command),
     /// Remove a producer name, or all of them, to free the Writer's memory.
-    RmProducer(producer::RemoveArgs),
+    RemoveProducer(producer::RemoveArgs),
     /// Remove a stream and its records.
-    Rm(control::RemoveArgs),
+    #[command(visible_alias = "rm")]
+    Remove(control::RemoveArgs),
 }
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args { backend, command } = args;
     match command {
         Command::Create(args) => control::create(args, backend, output).await,
-        Command::Ls(args) => control::list(args, backend, output).await,
+        Command::List(args) => control::list(args, backend, output).await,
         Command::Info(args) => control::info(args, backend, output).await,
         Command::Append(args) => append::run(args, backend, output).await,
         Command::Read(args) => read::read(args, backend, output).await,
@@ -97,8 +98,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Grant(args) => permissions::grant(args, backend, output).await,
         Command::Revoke(args) => permissions::revoke(args, backend, output).await,
         Command::Cursor(command) => Box::pin(cursor::run(command, backend, output)).await,
-        Command::RmProducer(args) => producer::remove(args, backend, output).await,
-        Command::Rm(args) => control::remove(args, backend, output).await,
+        Command::RemoveProducer(args) => producer::remove(args, backend, output).await,
+        Command::Remove(args) => control::remove(args, backend, output).await,
     }
 }
 

@@ -61,7 +61,7 @@ enum Command {
     /// Raise the number of shards, so that more keys are handled in parallel.
     Scale(manage::ScaleArgs),
     /// Create or update a subscription of a Writer outside Kubernetes.
-    Create(manage::CreateArgs),
+    Apply(manage::ApplyArgs),
     /// Delete a subscription.
     #[command(visible_alias = "rm")]
     Remove(manage::RemoveArgs),
@@ -79,7 +79,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Pause(args) => manage::set_paused(&args.name, true, backend, output).await,
         Command::Resume(args) => manage::set_paused(&args.name, false, backend, output).await,
         Command::Scale(args) => manage::scale(args, backend, output).await,
-        Command::Create(args) => manage::create(args, backend.admin().await?, output).await,
+        Command::Apply(args) => manage::apply(args, backend.admin().await?, output).await,
         Command::Remove(args) => manage::remove(args, backend, output).await,
     }
 }

@@ -12,16 +12,22 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_pusher::application::Target;
+use pyramid_runtime::duration;
+use serde::Serialize;
 use serde_json::json;
 use tokio::process::Command;
 
 use self::probe::{Failure, Probe};
 use self::rules::{RULES, Rule, Verdict};
+use crate::exit::ProblemsError;
 use crate::output::{Output, OutputFormat, ignore_closed, pluralize, print_notice};
 use crate::stream::input::{InputLine, InputSource, LineFormat, LineRules, LineStream};
 
 /// The number of samples that are read. The rules push fewer records than this.
 const SAMPLES_MAX: usize = 1_000;
+
+/// The longest `--timeout`. It can be added to any instant.
+const TIMEOUT_MAX: Duration = Duration::from_secs(u32::MAX as u64);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -36,8 +42,8 @@ The samples are used in turn, and {i} in a value becomes a number that is never 
 ids that must be unique.
 
 Each rule is reported as PASS, FAIL or NOT SEEN. A race cannot be ruled out from outside, so one
-that was not triggered is NOT SEEN, even for a correct handler. The exit code is 1 if a rule
-fails or the test cannot run.")]
+that was not triggered is NOT SEEN, even for a correct handler. The exit code is 3 if a rule
+fails, and 1 if the test cannot run.")]
 pub(crate) struct Args {
     /// The application: PORT or HOST:PORT for gRPC, or `http://HOST:PORT/PATH`.
     #[arg(value_name = "TARGET")]
@@ -74,9 +80,28 @@ pub(crate) struct Args {
     stream_prefix: String,
 
     /// How long the application may take to start, or to respond to a push.
-    #[arg(long, value_name = "SECONDS", default_value_t = 30,
-        value_parser = clap::value_parser!(u32).range(1..))]
-    timeout_seconds: u32,
+    #[arg(long, value_name = "DURATION", default_value = "30s",
+        value_parser = duration::within(Duration::from_secs(1)..=TIMEOUT_MAX))]
+    timeout: Duration,
+}
+
+/// The outcome of a rule, as it is printed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum RuleState {
+    Ok,
+    NotSeen,
+    Failed,
+}
+
+impl RuleState {
+    fn text(self) -> &'static str {
+        match self {
+            Self::Ok => "PASS",
+            Self::NotSeen => "NOT SEEN",
+            Self::Failed => "FAIL",
+        }
+    }
 }
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
@@ -85,28 +110,29 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         "warning: this writes sample records and positions to the database of the application at {}",
         args.target
     ));
-    let timeout = Duration::from_secs(args.timeout_seconds.into());
-    let mut probe = Probe::new(&args.target, samples, &args.stream_prefix, timeout)?;
+    let mut probe = Probe::new(&args.target, samples, &args.stream_prefix, args.timeout)?;
     probe.wait_until_reachable().await?;
     let mut failed = 0;
     for rule in &RULES {
-        let (result, detail) = match check(rule, &mut probe, &args).await {
-            Ok(Verdict::Pass) => ("PASS", String::new()),
+        let (state, detail) = match check(rule, &mut probe, &args).await {
+            Ok(Verdict::Pass) => (RuleState::Ok, String::new()),
             Ok(Verdict::NotApplicable) => continue,
-            Ok(Verdict::NotSeen(detail)) => ("NOT SEEN", detail),
+            Ok(Verdict::NotSeen(detail)) => (RuleState::NotSeen, detail),
             Err(Failure::Unprepared(_)) if failed > 0 => {
-                ("NOT SEEN", "first fix the failure above".to_owned())
+                (RuleState::NotSeen, "first fix the failure above".to_owned())
             }
-            Err(Failure::Broken(detail) | Failure::Unprepared(detail)) => ("FAIL", detail),
+            Err(Failure::Broken(detail) | Failure::Unprepared(detail)) => {
+                (RuleState::Failed, detail)
+            }
             Err(Failure::Fatal(error)) => return Err(error.context("the test cannot continue")),
         };
-        let fix = (result == "FAIL").then_some(rule.fix);
+        let fix = (state == RuleState::Failed).then_some(rule.fix);
         failed += u64::from(fix.is_some());
         let notes = [Some(detail.clone()), fix.map(|fix| format!("Fix: {fix}"))];
         let notes = notes.into_iter().flatten().filter(|note| !note.is_empty());
-        let lines = [format!("{result:<9} {}", rule.name)].into_iter();
+        let lines = [format!("{:<9} {}", state.text(), rule.name)].into_iter();
         let lines = lines.chain(notes.map(|note| format!("{:<9} {note}", "")));
-        let json = json!({ "rule": rule.name, "result": result, "detail": detail, "fix": fix });
+        let json = json!({ "check": rule.name, "state": state, "message": detail, "fix": fix });
         ignore_closed(output.print_all(lines, [json]))?;
     }
     if output.format() == OutputFormat::Text {
@@ -122,7 +148,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         );
     }
     let rules = pluralize(failed, "rule");
-    ensure!(failed == 0, "{rules} failed; see docs/guides/write-a-consumer.md");
+    let problems = format!("{rules} failed; see docs/guides/write-a-consumer.md");
+    ensure!(failed == 0, ProblemsError(problems));
     Ok(())
 }
 

@@ -4,14 +4,17 @@
 //! `pyramid_writer::recover`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
+use pyramid_runtime::{Clock, SystemClock, duration, millis};
 use pyramid_storage::ClusterId;
 use pyramid_writer::recover::{Finding, Options, RecoveryReport, Verification, VerifyOptions};
 use serde_json::{Value, json};
 
 use crate::bucket::{self, BucketArgs};
 use crate::dev_dir::DATA_DIR;
-use crate::output::{self, Output, format_bytes, format_time, ignore_closed, pluralize};
+use crate::exit::EXIT_PROBLEMS;
+use crate::output::{Output, format_bytes, format_time, ignore_closed, pluralize};
 use crate::recover::{end_line, stream_table, streams_json};
 
 /// The maximum number of findings, and of notes, in text output.
@@ -22,16 +25,17 @@ const PRINTED_FINDINGS_MAX: usize = 100;
 Examples:
   pyramid verify                               # Verify ./.pyramid, running or stopped
   pyramid verify --all --object-store file:backup/objects --kek-file kek
-  pyramid verify --max-age 30m --object-store s3://records-copy --s3-region eu-central-1 \\
-    --kek-file kek
+  pyramid verify --max-staleness 30m --object-store s3://records-copy \\
+    --store-region eu-central-1 --kek-file kek
 
 Plans a recovery, and then reads and decrypts the objects of the recovery window and a sample of the
 older chunks. It changes nothing, and is safe while the Writer is running.
 
 Exit codes:
   0   No problems were found
-  1   Objects are damaged, missing or too old, or the command failed
+  1   The check could not run, for example with the wrong key file
   2   Invalid usage
+  3   Objects are damaged, missing or too old
   74  The object store could not be read")]
 pub(crate) struct Args {
     /// Data directory of `pyramid dev`, which has the defaults for the object store and the key file.
@@ -47,14 +51,16 @@ pub(crate) struct Args {
 
     /// Fail if a recovery would end longer ago than this, such as 30m. Objects that a lagging copy
     /// can do without are then only notes.
-    #[arg(long, value_name = "AGE", value_parser = output::parse_time)]
-    max_age: Option<u64>,
+    #[arg(long, value_name = "DURATION",
+        value_parser = duration::within(Duration::ZERO..=Duration::MAX))]
+    max_staleness: Option<Duration>,
 }
 
 /// Verifies the objects, prints the report and returns the exit code.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
+    let end_ms_min = args.max_staleness.map(|it| SystemClock.wall_ms().saturating_sub(millis(it)));
     let bucket = args.bucket.with_recorded_flags(&args.data_dir)?.open(&args.data_dir).await?;
-    let options = VerifyOptions { reads_all: args.all, end_ms_min: args.max_age };
+    let options = VerifyOptions { reads_all: args.all, end_ms_min };
     let (bucket, cluster_id) = (&bucket, bucket.names.cluster_id());
     let (report, verified) = bucket::with_progress(|progress| async move {
         // A missing `cluster.json` is then a finding, and does not end the check.
@@ -66,7 +72,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     .await?;
     let json = to_json(&report, &verified, cluster_id);
     ignore_closed(output.print_all(to_text(&report, &verified, cluster_id), [json]))?;
-    Ok(u8::from(!verified.findings.is_empty()))
+    Ok(if verified.findings.is_empty() { 0 } else { EXIT_PROBLEMS })
 }
 
 fn to_text(report: &RecoveryReport, verified: &Verification, cluster_id: ClusterId) -> Vec<String> {

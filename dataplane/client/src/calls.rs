@@ -87,7 +87,7 @@ impl Client {
             let page = self
                 .call(request.clone(), |mut grpc, it| async move { grpc.list_cursors(it).await })
                 .await?;
-            let last = page.cursors.last().filter(|_| page.has_more).map(|it| it.name.clone());
+            let last = page.cursors.last().filter(|_| page.more).map(|it| it.name.clone());
             cursors.extend(page.cursors);
             let Some(after) = last else { return Ok(cursors) };
             request.after = after;
@@ -106,7 +106,7 @@ impl Client {
     ) -> Result<pb::ChangeCursorsResponse, Error> {
         // Find the leader first, because a failed connection leaves the effect of a call unknown.
         let stream = request.stream.clone();
-        self.get_stream(pb::GetStreamRequest { stream, min_next_offset: None }).await?;
+        self.get_stream(pb::GetStreamRequest { stream }).await?;
         self.call_with(false, request, |mut grpc, it| async move { grpc.change_cursors(it).await })
             .await
     }

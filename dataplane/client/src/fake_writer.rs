@@ -196,6 +196,7 @@ pub struct FakeProducer {
     pub name: String,
     pub epoch: u32,
     pub next_sequence: u64,
+    pub written_crc32c: u32,
     /// The first sequence number, record count and first offset of each recent append.
     pub batches: VecDeque<(u64, u32, u64)>,
 }

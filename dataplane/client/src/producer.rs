@@ -19,7 +19,7 @@ pub struct Producer {
     id: u64,
     epoch: u32,
     next_sequence: u64,
-    written_crc32c: Option<u32>,
+    written_crc32c: u32,
 }
 
 /// Whether a producer name has been used before.
@@ -83,10 +83,9 @@ impl Producer {
         self.next_sequence
     }
 
-    /// Returns the CRC-32C of all encoded records that this name had written when it was opened, or
-    /// `None` if the Writer does not know it.
+    /// Returns the CRC-32C of all encoded records that this name had written when it was opened.
     #[must_use]
-    pub fn written_crc32c(&self) -> Option<u32> {
+    pub fn written_crc32c(&self) -> u32 {
         self.written_crc32c
     }
 
@@ -104,8 +103,7 @@ impl Producer {
             stream: self.stream.to_string(),
             stream_id: None,
             records: records.bytes().clone(),
-            expected_next_offset: None,
-            epoch: 0,
+            expected_next: None,
             producer: Some(pb::Producer { id: self.id, epoch: self.epoch, sequence }),
             records_crc32c: Some(records.crc32c()),
             unchanged_since: None,

@@ -5,6 +5,9 @@
 //! the switch from chunks to live records has no gaps or duplicates. The same holds for a
 //! reconnect, which resumes at the last offset in the same stream id and epoch.
 //!
+//! The Writer itself reads the chunks whose version this build cannot decode, so batches and
+//! locations can alternate.
+//!
 //! A reader with a budget reads in several calls, each with a `window` of reserved memory.
 //!
 //! A replica without a leader serves stale reads. It may only be cut off from a healthy majority,
@@ -139,8 +142,7 @@ impl Stream for Reader {
     }
 }
 
-/// The time a replica has to send the start position. It does not apply to reads with
-/// `min_next_offset`, which may wait indefinitely.
+/// The time a replica has to send the start position.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Drives a read, repeating the `Read` call until the read is complete.
@@ -158,7 +160,7 @@ struct ReadDriver {
     /// Whether the chunk at the position was missing or damaged, which the next call reports.
     chunk_failed: bool,
     /// Whether the next call continues a stale read without a failure in between. Searching for a
-    /// leader again would stall a long read at every `moved` item if a replica hangs.
+    /// leader again would stall a long read at every `continue_at` item if a replica hangs.
     continues_stale_read: bool,
 }
 
@@ -235,11 +237,13 @@ impl ReadDriver {
                 ReadCallOutcome::ConnectionLost(refusal) => refusal,
                 // A Writer has served this epoch, so this replica belongs to the Writer that a
                 // recovery replaced.
-                ReadCallOutcome::Refused(refusal) if is_foreign(&refusal) && before.is_some() => {
+                ReadCallOutcome::Refused(refusal)
+                    if is_epoch_ahead(&refusal) && before.is_some() =>
+                {
                     Refusal::new(Reason::Unavailable, refusal.message)
                 }
                 ReadCallOutcome::Refused(refusal) => {
-                    if is_foreign(&refusal) {
+                    if is_epoch_ahead(&refusal) {
                         // The caller's epoch is wrong, or is newer than this replica's because a
                         // recovery replaced its Writer. Switch replicas for the next read.
                         writer.report_failure(&Refusal::new(Reason::Unavailable, ""));
@@ -274,7 +278,6 @@ impl ReadDriver {
             chunk_failed: std::mem::take(&mut self.chunk_failed),
             ..self.progress.request()
         };
-        let timed = request.min_next_offset.is_none();
         let mut calls = writer.read_client();
         let opening = async {
             let mut messages = calls.read(request).await?.into_inner();
@@ -287,7 +290,7 @@ impl ReadDriver {
             biased;
             opened = opening => opened,
             refusal = &mut abandoned => return Err(ReadCallOutcome::ConnectionLost(refusal)),
-            () = sleep(START_TIMEOUT), if timed => return Err(connection_lost("request timed out")),
+            () = sleep(START_TIMEOUT) => return Err(connection_lost("request timed out")),
         };
         let (first, messages) =
             opened.map_err(|status| classify_refusal(Refusal::from_status(&status)))?;
@@ -379,7 +382,7 @@ impl ReadDriver {
                 self.deliver(ReadEvent::CaughtUp(next_offset)).await?;
                 if self.progress.options().follow { Ok(()) } else { Err(ReadCallOutcome::Finished) }
             }
-            Some(PbItem::Moved(pb::Moved { offset, next_batch_bytes })) => {
+            Some(PbItem::ContinueAt(pb::ContinueAt { offset, next_batch_bytes })) => {
                 self.progress.check_offset(Offset::new(offset)).map_err(protocol_violation)?;
                 if let Some(next) = messages.window.after_refusal(next_batch_bytes) {
                     return Err(ReadCallOutcome::NextWindow(next));
@@ -510,7 +513,9 @@ async fn next(messages: &mut Streaming<pb::ReadResponse>) -> Result<Option<PbIte
     match messages.message().await? {
         Some(pb::ReadResponse { item: Some(item) }) => Ok(Some(item)),
         Some(pb::ReadResponse { item: None }) => {
-            Err(tonic::Status::unknown("the Writer sent an empty read response"))
+            // The item may hold records, so it must not be skipped.
+            let message = "the Writer sent an unknown read response; upgrade this client";
+            Err(tonic::Status::unknown(message))
         }
         None => Ok(None),
     }
@@ -525,8 +530,8 @@ fn classify_refusal(refusal: Refusal) -> ReadCallOutcome {
 }
 
 /// Returns whether the Writer is in an older epoch than the read.
-fn is_foreign(refusal: &Refusal) -> bool {
-    refusal.reason() == Reason::Foreign
+fn is_epoch_ahead(refusal: &Refusal) -> bool {
+    refusal.reason() == Reason::EpochAhead
 }
 
 fn connection_lost(message: &str) -> ReadCallOutcome {

@@ -98,7 +98,7 @@ pub async fn bootstrap(
         } else {
             continue;
         };
-        return Err(Refusal::new(Reason::Foreign, problem).into());
+        return Err(Refusal::new(Reason::WrongCluster, problem).into());
     }
     let request = pb::BootstrapRequest {
         cluster_id: Bytes::copy_from_slice(&cluster_id),
@@ -213,7 +213,7 @@ impl MemberChange {
                 let message = format!(
                     "the replica at {writer_address} belongs to another cluster; use an empty data directory"
                 );
-                return Err(Refusal::new(Reason::Foreign, message).into());
+                return Err(Refusal::new(Reason::WrongCluster, message).into());
             }
             wanted.push(WantedVoter { raft_address, writer_address, volume: Volume::of(&info) });
         }

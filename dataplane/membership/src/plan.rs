@@ -210,7 +210,7 @@ fn all_differ(leader: &pb::GetInfoResponse, learners: &[&pb::PeerInfo]) -> Optio
     }
     let differences = [
         (FaultKind::Keys, "other keys", "--kek-file"),
-        (FaultKind::OtherStore, "another object store", "--object-store and --object-prefix"),
+        (FaultKind::OtherStore, "another object store", "--object-store and --store-prefix"),
     ];
     let (_, what, flags) = differences.into_iter().find(|(kind, ..)| {
         learners.iter().all(|learner| learner.faults.iter().any(|fault| fault.kind() == *kind))

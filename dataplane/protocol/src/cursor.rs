@@ -72,7 +72,7 @@ impl AppendRequest {
 /// The part of an `AppendRequest` that counts the other cursors, without memory for them.
 #[derive(prost::Message)]
 struct RequestOutline {
-    #[prost(message, optional, tag = "9")]
+    #[prost(message, optional, tag = "8")]
     cursor: Option<CursorOutline>,
 }
 
@@ -89,7 +89,7 @@ struct CursorOutline {
 ///
 /// Returns `INVALID` if there are too many. A malformed request passes only if the entries before its
 /// fault are few enough.
-pub fn validate_encoded_others(request: &[u8]) -> Result<(), Refusal> {
+pub(crate) fn validate_encoded_others(request: &[u8]) -> Result<(), Refusal> {
     let mut outline = RequestOutline::default();
     // The caller's own decoding reports a fault.
     outline.merge(request).ok();

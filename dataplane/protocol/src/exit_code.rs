@@ -1,25 +1,26 @@
 //! The exit codes of a replica, on which the operator and `pyramid dev` act.
 
-/// The reason why a replica has exited. The numbers follow `sysexits.h` where it has one.
+/// The reason why a replica has exited. The numbers below 80 have their meanings from `sysexits.h`,
+/// which ends at 78.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ExitCode {
     /// A bug or a failed port. A restart may help.
     Internal = 70,
-    /// Another process uses the data directory.
-    Locked = 73,
     /// A disk operation failed.
     Io = 74,
-    /// Acknowledged data on the volume is damaged. Only this code justifies replacing the volume.
-    Damaged = 75,
-    /// The files in the data directory belong to another replica.
-    OtherReplica = 76,
-    /// The objects belong to another Writer, or are newer than the volume.
-    Fenced = 77,
     /// A flag, a key file or a certificate is wrong.
     Settings = 78,
+    /// Another process uses the data directory.
+    Locked = 80,
+    /// Acknowledged data on the volume is damaged. Only this code justifies replacing the volume.
+    Damaged = 81,
+    /// The files in the data directory belong to another replica.
+    OtherReplica = 82,
+    /// The objects belong to another Writer, or are newer than the volume.
+    Fenced = 83,
     /// The data has a format or feature level that this version does not support.
-    Unsupported = 79,
+    Unsupported = 84,
 }
 
 impl ExitCode {

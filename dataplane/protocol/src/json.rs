@@ -13,8 +13,9 @@ use std::io;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::ser::Formatter;
+use serde_json::{Map, Value};
 
 use crate::pb::v1 as pb;
 use crate::{Batch, Offset, Position, PositionToken, Records, batch, records};
@@ -25,7 +26,8 @@ pub const VERSION_HEADER: &str = "pyramid-version";
 /// The value of [`VERSION_HEADER`].
 pub const VERSION: &str = "1";
 
-/// A record. Its offset, time and position are optional on input.
+/// A record. Its offset, time and position are optional on input. An unknown member is refused,
+/// because an append would lose it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JsonRecord {
@@ -59,7 +61,7 @@ struct JsonHeader {
     value_base64: Option<String>,
 }
 
-/// A `PushRequest`.
+/// A `PushRequest`. Unknown members are ignored at any depth, because a newer pusher may send more.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JsonPush {
     subscription: String,
@@ -69,19 +71,44 @@ pub struct JsonPush {
     next: PositionToken,
     positions: BTreeMap<String, PositionToken>,
     stream_next_offset: u64,
+    #[serde(deserialize_with = "pushed_records")]
     records: Vec<JsonRecord>,
     #[serde(skip_serializing_if = "Option::is_none")]
     omitted: Option<JsonOmitted>,
 }
 
-/// The position of the first record that a push moves past, tagged with the cause.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "cause", content = "position", rename_all = "lowercase")]
-enum JsonOmitted {
-    Skipped(PositionToken),
-    Parked(PositionToken),
-    Moved(PositionToken),
+const RECORD_MEMBERS: [&str; 8] =
+    ["offset", "time_ms", "next", "key", "key_base64", "value", "value_base64", "headers"];
+const HEADER_MEMBERS: [&str; 3] = ["name", "value", "value_base64"];
+
+/// Parses the records of a push without their unknown members.
+fn pushed_records<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<JsonRecord>, D::Error> {
+    let parse = |mut record: Map<String, Value>| {
+        record.retain(|name, _| RECORD_MEMBERS.contains(&name.as_str()));
+        let headers = record.get_mut("headers").and_then(Value::as_array_mut);
+        for header in headers.into_iter().flatten().filter_map(Value::as_object_mut) {
+            header.retain(|name, _| HEADER_MEMBERS.contains(&name.as_str()));
+        }
+        serde_json::from_value::<JsonRecord>(Value::Object(record))
+    };
+    let records = Vec::<Map<String, Value>>::deserialize(input)?;
+    let parsed: serde_json::Result<Vec<JsonRecord>> = records.into_iter().map(parse).collect();
+    parsed.map_err(de::Error::custom)
 }
+
+/// The records that a push moves past.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct JsonOmitted {
+    cause: String,
+    /// The position of the first one.
+    position: PositionToken,
+}
+
+const OMISSION_CAUSES: [(pb::OmissionCause, &str); 3] = [
+    (pb::OmissionCause::Skipped, "skipped"),
+    (pb::OmissionCause::Parked, "parked"),
+    (pb::OmissionCause::Moved, "moved"),
+];
 
 impl TryFrom<pb::Omitted> for JsonOmitted {
     type Error = Error;
@@ -89,23 +116,17 @@ impl TryFrom<pb::Omitted> for JsonOmitted {
     fn try_from(omitted: pb::Omitted) -> Result<Self, Error> {
         let position = omitted.position.and_then(|at| Position::try_from(at).ok());
         let position = PositionToken(position.ok_or(Error::Push)?);
-        match omitted.cause() {
-            pb::OmissionCause::Skipped => Ok(Self::Skipped(position)),
-            pb::OmissionCause::Parked => Ok(Self::Parked(position)),
-            pb::OmissionCause::Moved => Ok(Self::Moved(position)),
-            pb::OmissionCause::Unspecified => Err(Error::Push),
-        }
+        let known = OMISSION_CAUSES.into_iter().find(|(cause, _)| *cause == omitted.cause());
+        let (_, name) = known.ok_or(Error::Push)?;
+        Ok(Self { cause: name.to_owned(), position })
     }
 }
 
 impl From<JsonOmitted> for pb::Omitted {
     fn from(omitted: JsonOmitted) -> Self {
-        let (cause, position) = match omitted {
-            JsonOmitted::Skipped(position) => (pb::OmissionCause::Skipped, position),
-            JsonOmitted::Parked(position) => (pb::OmissionCause::Parked, position),
-            JsonOmitted::Moved(position) => (pb::OmissionCause::Moved, position),
-        };
-        Self { cause: cause.into(), position: Some(position.0.into()) }
+        let known = OMISSION_CAUSES.into_iter().find(|(_, name)| *name == omitted.cause);
+        let cause = known.map_or(pb::OmissionCause::Unspecified, |(cause, _)| cause);
+        Self { cause: cause.into(), position: Some(omitted.position.0.into()) }
     }
 }
 
@@ -389,6 +410,32 @@ mod tests {
             assert_eq!(request.omitted, Some(pb::Omitted { cause: cause.into(), position }));
             assert_eq!(json!(JsonPush::try_from(&request).unwrap()), push);
         }
+    }
+
+    #[test]
+    fn push_of_a_newer_pusher_is_accepted() {
+        let push = |records: Value, cause: &str| {
+            let push = json!({
+                "subscription": "s", "stream": "a", "base": "7:1:3", "next": "7:1:5", "new": 1,
+                "cursor": "a", "positions": {}, "stream_next_offset": 5, "records": records,
+                "omitted": {"cause": cause, "position": "7:1:3", "new": 1},
+            });
+            pb::PushRequest::try_from(serde_json::from_value::<JsonPush>(push).unwrap()).unwrap()
+        };
+        let records = json!([
+            {"offset": 3, "time_ms": 9, "key": "k", "value": "v", "new": 1,
+             "headers": [{"name": "h", "value": "w", "new": 1}]},
+            {"offset": 4, "time_ms": 9, "key_base64": "aw==", "value_base64": "dg==",
+             "headers": [{"name": "h", "value_base64": "dw=="}]},
+        ]);
+        let records = push(records, "parked").batches.into_iter().map(|batch| {
+            let batch = Batch::decode(batch).unwrap();
+            batch.iter().next().unwrap().unwrap().1
+        });
+        let expected = pb::Record { key: "k".into(), ..record(b"v", b"w") };
+        assert_eq!(records.collect::<Vec<_>>(), [expected.clone(), expected]);
+        let omitted = push(json!([]), "new").omitted.unwrap();
+        assert_eq!(omitted.cause(), pb::OmissionCause::Unspecified);
     }
 
     #[test]

@@ -24,13 +24,15 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! [`pb`] contains the generated messages and services, and [`refusal`] the error model. A
-//! [`Canary`] is a planted bug that the test suites must catch.
+//! [`pb`] contains the generated messages and services, and [`refusal`] the error model.
+//! [`stored`] decodes what a Writer has stored. A [`Canary`] is a planted bug that the test suites
+//! must catch.
 //!
 //! This crate does no I/O. Connections, threads and clocks are in `pyramid-runtime`.
 
 #![warn(missing_docs)]
 
+pub mod append_request;
 pub mod batch;
 pub mod bootstrap;
 mod canary;
@@ -50,6 +52,7 @@ pub mod records;
 pub mod refusal;
 pub mod shard;
 mod spiffe_id;
+pub mod stored;
 pub mod stream_name;
 
 pub use batch::{Batch, StoredBatch};

@@ -89,8 +89,11 @@ pub const PUSH_BYTES_MAX: usize = 3 << 20;
 /// The maximum size of the records that one pusher buffers.
 pub const PUSHER_BYTES_MAX: usize = 64 << 20;
 
-/// The maximum number of chunk locations in one `Read`, after which the Writer sends `Moved`.
+/// The maximum number of chunk locations in one `Read`, after which the Writer sends `ContinueAt`.
 pub const LOCATIONS_PER_READ_MAX: usize = 16;
+
+/// The maximum number of chunk versions that one `Read` names, counting duplicates.
+pub const CHUNK_VERSIONS_MAX: usize = 16;
 
 /// The maximum number of producers per stream.
 pub const PRODUCERS_PER_STREAM_MAX: usize = 1024;

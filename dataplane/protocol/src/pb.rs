@@ -63,49 +63,6 @@ impl stored::v1::PageRef {
     }
 }
 
-impl v1::PutSubscription {
-    /// Returns the declaration as a Writer stores it, without its object: defaults are filled in
-    /// and lists are sorted. The Writer and the operator both hash this form.
-    #[must_use]
-    pub fn content(&self) -> stored::v1::Subscription {
-        use stored::v1::{StoredDeliveryMode, StoredStartFrom};
-
-        let start_from = match self.start_from() {
-            v1::StartFrom::Unspecified | v1::StartFrom::Earliest => StoredStartFrom::Earliest,
-            v1::StartFrom::Latest => StoredStartFrom::Latest,
-        };
-        let mode = match self.mode() {
-            v1::DeliveryMode::Unspecified | v1::DeliveryMode::Broadcast => {
-                StoredDeliveryMode::Broadcast
-            }
-            v1::DeliveryMode::Exclusive => StoredDeliveryMode::Exclusive,
-        };
-        let sorted_set = |list: &[String]| {
-            let mut list = list.to_vec();
-            list.sort_unstable();
-            list.dedup();
-            list
-        };
-        // Two skips at one position may contradict each other, so they are kept to be refused.
-        let mut skips = self.skips.clone();
-        skips.sort_by_key(v1::Skip::sort_key);
-        stored::v1::Subscription {
-            object: None,
-            name: self.name.clone(),
-            streams: sorted_set(&self.streams),
-            start_from: start_from.into(),
-            paused: self.paused,
-            mode: mode.into(),
-            ack_timeout_ms: self.ack_timeout_ms,
-            service_accounts: sorted_set(&self.service_accounts),
-            skips,
-            retry_token: self.retry_token.clone(),
-            parking: self.parking.clone(),
-            shards: if self.shards == 1 { 0 } else { self.shards },
-        }
-    }
-}
-
 impl stored::v1::Subscription {
     /// Returns the number of shards of each stream. A Writer stores no invalid number.
     #[must_use]
@@ -122,8 +79,24 @@ impl stored::v1::Subscription {
     }
 }
 
-impl v1::Skip {
+impl stored::v1::Skip {
     /// Returns the stream id, epoch and offset of `at`, and the key, which order stored skips.
+    #[must_use]
+    pub fn sort_key(&self) -> (Option<(u64, u32, u64)>, bytes::Bytes) {
+        (self.at.map(|at| (at.stream_id, at.epoch, at.offset)), self.key.clone())
+    }
+}
+
+impl v1::PushState {
+    /// Returns the name that statuses, metrics and the CLI show, such as `RETRYING`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.as_str_name().trim_start_matches("PUSH_STATE_")
+    }
+}
+
+impl v1::Skip {
+    /// Returns the stream id, epoch and offset of `at`, and the key, which identify the skip.
     #[must_use]
     pub fn sort_key(&self) -> (Option<(u64, u32, u64)>, bytes::Bytes) {
         (self.at.map(|at| (at.stream_id, at.epoch, at.offset)), self.key.clone())
@@ -143,6 +116,7 @@ impl fmt::Debug for ChunkLocation {
             .field("stream_id", &self.stream_id)
             .field("base_offset", &self.base_offset)
             .field("next_offset", &self.next_offset)
+            .field("version", &self.version)
             .field("generation", &self.generation)
             .field("total_len", &self.total_len)
             .finish_non_exhaustive()

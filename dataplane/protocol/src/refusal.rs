@@ -57,7 +57,17 @@ impl Refusal {
     /// Converts the refusal into the status of a unary call.
     #[must_use]
     pub fn into_status(self) -> Status {
-        let mut status = Status::new(code(self.reason()), self.message.clone());
+        self.to_status(code(self.reason()))
+    }
+
+    /// Converts the refusal into the status of a call that has waited for as long as it was asked to.
+    #[must_use]
+    pub fn into_timeout_status(self) -> Status {
+        self.to_status(Code::DeadlineExceeded)
+    }
+
+    fn to_status(&self, code: Code) -> Status {
+        let mut status = Status::new(code, self.message.clone());
         status.metadata_mut().insert_bin(TRAILER, MetadataValue::from_bytes(&self.encode_to_vec()));
         status
     }
@@ -116,7 +126,7 @@ impl From<Refusal> for Status {
 pub fn may_succeed_later(reason: Reason) -> bool {
     match reason {
         // The append is resent in a new session, after those that were refused before it.
-        Reason::StaleRevision | Reason::SessionBroken => true,
+        Reason::SessionBroken => true,
         Reason::ResourceExhausted
         | Reason::WalFull
         | Reason::NotLeader
@@ -129,19 +139,21 @@ pub fn may_succeed_later(reason: Reason) -> bool {
         | Reason::StreamRecreated
         | Reason::WrongOffset
         | Reason::EpochChanged
-        | Reason::Fenced
+        | Reason::ProducerFenced
         | Reason::OutOfOrder
         | Reason::UnknownProducer
-        | Reason::Recovered
+        | Reason::WriterRecovered
         | Reason::TooManyProducers
         | Reason::KeyChanged
         | Reason::WrongCursor
         | Reason::TooManyCursors
         | Reason::CursorsLost
         | Reason::Trimmed
-        | Reason::BeyondNext
+        | Reason::AheadOfStream
         | Reason::AlreadyExists
-        | Reason::Foreign
+        | Reason::EpochAhead
+        | Reason::WrongCluster
+        | Reason::StaleTerm
         | Reason::Damaged
         | Reason::Internal
         | Reason::Unimplemented
@@ -157,23 +169,24 @@ fn code(reason: Reason) -> Code {
         Reason::Invalid => Code::InvalidArgument,
         Reason::NotFound | Reason::UnknownProducer => Code::NotFound,
         Reason::Closed
-        | Reason::Foreign
+        | Reason::EpochAhead
+        | Reason::WrongCluster
         | Reason::TooManyProducers
         | Reason::TooManyCursors
         | Reason::CursorsLost => Code::FailedPrecondition,
         Reason::StreamRecreated
         | Reason::WrongOffset
         | Reason::EpochChanged
-        | Reason::StaleRevision
-        | Reason::Fenced
-        | Reason::Recovered
+        | Reason::StaleTerm
+        | Reason::ProducerFenced
+        | Reason::WriterRecovered
         | Reason::OutOfOrder
         | Reason::KeyChanged
         | Reason::WrongCursor
         | Reason::SessionBroken => Code::Aborted,
         Reason::ResourceExhausted | Reason::WalFull => Code::ResourceExhausted,
         Reason::NotLeader | Reason::Unavailable | Reason::Dropped => Code::Unavailable,
-        Reason::Trimmed | Reason::BeyondNext => Code::OutOfRange,
+        Reason::Trimmed | Reason::AheadOfStream => Code::OutOfRange,
         Reason::AlreadyExists => Code::AlreadyExists,
         Reason::Damaged => Code::DataLoss,
         Reason::Unspecified | Reason::Internal => Code::Internal,
@@ -192,7 +205,6 @@ mod tests {
         let retried: Vec<_> =
             reasons.filter(|reason| Refusal::new(*reason, "test").retry).collect();
         let expected = [
-            Reason::StaleRevision,
             Reason::SessionBroken,
             Reason::ResourceExhausted,
             Reason::WalFull,
@@ -207,7 +219,7 @@ mod tests {
     fn unknown_effect_is_retried_only_with_a_producer() {
         let refused = Refusal::new(Reason::Unavailable, "test");
         let unknown = Refusal::unknown(Reason::Unavailable, "test");
-        let fenced = Refusal::unknown(Reason::Fenced, "test");
+        let fenced = Refusal::unknown(Reason::ProducerFenced, "test");
         let retry =
             |refusal: &Refusal| [false, true].map(|has| refusal.clone().for_append(has).retry);
         assert_eq!(

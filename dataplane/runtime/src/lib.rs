@@ -5,16 +5,18 @@
 //! deterministic.
 //!
 //! [`open_files`] and [`fair_limit`] protect servers from their clients, and [`Backoff`] paces
-//! retries.
+//! retries. [`duration`] and [`size`] parse the values of flags.
 
 #![warn(missing_docs)]
 
 mod backoff;
 mod directory;
+pub mod duration;
 mod environment;
 pub mod fair_limit;
 pub mod net;
 pub mod open_files;
+pub mod size;
 pub mod text;
 pub mod threads;
 

@@ -52,7 +52,6 @@ impl State {
             Command::ChunkCommitted(command) => self.chunk_committed(at, command, change),
             Command::PageTrimmed(command) => self.page_trimmed(at, command, change),
             Command::GarbageDeleted(command) => self.garbage_deleted(command, change),
-            Command::SealAbandoned(command) => self.seal_abandoned(command),
             Command::StreamKeyStored(command) => self.stream_key_stored(at, command, change),
             Command::StreamObjectsDeleted(command) => self.stream_objects_deleted(command, change),
             Command::SnapshotPublished(command) => self.snapshot_published(at, command),
@@ -276,7 +275,6 @@ impl State {
             base_offset: base.get(),
             next_offset: next.get(),
             intent,
-            uploader: command.uploader,
             sealed_running_ms,
         };
         self.resize(id, |stream| stream.open_seals.push(seal))?;
@@ -296,6 +294,9 @@ impl State {
         let digest_after = digest(&command.digest_after)?;
         if chunk.head_sha256.len() != SHA256_LEN || chunk.wrapped_key.len() != WRAPPED_KEY_LEN {
             return Err(invalid("the chunk's hash or wrapped key has an invalid length"));
+        }
+        if chunk.version == 0 {
+            return Err(invalid("the chunk has no version"));
         }
         stream.check_key_generation(chunk.key_generation)?;
         if stream.key_object_r.is_none() {
@@ -325,11 +326,6 @@ impl State {
         })?;
         *change = Some(StateChange::Shipped { stream_id: id, next });
         Ok(ControlOutcome::Committed)
-    }
-
-    /// Changes nothing, because a deleted stream has no open seals.
-    fn seal_abandoned(&self, command: &stored::SealAbandoned) -> Result {
-        self.deleted_stream_id(command.stream_id).map(|_| ControlOutcome::Abandoned)
     }
 
     /// The proposer ensures that the deletion delays have passed.
@@ -533,17 +529,15 @@ pub(super) fn check_subscription(subscription: &stored::Subscription) -> Result<
     check_shards(subscription).map_err(|_| invalid("invalid number of shards"))?;
     check_skips_and_parking(subscription)
         .map_err(|_| invalid("the subscription has invalid skips, retry token or parking"))?;
-    match stored::StoredStartFrom::try_from(subscription.start_from) {
-        Ok(stored::StoredStartFrom::Earliest | stored::StoredStartFrom::Latest) => {}
-        Ok(stored::StoredStartFrom::Unspecified) | Err(_) => {
+    match stored::StartFrom::try_from(subscription.start_from) {
+        Ok(stored::StartFrom::Earliest | stored::StartFrom::Latest) => {}
+        Ok(stored::StartFrom::Unspecified) | Err(_) => {
             return Err(invalid("invalid start position"));
         }
     }
-    match stored::StoredDeliveryMode::try_from(subscription.mode) {
-        Ok(stored::StoredDeliveryMode::Broadcast | stored::StoredDeliveryMode::Exclusive) => Ok(()),
-        Ok(stored::StoredDeliveryMode::Unspecified) | Err(_) => {
-            Err(invalid("invalid delivery mode"))
-        }
+    match stored::DeliveryMode::try_from(subscription.mode) {
+        Ok(stored::DeliveryMode::Broadcast | stored::DeliveryMode::Exclusive) => Ok(()),
+        Ok(stored::DeliveryMode::Unspecified) | Err(_) => Err(invalid("invalid delivery mode")),
     }
 }
 

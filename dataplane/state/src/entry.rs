@@ -21,10 +21,9 @@
 //!     64 4 frame_len (0: not compressed)   68 4 frame_crc32c (of the plain records, then the frame)
 //! ```
 //!
-//! Every payload has exactly one encoding: the records of the ops are contiguous in `data`, unused
-//! fields are zero, and a protobuf part is exactly what prost writes. Any other encoding is invalid
-//! or comes from a newer version, and stops the replica. A payload has no checksum of its own,
-//! because the enclosing WAL frame has one.
+//! The records of the ops are contiguous in `data`, unused fields are zero, and a protobuf part has
+//! no unknown field. Any other payload is invalid or comes from a newer version, and stops the
+//! replica. A payload has no checksum of its own, because the enclosing WAL frame has one.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,6 +34,7 @@ use pyramid_protocol::checksum::{crc32c, crc32c_append};
 use pyramid_protocol::compression::Frame;
 use pyramid_protocol::limits::ID_MAX;
 use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::stored::{DecodeError, StoredMessage, decode};
 use pyramid_protocol::{Offset, Records, StoredRecords, StreamId};
 
 /// The only format version that this program reads and writes.
@@ -243,12 +243,12 @@ pub enum Error {
         /// The highest supported value.
         known: u32,
     },
-    /// A newer version wrote the entry: its message has an unknown variant or field.
+    /// A newer version wrote the entry: it has an unknown field or value.
     #[error(
         "log entry has a {what} field that this Writer does not support; install a newer version"
     )]
     UnknownPart {
-        /// The name of the protobuf message.
+        /// The name of the protobuf message, or "header".
         what: &'static str,
     },
     /// The payload is malformed. The frame checksum was valid, so this is a bug, not corruption.
@@ -257,6 +257,17 @@ pub enum Error {
         /// The invalid part of the entry.
         what: &'static str,
     },
+}
+
+impl Error {
+    /// Returns whether a newer version wrote the entry, so that it must not count as damaged.
+    #[must_use]
+    pub fn is_from_newer_version(&self) -> bool {
+        match self {
+            Self::Unknown { .. } | Self::UnknownPart { .. } => true,
+            Self::Malformed { .. } => false,
+        }
+    }
 }
 
 /// One append as it is stored in an entry.
@@ -319,7 +330,7 @@ impl Op {
             len if len > rest.len() => {
                 Err(malformed("a cursor extends beyond the end of the data"))
             }
-            len => canonical("stored.v1.CursorMove", &rest.split_to(len)).map(Some),
+            len => decode_part("stored.v1.CursorMove", &rest.split_to(len)).map(Some),
         }
     }
 
@@ -447,7 +458,7 @@ impl Entry {
             }
             KIND_CONTROL => {
                 let stamp = stamp(&mut rest)?;
-                let command: stored::Command = canonical("stored.v1.Command", &rest)?;
+                let command: stored::Command = decode_part("stored.v1.Command", &rest)?;
                 let command =
                     command.command.ok_or(Error::UnknownPart { what: "stored.v1.Command" })?;
                 if let stored::command::Command::SetFeatureLevel(set) = &command
@@ -459,7 +470,7 @@ impl Entry {
             }
             KIND_BLANK if rest.is_empty() => Ok(Self::Blank),
             KIND_BLANK => Err(malformed("a blank entry has a payload")),
-            KIND_MEMBERSHIP => Ok(Self::Membership(canonical("stored.v1.Membership", &rest)?)),
+            KIND_MEMBERSHIP => Ok(Self::Membership(decode_part("stored.v1.Membership", &rest)?)),
             found => Err(Error::Unknown {
                 what: "kind",
                 found: found.into(),
@@ -611,7 +622,7 @@ fn kind(rest: &mut Bytes) -> Result<u16, Error> {
         return Err(Error::Unknown { what: "version", found, known });
     }
     if rest.get_u32_le() != 0 {
-        return Err(malformed("reserved bytes are not zero"));
+        return Err(Error::UnknownPart { what: "header" });
     }
     Ok(kind)
 }
@@ -625,13 +636,17 @@ fn stamp(rest: &mut Bytes) -> Result<Stamp, Error> {
     })
 }
 
-/// Decodes a message, and accepts it only if re-encoding yields the same bytes. Prost skips unknown
-/// fields, and an entry must never be applied partially.
-fn canonical<M: Message + Default>(what: &'static str, bytes: &Bytes) -> Result<M, Error> {
-    // Decode from a slice, so that State does not pin the WAL block in memory.
-    let message = M::decode(bytes.as_ref())
-        .map_err(|_| malformed("the payload is not a valid protobuf message"))?;
-    if message.encode_to_vec() == *bytes { Ok(message) } else { Err(Error::UnknownPart { what }) }
+/// Decodes the protobuf message with the name `what`, which is a part of an entry or of an archive
+/// object.
+///
+/// # Errors
+///
+/// Fails if the message is malformed or from a newer version.
+pub fn decode_part<M: StoredMessage>(what: &'static str, bytes: &[u8]) -> Result<M, Error> {
+    decode(bytes).map_err(|error| match error {
+        DecodeError::Malformed(_) => malformed("the payload is not a valid protobuf message"),
+        DecodeError::Unknown => Error::UnknownPart { what },
+    })
 }
 
 fn slice(data: &Bytes, pos: u32, len: u32) -> Result<Bytes, Error> {

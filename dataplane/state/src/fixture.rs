@@ -242,7 +242,7 @@ pub fn trim(stream_id: u64, first_offset: u64) -> Command {
 }
 
 pub fn seal(stream_id: u64, base_offset: u64, next_offset: u64) -> Command {
-    Command::Seal(stored::Seal { stream_id, base_offset, next_offset, uploader: 1 })
+    Command::Seal(stored::Seal { stream_id, base_offset, next_offset })
 }
 
 pub fn key_stored(stream_id: u64, r: u64) -> Command {
@@ -282,6 +282,7 @@ pub fn commit(intent: u64, base: u64, next: u64, digests: (u8, u8)) -> stored::C
             head_sha256: vec![1; 32].into(),
             wrapped_key: vec![2; 40].into(),
             key_generation: 1,
+            version: 1,
             ..stored::ChunkRef::default()
         }),
         digest_before: vec![digests.0; 32].into(),

@@ -26,7 +26,7 @@ const ORDERS: u64 = 11;
 /// The maximum number of batches checked per stream.
 const BATCHES_MAX: usize = 1_000;
 
-/// Fuzzes entry payloads. A valid entry has one encoding, and leads to a State with a valid image.
+/// Fuzzes entry payloads. Decoding drops nothing, and an entry leads to a State with a valid image.
 fn entry(bytes: &[u8]) {
     let payload = Bytes::copy_from_slice(bytes);
     if let Ok(append) = entry::stored_append(&payload, 0) {
@@ -34,7 +34,10 @@ fn entry(bytes: &[u8]) {
     }
     let kind = EntryKind::of(&payload);
     let Ok(entry) = Entry::decode(&payload) else { return };
-    assert!(kind.is_ok() && entry.encode() == payload, "an entry has two encodings");
+    // The fields of a protobuf part may have any order.
+    let encoded = entry.encode();
+    assert!(kind.is_ok() && encoded.len() == payload.len(), "a part of the entry was dropped");
+    assert_eq!(Entry::decode(&encoded).as_ref(), Ok(&entry));
     assert_eq!(
         entry::stamp_of(&payload).is_some(),
         matches!(kind, Ok(EntryKind::Batch | EntryKind::Control))
@@ -89,7 +92,7 @@ static INITIAL_STATE: LazyLock<State> = LazyLock::new(|| {
     let intent = next_id(&state).index;
     for base_offset in [0, 10] {
         let next_offset = base_offset + 10;
-        let seal = stored::Seal { stream_id: ORDERS, base_offset, next_offset, uploader: 1 };
+        let seal = stored::Seal { stream_id: ORDERS, base_offset, next_offset };
         command(&mut state, Command::Seal(seal));
     }
     let chunk = stored::ChunkRef {
@@ -98,6 +101,7 @@ static INITIAL_STATE: LazyLock<State> = LazyLock::new(|| {
         head_sha256: vec![1; 32].into(),
         wrapped_key: vec![2; 40].into(),
         key_generation: 1,
+        version: 1,
         ..stored::ChunkRef::default()
     };
     let committed = stored::ChunkCommitted {

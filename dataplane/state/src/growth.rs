@@ -148,8 +148,9 @@ fn adds_producer(stream: &Stream, init: &InitProducer) -> bool {
 #[cfg(test)]
 mod tests {
     use pyramid_protocol::pb::stored::v1 as stored;
-    use pyramid_protocol::pb::stored::v1::Subscription;
-    use pyramid_protocol::pb::v1::{Parking, Position, Skip, StreamPermissions};
+    use pyramid_protocol::pb::stored::v1::{
+        Parking, Position, Skip, StreamPermissions, Subscription,
+    };
 
     use super::*;
     use crate::ControlOutcome;

@@ -16,6 +16,7 @@ use pyramid_protocol::limits::{
     ID_MAX, PRODUCER_BATCHES_MAX, PRODUCER_TOMBSTONES_MAX, PRODUCERS_PER_STREAM_MAX,
 };
 use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::stored::{DecodeError, decode};
 use pyramid_protocol::{Canary, LogId, Offset, StreamId, StreamName};
 use sha2::{Digest, Sha256};
 
@@ -40,12 +41,37 @@ const SUBSCRIPTIONS_FIELD: u32 = 13;
 const POSITIONS_FIELD: u32 = 30;
 const PAGES_FIELD: u32 = 23;
 
-/// An image is damaged or was written by a newer version, and must not be used.
+/// The reason why an image must not be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid state image: {what}")]
-pub struct ImageError {
-    /// The invalid part of the image.
-    pub what: String,
+pub enum ImageError {
+    /// The image is malformed, or violates an invariant of State.
+    #[error("invalid state image: {what}")]
+    Invalid {
+        /// The invalid part of the image.
+        what: String,
+    },
+    /// If the image is authentic, a newer version wrote it.
+    #[error("the state image is from a newer version: {what}")]
+    Unsupported {
+        /// The part that this version does not know.
+        what: String,
+    },
+}
+
+impl From<DecodeError> for ImageError {
+    fn from(error: DecodeError) -> Self {
+        match error {
+            DecodeError::Malformed(cause) => invalid(cause.to_string()),
+            DecodeError::Unknown => Self::Unsupported { what: error.to_string() },
+        }
+    }
+}
+
+/// The field of `stored.v1.State` that is read first, because it may explain the others.
+#[derive(prost::Message)]
+struct ImageOutline {
+    #[prost(uint32, tag = "3")]
+    feature_level: u32,
 }
 
 type Result<T> = std::result::Result<T, ImageError>;
@@ -73,39 +99,40 @@ impl State {
     ///
     /// # Errors
     ///
-    /// Fails if the bytes are not a valid image, or contain a field unknown to this version.
+    /// Fails if the bytes are not a valid image, or are from a newer version.
     pub fn decode(image: &[u8]) -> Result<Self> {
-        let state = Self::decode_known_fields(image)?;
-        let rest = state.encode_parts().try_fold(image, |rest, part| rest.strip_prefix(&*part));
-        check(rest.is_some_and(<[u8]>::is_empty), || {
-            "the image is not in canonical form, or was written by a newer version".into()
+        let (state, positions) = Self::decode_with_positions(image, |_| true)?;
+        check(state.positions.values().map(Arc::as_ref).eq(&positions), || {
+            "positions are not sorted, or do not belong to a subscription".into()
         })?;
         Ok(state)
     }
 
-    /// Works like [`Self::decode`], but ignores unknown fields.
+    /// Works like [`Self::decode`], but keeps only the streams with a wanted id.
     ///
     /// # Errors
     ///
-    /// Fails if the image is not valid protobuf, or describes an inconsistent State.
-    pub fn decode_known_fields(image: &[u8]) -> Result<Self> {
-        Self::decode_streams(image, |_| true)
+    /// Fails like [`Self::decode`].
+    pub fn decode_streams(image: &[u8], is_wanted: impl Fn(u64) -> bool) -> Result<Self> {
+        Self::decode_with_positions(image, is_wanted).map(|(state, _)| state)
     }
 
-    /// Works like [`Self::decode_known_fields`], but keeps only the streams with a wanted id.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Self::decode_known_fields`].
-    pub fn decode_streams(image: &[u8], is_wanted: impl Fn(u64) -> bool) -> Result<Self> {
-        let malformed =
-            |error| invalid(format!("the image is not a valid protobuf message: {error}"));
-        let (streams, rest) = split_field(image, STREAMS_FIELD).map_err(malformed)?;
-        // Decoding from a slice copies, so the result does not keep the image in memory.
-        let rest = stored::State::decode(rest.as_slice()).map_err(malformed)?;
-        let streams = streams.into_iter().map(|it| stored::Stream::decode(it).map_err(malformed));
+    /// Also returns the positions of the image, of which the state keeps only those that apply.
+    fn decode_with_positions(
+        image: &[u8],
+        is_wanted: impl Fn(u64) -> bool,
+    ) -> Result<(Self, Vec<stored::SubscriptionPositions>)> {
+        let (streams, rest) = split_field(image, STREAMS_FIELD).map_err(DecodeError::Malformed)?;
+        let outline = ImageOutline::decode(rest.as_slice()).map_err(DecodeError::Malformed)?;
+        check_feature_level(outline.feature_level)?;
+        let mut rest: stored::State = decode(&rest)?;
+        check_nothing_is_dropped(&rest)?;
+        let streams = streams.into_iter().map(decode_stream);
         let streams = streams.filter(|it| !matches!(it, Ok(stream) if !is_wanted(stream.id)));
-        Self::from_parts(streams, rest)
+        let positions = std::mem::take(&mut rest.positions);
+        let mut state = Self::from_parts(streams, rest)?;
+        positions.iter().for_each(|it| state.remember_positions(it));
+        Ok((state, positions))
     }
 
     /// Validates an image field by field, and returns its State without streams and subscriptions.
@@ -114,14 +141,15 @@ impl State {
     ///
     /// An invalid image yields [`io::ErrorKind::InvalidData`] or [`io::ErrorKind::UnexpectedEof`].
     pub fn summarize(image: &mut impl io::Read) -> io::Result<Self> {
-        let invalid_data = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+        let invalid_data = |error: ImageError| io::Error::new(io::ErrorKind::InvalidData, error);
         let mut summary = stored::State::default();
         while let Some(field) = read_field(image)? {
-            summary.merge(field.as_slice())?;
-            summary.subscriptions.clear();
-            summary.positions.clear();
-            if let Some(stream) = summary.streams.pop() {
+            let part = decode::<stored::State>(&field).map_err(ImageError::from);
+            let mut part = part.map_err(invalid_data)?;
+            if let Some(stream) = part.streams.pop() {
                 Stream::from_image(stream, summary.epoch).map_err(invalid_data)?;
+            } else if part.subscriptions.is_empty() && part.positions.is_empty() {
+                summary.merge(field.as_slice())?;
             }
         }
         Self::from_image(summary).map_err(invalid_data)
@@ -140,7 +168,7 @@ impl State {
     /// Panics if the encoder has a bug.
     #[must_use]
     pub fn to_image(&self) -> stored::State {
-        stored::State::decode(&*self.encode()).expect("an image is a valid message")
+        decode(&self.encode()).expect("an image is a valid message")
     }
 
     fn fields_before_streams(&self) -> stored::State {
@@ -207,12 +235,7 @@ impl State {
             [] => None,
             id => Some(id.try_into().map_err(|_| invalid("the cluster id has an invalid length"))?),
         };
-        check(is_known_feature_level(image.feature_level), || {
-            format!(
-                "feature level {} is not in the supported range of 1 to {FEATURE_LEVEL_MAX}",
-                image.feature_level
-            )
-        })?;
+        check_feature_level(image.feature_level)?;
         let membership_id = decode_log_id(image.membership_term, image.membership_index);
         let membership = match (membership_id, image.membership) {
             (Some(at), Some(membership)) => Some((at, Arc::new(membership))),
@@ -275,6 +298,38 @@ impl State {
     }
 }
 
+fn check_feature_level(level: u32) -> Result<()> {
+    check(level > 0, || "no feature level".into())?;
+    if is_known_feature_level(level) {
+        return Ok(());
+    }
+    let what =
+        format!("feature level {level} is not in the supported range of 1 to {FEATURE_LEVEL_MAX}");
+    Err(ImageError::Unsupported { what })
+}
+
+/// Refuses what [`State::from_image`] would silently drop, which only a recovery may rely on.
+fn check_nothing_is_dropped(image: &stored::State) -> Result<()> {
+    let is_kept = |term, index| encode_log_id(decode_log_id(term, index)) == (term, index);
+    check(
+        is_kept(image.applied_term, image.applied_index)
+            && is_kept(image.membership_term, image.membership_index),
+        || "an absent log id has a term".into(),
+    )?;
+    check(image.recovery_window.as_ref().is_none_or(|it| it.encoded_len() > 0), || {
+        "the recovery window is set but empty".into()
+    })?;
+    check(image.retired_kek_ids.is_sorted_by(|a, b| a < b), || "retired KEKs are not sorted".into())
+}
+
+fn decode_stream(bytes: &[u8]) -> Result<stored::Stream> {
+    let stream: stored::Stream = decode(bytes)?;
+    check(stream.settings.is_some() && stream.permissions.is_some(), || {
+        format!("stream {} has no settings or no permissions", stream.id)
+    })?;
+    Ok(stream)
+}
+
 fn streams(
     images: impl Iterator<Item = Result<stored::Stream>>,
     deleted: &[stored::IdRange],
@@ -286,8 +341,11 @@ fn streams(
         let image = image?;
         let id = image.id;
         check(previous.replace(id) < Some(id), || "streams are not sorted".into())?;
-        let stream = Stream::from_image(image, epoch)
-            .map_err(|error| invalid(format!("stream {id}: {}", error.what)))?;
+        let stream = Stream::from_image(image, epoch).map_err(|mut error| {
+            let (ImageError::Invalid { what } | ImageError::Unsupported { what }) = &mut error;
+            what.insert_str(0, &format!("stream {id}: "));
+            error
+        })?;
         check(streams.id(&stream.name).is_none(), || {
             format!("stream {id} has the same name as another stream")
         })?;
@@ -569,5 +627,5 @@ fn check(holds: bool, what: impl FnOnce() -> String) -> Result<()> {
 }
 
 fn invalid(what: impl Into<String>) -> ImageError {
-    ImageError { what: what.into() }
+    ImageError::Invalid { what: what.into() }
 }

@@ -15,8 +15,7 @@
 
 use std::ops::Range;
 
-use pyramid_protocol::pb::stored::v1::{self as stored, GarbageRange};
-use pyramid_protocol::pb::v1::StreamSettings;
+use pyramid_protocol::pb::stored::v1::{self as stored, GarbageRange, StreamSettings};
 use pyramid_protocol::{LogId, Offset, StreamId};
 
 use super::control::{Result, invalid};

@@ -33,6 +33,7 @@ mod index;
 pub mod live_index;
 mod losses;
 mod outcome;
+pub mod outcome_journal;
 mod positions;
 mod producers;
 mod size;

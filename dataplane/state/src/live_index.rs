@@ -630,7 +630,7 @@ impl LiveIndex {
         let mut index = Self::default();
         for image in images {
             let number = image.stream_id;
-            let invalid = || ImageError {
+            let invalid = || ImageError::Invalid {
                 what: format!("the live batch index of stream {number} is inconsistent"),
             };
             let id = StreamId::new(number).ok_or_else(invalid)?;

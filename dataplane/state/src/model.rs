@@ -491,14 +491,6 @@ impl StateModel {
             }
             Command::Seal(seal) => self.seal(index, seal),
             Command::ChunkCommitted(commit) => self.commit(index, commit),
-            Command::SealAbandoned(abandoned) => {
-                let mut same = self.streams.iter().filter(|item| item.id == abandoned.stream_id);
-                match same.next_back() {
-                    Some(stream) if stream.is_alive => Err(ControlRefusal::StreamExists),
-                    Some(_) => Ok(ControlOutcome::Abandoned),
-                    None => Err(ControlRefusal::NotFound),
-                }
-            }
             Command::StreamObjectsDeleted(deleted) => {
                 let mut same = self.streams.iter_mut().filter(|item| item.id == deleted.stream_id);
                 match same.next_back() {
@@ -733,14 +725,13 @@ impl StateModel {
                 let (id, epoch) = (producer.id, producer.epoch);
                 let next_sequence = stream.next_sequence(&stream.producers[place]);
                 let written = stream.written_by(&stream.producers[place]);
-                let crc32c = written.iter().fold(0, |before, batch| {
+                let written_crc32c = written.iter().fold(0, |before, batch| {
                     crc32c::crc32c_combine(
                         before,
                         batch.crc32c,
                         usize::try_from(batch.len).unwrap(),
                     )
                 });
-                let written_crc32c = Some(crc32c);
                 let ready =
                     ProducerSession { id, epoch, next_sequence, known: true, written_crc32c };
                 return Ok(ControlOutcome::ProducerReady(ready));
@@ -763,13 +754,8 @@ impl StateModel {
         let (number, id) = (stream.producers_created, init.new_id);
         stream.producers_created += 1;
         stream.producers.push(ModelProducer { id, number, owner, epoch: 1, used_ms: running_ms });
-        let ready = ProducerSession {
-            id,
-            epoch: 1,
-            next_sequence: 0,
-            known: false,
-            written_crc32c: Some(0),
-        };
+        let ready =
+            ProducerSession { id, epoch: 1, next_sequence: 0, known: false, written_crc32c: 0 };
         Ok(ControlOutcome::ProducerReady(ready))
     }
 

@@ -38,6 +38,14 @@ impl ApplyResult {
             Some(_) | None => Ok(()),
         }
     }
+
+    /// Returns the positions of the appends that were duplicates or refused, in ascending order. A
+    /// refused command has the position 0.
+    pub fn without_effect(&self) -> impl Iterator<Item = usize> {
+        let appends = self.outcomes.iter().enumerate().filter(|(_, it)| !it.took_effect());
+        let command = matches!(self.control, Some(ControlOutcome::Refused(_))).then_some(0);
+        appends.map(|(position, _)| position).chain(command)
+    }
 }
 
 /// The outcome of one append.
@@ -50,6 +58,14 @@ pub enum AppendOutcome {
     Duplicate(Option<AppendPosition>),
     /// The append was not written.
     Refused(AppendRefusal),
+}
+
+impl AppendOutcome {
+    /// Returns whether this entry wrote the append.
+    #[must_use]
+    pub fn took_effect(&self) -> bool {
+        matches!(self, Self::Appended(_))
+    }
 }
 
 /// The position of a written append. Without records, both offsets are the end of the stream.
@@ -74,20 +90,20 @@ pub enum AppendRefusal {
     /// again, and otherwise to `NOT_FOUND`.
     NoStream,
     /// The stream was closed or reopened since the session's first append. Maps to
-    /// `STALE_REVISION`.
+    /// `DROPPED`.
     StaleRevision {
         /// The current revision.
         revision: u32,
     },
     /// The stream is closed. Maps to `CLOSED`.
     Closed,
-    /// A recovery has ended the producer's session. Maps to `RECOVERED`.
+    /// A recovery has ended the producer epoch. Maps to `WRITER_RECOVERED`.
     Recovered,
     /// The Writer is drained for a move. Maps to `UNAVAILABLE`.
     Drained,
     /// The producer id or its epoch was never issued. Maps to `UNKNOWN_PRODUCER`.
     UnknownProducer,
-    /// A newer epoch of the producer has taken over. Maps to `FENCED`.
+    /// A newer epoch of the producer has taken over. Maps to `PRODUCER_FENCED`.
     Fenced {
         /// The current epoch of the producer.
         epoch: u32,
@@ -102,7 +118,7 @@ pub enum AppendRefusal {
         /// The sequence that is expected next.
         expected: u64,
     },
-    /// The expectation is from an epoch that this Writer has not reached. Maps to `FOREIGN`.
+    /// The expectation is from an epoch that this Writer has not reached. Maps to `EPOCH_AHEAD`.
     EpochAhead {
         /// The current epoch.
         epoch: u32,
@@ -257,8 +273,6 @@ pub enum ControlOutcome {
     },
     /// The chunk was committed, or a part of the index was replaced.
     Committed,
-    /// The open seals of a deleted stream were abandoned.
-    Abandoned,
     /// The stream has a key object.
     KeyStored {
         /// The key object in effect, which is the first one that was committed.
@@ -331,7 +345,7 @@ pub struct ProducerSession {
     /// Whether the name was already known.
     pub known: bool,
     /// The CRC-32C over all records that the producer has ever written.
-    pub written_crc32c: Option<u32>,
+    pub written_crc32c: u32,
 }
 
 /// The reason why a command was refused.
@@ -393,8 +407,7 @@ pub enum ControlRefusal {
     DigestMismatch,
     /// `ChunksReplaced`, `PageTrimmed`: a trim, a snapshot or another change came first. Start again.
     IndexChanged,
-    /// `SealAbandoned`, `StreamObjectsDeleted`: the stream still exists, so its ranges must be
-    /// shipped and its objects kept.
+    /// `StreamObjectsDeleted`: the stream still exists, so its objects must be kept.
     StreamExists,
     /// `SnapshotPublished`: a snapshot at least as new was already published. Discard this one.
     StaleSnapshot {

@@ -99,7 +99,7 @@ impl State {
 }
 
 fn shard_of(position: &RememberedPosition) -> Option<Shard> {
-    Shard::from_field(position.shard).ok()
+    Shard::from_stored(position.shard).ok()
 }
 
 fn sort_key(position: &RememberedPosition) -> (u64, Option<Shard>) {
@@ -114,7 +114,7 @@ fn split(
 ) -> impl Iterator<Item = RememberedPosition> {
     let children = shard_of(&parent).into_iter().flat_map(move |shard| shard.split(count));
     children.enumerate().map(move |(number, shard)| RememberedPosition {
-        shard: shard.to_field(),
+        shard: shard.to_stored(),
         parked_records: if number == 0 { parent.parked_records } else { 0 },
         ..parent
     })
@@ -124,7 +124,6 @@ fn split(
 mod tests {
     use pyramid_protocol::pb::stored::v1 as stored;
     use pyramid_protocol::pb::stored::v1::command::Command;
-    use pyramid_protocol::pb::v1 as pb;
 
     use super::*;
     use crate::ControlRefusal;
@@ -147,7 +146,7 @@ mod tests {
     fn remember(uid: &str, offset: u64) -> Command {
         let positions = [ORDERS, SECOND, 99].map(|stream_id| RememberedPosition {
             stream_id,
-            accepted: Some(pb::Position { stream_id, epoch: 0, offset }),
+            accepted: Some(stored::Position { stream_id, epoch: 0, offset }),
             ..Default::default()
         });
         let (name, uid, positions) = ("s".into(), uid.into(), positions.into());
@@ -196,8 +195,8 @@ mod tests {
     fn remember_shard(index: u32, count: u32, offset: u64, parked_records: u64) -> Command {
         let positions = vec![RememberedPosition {
             stream_id: ORDERS,
-            shard: Shard::new(index, count).unwrap().to_field(),
-            accepted: Some(pb::Position { stream_id: ORDERS, epoch: 0, offset }),
+            shard: Shard::new(index, count).unwrap().to_stored(),
+            accepted: Some(stored::Position { stream_id: ORDERS, epoch: 0, offset }),
             parked_records,
             ..Default::default()
         }];

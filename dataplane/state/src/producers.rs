@@ -65,9 +65,8 @@ pub struct Producer {
     pub epoch: u32,
     /// The sequence that the producer's next append must have.
     pub next_sequence: u64,
-    /// The CRC-32C over the concatenation of all its encoded records. `None` if the producer wrote
-    /// records before this checksum was tracked.
-    pub written_crc32c: Option<u32>,
+    /// The CRC-32C over the concatenation of all its encoded records.
+    pub written_crc32c: u32,
     /// The running time of its last init or append. Time without a leader does not count as idle.
     pub last_used_ms: u64,
     /// The last [`PRODUCER_BATCHES_MAX`] batches, oldest first and contiguous up to
@@ -189,9 +188,8 @@ impl Producers {
             producer.batches.pop_front();
         }
         producer.next_sequence = batch.first_sequence.saturating_add(batch.record_count.into());
-        producer.written_crc32c = producer
-            .written_crc32c
-            .map(|before| checksum::combine(before, op.records_crc32c, op.records_len));
+        producer.written_crc32c =
+            checksum::combine(producer.written_crc32c, op.records_crc32c, op.records_len);
         producer.last_used_ms = running_ms;
         producer.batches.push_back(batch);
     }
@@ -248,7 +246,7 @@ impl Producers {
             name: request.name.into(),
             epoch: FIRST_EPOCH,
             next_sequence: 0,
-            written_crc32c: Some(0),
+            written_crc32c: 0,
             last_used_ms: running_ms,
             batches: VecDeque::new(),
         };
@@ -258,7 +256,7 @@ impl Producers {
             epoch: FIRST_EPOCH,
             next_sequence: 0,
             known: false,
-            written_crc32c: Some(0),
+            written_crc32c: 0,
         })
     }
 

@@ -1,8 +1,7 @@
 //! Estimates the memory of the parts of State. The estimates depend only on the contents, so they
 //! are equal on all replicas.
 
-use pyramid_protocol::pb::stored::v1::Subscription;
-use pyramid_protocol::pb::v1::StreamPermissions;
+use pyramid_protocol::pb::stored::v1::{StreamPermissions, Subscription};
 
 /// The memory of a stream with its names, keys and garbage ranges, without permissions, chunks and producers.
 pub(super) const STREAM_BYTES: usize = 3_000;

@@ -3,8 +3,7 @@
 use pyramid_protocol::limits::{
     KEY_BYTES_MAX, PARKED_IN_A_ROW_MAX, RETRY_TOKEN_BYTES_MAX, SKIP_REASON_BYTES_MAX, SKIPS_MAX,
 };
-use pyramid_protocol::pb::stored::v1::Subscription;
-use pyramid_protocol::pb::v1::{self as pb, Skip};
+use pyramid_protocol::pb::stored::v1::{self as stored, Skip, Subscription};
 use pyramid_protocol::{Position, PositionToken, StreamName};
 
 use super::stream::Stream;
@@ -35,7 +34,7 @@ pub fn check_skips_and_parking(subscription: &Subscription) -> Result<(), String
     if retry_token.len() > RETRY_TOKEN_BYTES_MAX {
         return Err(format!("retry_token: must be at most {RETRY_TOKEN_BYTES_MAX} bytes long"));
     }
-    let Some(pb::Parking { stream, in_a_row_max }) = parking else { return Ok(()) };
+    let Some(stored::Parking { stream, in_a_row_max }) = parking else { return Ok(()) };
     stream.parse::<StreamName>().map_err(|error| format!("parking: {error}"))?;
     if streams.contains(stream) {
         return Err(format!(
@@ -54,7 +53,7 @@ fn check_skip(skip: &Skip) -> Result<Position, String> {
     if skip.reason.len() > SKIP_REASON_BYTES_MAX {
         return Err(format!("a reason must be at most {SKIP_REASON_BYTES_MAX} bytes long"));
     }
-    let position = |it: pb::Position| Position::try_from(it).map_err(|error| error.to_string());
+    let position = |it: stored::Position| Position::try_from(it).map_err(|error| error.to_string());
     skip.resume_at.map(position).transpose()?;
     let at = skip.at.ok_or("a skip needs the position `at`")?;
     if skip.to_offset != 0 && skip.to_offset <= at.offset {
@@ -86,7 +85,7 @@ impl Stream {
                     key: skip.key.clone(),
                     ..Skip::default()
                 };
-                assigned.extend([at, pb::Position { epoch, ..at }].map(range_at));
+                assigned.extend([at, stored::Position { epoch, ..at }].map(range_at));
             }
         }
         assigned.sort_by_key(|skip| (skip.sort_key(), skip.resume_at.is_some(), skip.to_offset));
@@ -95,7 +94,12 @@ impl Stream {
     }
 
     /// Returns a move without the parts of its range in which it would lose or repeat records.
-    fn assigned_move(&self, mut at: pb::Position, mut to_offset: u64, to: pb::Position) -> Skip {
+    fn assigned_move(
+        &self,
+        mut at: stored::Position,
+        mut to_offset: u64,
+        to: stored::Position,
+    ) -> Skip {
         // After a recovery, the shards up to the safe offset only wait for those that are past it.
         if at.stream_id == self.id.get()
             && let Some(safe) = self.safe_since(at.epoch)
@@ -113,7 +117,7 @@ impl Stream {
 
     /// Returns whether the offset of `at` still names the same record. The safe offset is a valid
     /// position, but the record there was lost, and another one may have replaced it.
-    fn can_contain_record(&self, at: pb::Position, epoch: u32) -> bool {
+    fn can_contain_record(&self, at: stored::Position, epoch: u32) -> bool {
         at.stream_id == self.id.get()
             && at.epoch <= epoch
             && self.safe_since(at.epoch).is_none_or(|safe| at.offset < safe.get())
@@ -127,11 +131,11 @@ mod tests {
     use super::*;
     use crate::fixture::{ORDERS, TestLog};
 
-    fn position(stream_id: u64, epoch: u32, offset: u64) -> pb::Position {
-        pb::Position { stream_id, epoch, offset }
+    fn position(stream_id: u64, epoch: u32, offset: u64) -> stored::Position {
+        stored::Position { stream_id, epoch, offset }
     }
 
-    fn skip(at: pb::Position) -> Skip {
+    fn skip(at: stored::Position) -> Skip {
         Skip { stream: "orders".into(), at: Some(at), reason: "bad".into(), ..Skip::default() }
     }
 
@@ -179,7 +183,7 @@ mod tests {
     fn range_ends_before_the_first_lost_record() {
         for (epoch, to_offset, expected) in [(0, 5, 5), (0, 6, 5), (1, 9, 8), (2, 9, 9)] {
             let range = Skip { to_offset, ..skip(position(ORDERS, epoch, 3)) };
-            let mut ends: Vec<_> = assigned(&[range]).iter().map(Skip::end_offset).collect();
+            let mut ends: Vec<_> = assigned(&[range]).iter().map(|it| it.to_offset).collect();
             ends.dedup();
             assert_eq!(ends, [expected], "{epoch}:3 to {to_offset}");
         }
@@ -235,7 +239,10 @@ mod tests {
             streams: vec!["orders".into()],
             skips: skips.collect(),
             retry_token: "t".repeat(RETRY_TOKEN_BYTES_MAX),
-            parking: Some(pb::Parking { stream: "p".into(), in_a_row_max: PARKED_IN_A_ROW_MAX }),
+            parking: Some(stored::Parking {
+                stream: "p".into(),
+                in_a_row_max: PARKED_IN_A_ROW_MAX,
+            }),
             ..Subscription::default()
         };
         let check = |change: fn(&mut Subscription)| {

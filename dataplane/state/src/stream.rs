@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use pyramid_protocol::checksum::crc32c;
 use pyramid_protocol::pb::stored::v1::{
-    ChunkRef, GarbageRange, LostRange, ObjectRef, OpenSeal, PageRef, SafeOffset, WrappedKey,
+    ChunkRef, GarbageRange, LostRange, ObjectRef, OpenSeal, PageRef, SafeOffset, StreamPermissions,
+    StreamSettings, WrappedKey,
 };
-use pyramid_protocol::pb::v1::{StreamPermissions, StreamSettings};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 
 use super::cursors::Cursors;

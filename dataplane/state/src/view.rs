@@ -16,6 +16,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::entry::Entry;
 use crate::live_index::LiveIndex;
+use crate::outcome_journal::OutcomeJournal;
 use crate::{ApplyResult, State, StateChange};
 
 /// The number of configuration changes that the view remembers. A watcher that misses more than
@@ -72,6 +73,7 @@ enum ConfigChange {
 struct ViewContents {
     state: State,
     live: LiveIndex,
+    outcomes: OutcomeJournal,
     /// The snapshot that this replica started from, which State may not refer to yet.
     installed_snapshot: Option<Arc<SnapshotDescriptor>>,
     changed_index: Option<u64>,
@@ -91,8 +93,9 @@ pub struct ChunkCommit {
 
 impl From<StateImage> for ViewContents {
     fn from(image: StateImage) -> Self {
-        let StateImage { state, live, snapshot: installed_snapshot, changed_index } = image;
-        Self { state, live, installed_snapshot, changed_index, commits: BTreeMap::new() }
+        let StateImage { state, live, outcomes, snapshot: installed_snapshot, changed_index } =
+            image;
+        Self { state, live, outcomes, installed_snapshot, changed_index, commits: BTreeMap::new() }
     }
 }
 
@@ -103,6 +106,8 @@ pub struct StateImage {
     pub state: State,
     /// The log positions of the batches that are not in a committed chunk yet.
     pub live: LiveIndex,
+    /// The appends and commands without effect since the newest snapshot.
+    pub outcomes: OutcomeJournal,
     /// The newest snapshot that was published, or installed on this replica.
     pub snapshot: Option<Arc<SnapshotDescriptor>>,
     /// The index of the last entry with a user-visible change.
@@ -139,6 +144,7 @@ impl View {
             let mut contents = self.applied.write();
             let applied = contents.state.apply(at, entry);
             contents.live.apply(&applied);
+            contents.outcomes.apply(&applied);
             if is_change(entry) {
                 contents.changed_index = Some(at.index);
             }
@@ -146,6 +152,8 @@ impl View {
                 *self.to_hash.lock() = Some(contents.state.clone());
                 let archived = contents.state.snapshot().map_or(0, |it| it.index);
                 contents.commits = contents.commits.split_off(&archived);
+                let first_needed = contents.state.snapshot().map_or(0, |it| it.index + 1);
+                contents.outcomes.forget_before(first_needed);
             }
             if let Some(StateChange::Shipped { stream_id, next }) = applied.change {
                 let live_from = contents.live.batch_at(stream_id, next).map(|it| (it.index, it.op));
@@ -214,10 +222,12 @@ impl View {
     #[must_use]
     pub fn image(&self) -> StateImage {
         let contents = self.applied.read();
-        let ViewContents { state, live, installed_snapshot, changed_index, .. } = &*contents;
+        let ViewContents { state, live, outcomes, installed_snapshot, changed_index, .. } =
+            &*contents;
         StateImage {
             state: state.clone(),
             live: live.clone(),
+            outcomes: outcomes.clone(),
             snapshot: newest(state, installed_snapshot.as_ref()),
             changed_index: *changed_index,
         }
@@ -240,6 +250,20 @@ impl View {
     #[must_use]
     pub fn chunk_commit(&self, index: u64) -> Option<ChunkCommit> {
         self.applied.read().commits.get(&index).copied()
+    }
+
+    /// Returns [`ApplyResult::without_effect`] of the entry at `index`. That is known for every
+    /// applied entry after the newest [snapshot](View::snapshot).
+    #[must_use]
+    pub fn without_effect(&self, index: u64) -> Option<Vec<usize>> {
+        self.applied.read().outcomes.without_effect(index)
+    }
+
+    /// Returns the memory that grows with the log, in bytes: the live index and the outcome journal.
+    #[must_use]
+    pub fn log_memory_bytes(&self) -> usize {
+        let contents = self.applied.read();
+        contents.live.memory_bytes() + contents.outcomes.memory_bytes()
     }
 
     /// Watches the id of the last applied entry.
@@ -441,7 +465,7 @@ fn remove(subscribers: &mut Subscribers, stream: StreamId, subscriber: &Arc<View
 mod tests {
     use futures::FutureExt as _;
     use pyramid_protocol::pb::stored::v1 as stored;
-    use pyramid_protocol::pb::v1::StreamSettings;
+    use pyramid_protocol::pb::stored::v1::StreamSettings;
 
     use super::*;
     use crate::fixture::{
@@ -502,6 +526,27 @@ mod tests {
                 + usize::from(growth.changed().now_or_never().is_some());
             assert_eq!((log.orders().chunks.len(), log.orders().garbage.len(), wakeups), expected);
         }
+    }
+
+    #[test]
+    fn outcomes_are_kept_from_the_newest_snapshot_on() {
+        let mut log = TestLog::with_orders(0);
+        let (view, index) = (view_of(&log), log.next_id().index);
+        apply(&mut log, &view, trim(ORDERS, 1));
+        apply(&mut log, &view, trim(ORDERS, 1));
+        let known = || [index - 1, index, index + 1].map(|index| view.without_effect(index));
+        assert_eq!(known(), [None, Some(vec![0]), Some(vec![0])]);
+        assert!(view.log_memory_bytes() > 0);
+        let snapshot = Some(SnapshotDescriptor {
+            index,
+            complete_at: index,
+            sha256: vec![1; 32].into(),
+            membership: Some(stored::Membership::default()),
+            ..SnapshotDescriptor::default()
+        });
+        let published = stored::SnapshotPublished { snapshot, ..Default::default() };
+        apply(&mut log, &view, Command::SnapshotPublished(published));
+        assert_eq!(known(), [None, None, Some(vec![0])]);
     }
 
     #[test]

@@ -40,7 +40,8 @@ pub use self::{
     },
     format::{
         ChunkHeader, ChunkOutline, DIGEST_LEN, DIGEST_START, DamagedError, DigestChain, Digests,
-        FRAMES_MAX, Frame, HEADER_LEN, PLAIN_BYTES_MAX, outline,
+        FRAMES_MAX, Frame, HEAD_LEN_MAX, HEADER_LEN, PLAIN_BYTES_MAX, READABLE_VERSIONS,
+        newer_version, outline,
     },
     reader::{ChunkReader, FRAMES_AHEAD_MAX, LocateError, ReadError, StartPosition, location},
 };

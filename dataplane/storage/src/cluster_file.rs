@@ -3,7 +3,7 @@
 //! ```json
 //! {"cluster_id": "<32 hex digits>", "epoch": 1, "incarnation": "<32 hex digits>",
 //!  "holder": {"place": "<64 hex digits>", "running": true, "term": 7},
-//!  "challenger": "<32 hex digits>", "format": 2}
+//!  "challenger": "<32 hex digits>", "format": 1}
 //! ```
 //!
 //! It is replaced only by conditional writes, and it is the only unencrypted object because it
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The format that this build writes and reads.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 1;
 
 /// The maximum size of the file in bytes.
 pub(crate) const BYTES_MAX: u64 = 4096;
@@ -60,7 +60,7 @@ pub enum Error {
     /// The file belongs to another cluster or has an unsupported format. The caller must stop.
     #[error(
         "{key} is not a format {FORMAT} cluster file for this cluster; run the version that \
-         wrote it, or change --object-prefix if another program wrote it"
+         wrote it, or change --store-prefix if another program wrote it"
     )]
     InvalidFile { key: String },
 }
@@ -228,12 +228,12 @@ mod tests {
         let place = "cd".repeat(32);
         let text = async || store.get(&names.cluster_file(), 0..4096).await.unwrap().bytes;
         let holder = format!("\"holder\":{{\"place\":\"{place}\",\"running\":true}},");
-        assert_eq!(text().await, format!("{prefix}{holder}\"format\":2}}"));
+        assert_eq!(text().await, format!("{prefix}{holder}\"format\":1}}"));
 
         let challenged = ClusterFile { challenger: Some([0xef; 16]), ..file(7) };
         replace(&store, &names, &challenged, &version).await.unwrap();
         let challenger = format!("\"challenger\":\"{}\",", "ef".repeat(16));
-        assert_eq!(text().await, format!("{prefix}{holder}{challenger}\"format\":2}}"));
+        assert_eq!(text().await, format!("{prefix}{holder}{challenger}\"format\":1}}"));
         let (found, version) = read(&store, &names).await.unwrap();
         assert_eq!(found, challenged);
 
@@ -241,7 +241,7 @@ mod tests {
         replicated.holder.term = Some(3);
         replace(&store, &names, &replicated, &version).await.unwrap();
         let holder = holder.replace("true", "true,\"term\":3");
-        assert_eq!(text().await, format!("{prefix}{holder}\"format\":2}}"));
+        assert_eq!(text().await, format!("{prefix}{holder}\"format\":1}}"));
         assert_eq!(read(&store, &names).await.unwrap().0, replicated);
     }
 
@@ -255,14 +255,15 @@ mod tests {
             "",
             "{}",
             "[]",
-            &good.replace("\"format\":2", "\"format\":1"),
-            &good.replace("\"format\":2", "\"format\":3"),
+            &good.replace("\"format\":1", "\"format\":0"),
+            &good.replace("\"format\":1", "\"format\":2"),
             &good.replace("c1c1", "c2c2"),
             &good.replace("abab", "ABAB"),
             &good.replace("cdcd", "CDCD"),
             &good.replace("\"format\"", "\"challenger\":\"ef\",\"format\""),
             &good.replace("\"epoch\":7", "\"epoch\":-7"),
             &good.replace("\"epoch\":7", "\"epoch\":7,\"more\":1"),
+            &good.replace("\"running\"", "\"more\":1,\"running\""),
             &format!("{good}{good}"),
         ] {
             store.tamper(&names().cluster_file(), Bytes::copy_from_slice(bad.as_bytes()));

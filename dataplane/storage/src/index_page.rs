@@ -8,12 +8,14 @@ use bytes::Bytes;
 use prost::Message as _;
 use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1::{ChunkRef, IndexPage, PageRef};
+use pyramid_protocol::stored::decode;
 use pyramid_runtime::Entropy;
 use sha2::{Digest as _, Sha256};
 
 use crate::{
     chunk::DamagedError,
     cluster_id::ClusterId,
+    key_object::OpenError,
     keys::StreamKey,
     object_names::ObjectNames,
     sealed_object::{self, ObjectIdentity, ObjectKind},
@@ -43,24 +45,31 @@ pub fn seal(
 ///
 /// # Errors
 ///
-/// Fails if the object is not the one that the reference describes.
+/// Fails if the object is not the one that the reference describes, or is from a newer version.
 pub fn open(
     names: &ObjectNames,
     stream_id: StreamId,
     page: &PageRef,
     stream_key: &StreamKey,
     bytes: &[u8],
-) -> Result<Vec<ChunkRef>, DamagedError> {
-    let open = || {
-        let pinned = Some(bytes).filter(|it| Sha256::digest(it).as_slice() == page.sha256)?;
-        let identity = identity(names.cluster_id(), stream_id, page.r);
-        let content = sealed_object::open(&identity, pinned, &stream_key.index_keys()).ok()?;
-        // Decode from a slice, so that one reference does not keep the whole page in memory.
-        let mut chunks = IndexPage::decode(content.as_slice()).ok()?.chunks;
-        chunks.retain(|chunk| chunk.base_offset >= page.base_offset);
-        (page.with_chunks(&chunks)? == *page).then_some(chunks)
+) -> Result<Vec<ChunkRef>, OpenError> {
+    let object = names.page_of(stream_id, page);
+    let damaged = || OpenError::Damaged(DamagedError { object: object.to_string() });
+    if Sha256::digest(bytes).as_slice() != page.sha256 {
+        return Err(damaged());
+    }
+    let identity = identity(names.cluster_id(), stream_id, page.r);
+    let content = match sealed_object::open(&identity, bytes, &stream_key.index_keys()) {
+        Ok(content) => content,
+        Err(error @ sealed_object::OpenError::Unsupported) => {
+            return Err(OpenError::of(object.as_str(), error));
+        }
+        Err(_) => return Err(damaged()),
     };
-    open().ok_or_else(|| DamagedError { object: names.page_of(stream_id, page).to_string() })
+    let IndexPage { mut chunks } =
+        decode(&content).map_err(|error| OpenError::of_content(object.as_str(), &error))?;
+    chunks.retain(|chunk| chunk.base_offset >= page.base_offset);
+    if page.with_chunks(&chunks).as_ref() == Some(page) { Ok(chunks) } else { Err(damaged()) }
 }
 
 fn identity(cluster_id: ClusterId, stream_id: StreamId, r: u64) -> ObjectIdentity {

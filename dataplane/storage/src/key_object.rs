@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost::Message;
 use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::stored::{DecodeError, decode};
 use pyramid_runtime::Entropy;
 use zeroize::{Zeroize, Zeroizing};
 
@@ -31,7 +31,7 @@ pub struct KeyObject {
     /// The stream key, which wraps the stream's chunk keys.
     pub key: StreamKey,
     /// The stream's settings, for recovery.
-    pub settings: Option<pb::StreamSettings>,
+    pub settings: Option<stored::StreamSettings>,
     pub origin: Origin,
 }
 
@@ -47,7 +47,7 @@ pub struct Origin {
     pub stored_epoch: u32,
 }
 
-/// An error from opening a key object or a snapshot.
+/// An error from opening a sealed object.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The required KEK must be added to the key file.
@@ -66,15 +66,29 @@ pub enum OpenError {
     /// objects, the caller should try them.
     #[error(transparent)]
     Damaged(#[from] DamagedError),
+    /// The object has an unknown version, codec, cipher or field. It must not be replaced, skipped or
+    /// deleted.
+    #[error("{object} was written by a newer version; upgrade to that version")]
+    Unsupported { object: String },
 }
 
 impl OpenError {
+    /// Converts the error from decoding the authentic content of `object`.
+    pub(crate) fn of_content(object: &str, error: &DecodeError) -> Self {
+        let object = object.to_owned();
+        match error {
+            DecodeError::Malformed(_) => Self::Damaged(DamagedError { object }),
+            DecodeError::Unknown => Self::Unsupported { object },
+        }
+    }
+
     /// Adds the object key to the error.
     pub(crate) fn of(object: &str, error: sealed_object::OpenError) -> Self {
         let object = object.to_owned();
         match error {
             sealed_object::OpenError::UnknownKek { kek_id } => Self::UnknownKek { object, kek_id },
             sealed_object::OpenError::WrongKek { kek_id } => Self::WrongKek { object, kek_id },
+            sealed_object::OpenError::Unsupported => Self::Unsupported { object },
             sealed_object::OpenError::Damaged => Self::Damaged(DamagedError { object }),
         }
     }
@@ -108,8 +122,8 @@ impl KeyObject {
     ///
     /// # Errors
     ///
-    /// Fails if the KEK is missing or wrong, or if the object is damaged or belongs to another
-    /// stream.
+    /// Fails if the KEK is missing or wrong, or if the object is damaged, belongs to another stream
+    /// or is from a newer version.
     pub fn open(
         object: &str,
         bytes: &[u8],
@@ -120,8 +134,9 @@ impl KeyObject {
         let damaged = || DamagedError { object: object.to_owned() };
         let content = sealed_object::open(&name(cluster_id, stream_id), bytes, keks);
         let content = content.map_err(|error| OpenError::of(object, error))?;
-        // Decoding from a slice gives the message its own copy of the key, which can be wiped.
-        let message = stored::StreamKey::decode(content.as_slice()).map_err(|_| damaged())?;
+        // The message has its own copy of the key, which can be wiped.
+        let message: stored::StreamKey =
+            decode(&content).map_err(|error| OpenError::of_content(object, &error))?;
         let stored::StreamKey { stream_id: found, name, key: mut bytes, settings, .. } = message;
         let stored::StreamKey { created_epoch, created_index, stored_epoch, .. } = message;
         let origin = Origin { created_epoch, created_index, stored_epoch };
@@ -175,7 +190,7 @@ mod tests {
             stream_id: stream_id(id),
             name: "orders/eu".to_owned(),
             key: StreamKey::random(&SeededEntropy::new(id)),
-            settings: Some(pb::StreamSettings {
+            settings: Some(stored::StreamSettings {
                 chunk_bytes: 5,
                 chunk_age_ms: 6,
                 ..Default::default()

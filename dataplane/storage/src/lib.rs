@@ -31,6 +31,8 @@ pub mod key_object;
 pub mod keys;
 pub mod object_names;
 pub mod object_store;
+#[cfg(feature = "testing")]
+pub mod reseal;
 mod sealed_object;
 pub mod snapshot_object;
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //!  16 16 cluster id
 //!  32 16 ident: stream id 8, zero 8 (1 stream-key); index 8, term 8 (2 snapshot);
 //!               first index 8, last index 8 (3 archive); stream id 8, r 8 (4 index-page)
-//!  48  4 frame_count   52 4 zero
+//!  48  4 frame_count   52 1 codec (1 zstd)   53 1 cipher (1 AES-256-CBC + BLAKE3)   54 2 zero
 //!  56  8 plain_bytes   64 8 total_len
 //!  72 32 KEK id, padded with zeros
 //! 104 40 random key, wrapped by that KEK
@@ -37,6 +37,11 @@ const HEADER_LEN: usize = 144;
 
 const MAGIC: &[u8; 8] = b"PYRSEAL1";
 const VERSION: u16 = 1;
+const CODEC_ZSTD: u8 = 1;
+const CIPHER_AES_256_CBC_BLAKE3: u8 = 1;
+
+/// The version, codec and cipher that this build writes and reads.
+const FORMAT: (u16, u8, u8) = (VERSION, CODEC_ZSTD, CIPHER_AES_256_CBC_BLAKE3);
 
 /// The type of a sealed object's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,6 +121,8 @@ pub(crate) enum OpenError {
     /// The KEK named in the header cannot unwrap the object's key. Either the key file has a
     /// different key under this id, or the header is damaged.
     WrongKek { kek_id: String },
+    /// The header names a version, codec or cipher of a newer version, so it cannot be authenticated.
+    Unsupported,
     /// The object failed any other check.
     Damaged,
 }
@@ -250,9 +257,28 @@ impl SealedObject {
         bytes: &[u8],
         keks: &Keks,
     ) -> Result<Self, OpenError> {
+        let format = decode_format(bytes).ok_or(CorruptError)?;
+        let opened = Self::open_as_known_format(name, bytes, keks);
+        if format == FORMAT {
+            return opened;
+        }
+        // If the head is authentic in the known format, only the fields that name it are damaged.
+        // A newer version may use the bytes of the codec and the cipher for something else.
+        let is_damaged =
+            opened.is_ok() || matches!(format, (0, _, _) | (VERSION, 0, _) | (VERSION, _, 0));
+        Err(if is_damaged { OpenError::Damaged } else { OpenError::Unsupported })
+    }
+
+    /// Opens the head as if its header named [`FORMAT`].
+    fn open_as_known_format(
+        name: &ObjectIdentity,
+        bytes: &[u8],
+        keks: &Keks,
+    ) -> Result<Self, OpenError> {
         let header = ObjectHeader::decode(bytes)?;
         let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(CorruptError)?;
-        let head = bytes.get(..head_len).ok_or(CorruptError)?;
+        let mut head = header.encode();
+        head.extend_from_slice(bytes.get(HEADER_LEN..head_len).ok_or(CorruptError)?);
         if header.name != *name {
             return Err(OpenError::Damaged);
         }
@@ -264,13 +290,13 @@ impl SealedObject {
                 },
             )?;
         let keys = key.frame_keys(name.kind.name());
-        frame::verify_head(head, &keys)?;
+        frame::verify_head(&head, &keys)?;
         let bounds = TableBounds {
             frame_len_max: frame::TARGET_LEN,
             plain_len: header.plain_bytes,
             total_len: header.total_len,
         };
-        let table = FrameTable::decode(head, HEADER_LEN, &bounds)?;
+        let table = FrameTable::decode(&head, HEADER_LEN, &bounds)?;
         let (kind, context) = (name.kind, name.frame_context());
         Ok(Self { kind, keys, context, table, plain_bytes: header.plain_bytes })
     }
@@ -312,7 +338,13 @@ impl SealedObject {
 /// open.
 pub(crate) fn peek_header(bytes: &[u8]) -> Option<(ObjectIdentity, String)> {
     let ObjectHeader { name, kek_id, .. } = ObjectHeader::decode(bytes).ok()?;
-    Some((name, kek_id))
+    (decode_format(bytes)? == FORMAT).then_some((name, kek_id))
+}
+
+/// Returns the version, codec and cipher in the header, or `None` if there is no header.
+fn decode_format(bytes: &[u8]) -> Option<(u16, u8, u8)> {
+    let version = bytes.strip_prefix(MAGIC.as_slice())?.first_chunk::<2>()?;
+    Some((u16::from_le_bytes(*version), *bytes.get(52)?, *bytes.get(53)?))
 }
 
 impl ObjectIdentity {
@@ -334,7 +366,9 @@ impl ObjectHeader {
         bytes.put_slice(self.name.cluster_id.as_bytes());
         self.name.ident.iter().for_each(|part| bytes.put_u64_le(*part));
         bytes.put_u32_le(self.frame_count);
-        bytes.put_u32_le(0);
+        bytes.put_u8(CODEC_ZSTD);
+        bytes.put_u8(CIPHER_AES_256_CBC_BLAKE3);
+        bytes.put_u16_le(0);
         bytes.put_u64_le(self.plain_bytes);
         bytes.put_u64_le(self.total_len);
         bytes.put_slice(self.kek_id.as_bytes());
@@ -343,11 +377,12 @@ impl ObjectHeader {
         bytes
     }
 
+    /// Decodes all fields except those that [`decode_format`] returns.
     fn decode(bytes: &[u8]) -> Result<Self, CorruptError> {
         let mut rest = bytes.get(..HEADER_LEN).ok_or(CorruptError)?;
         let known = rest.starts_with(MAGIC);
-        rest.advance(MAGIC.len());
-        if !known || rest.get_u16_le() != VERSION || usize::from(rest.get_u16_le()) != HEADER_LEN {
+        rest.advance(MAGIC.len() + size_of::<u16>());
+        if !known || usize::from(rest.get_u16_le()) != HEADER_LEN {
             return Err(CorruptError);
         }
         let number = rest.get_u32_le();
@@ -357,7 +392,8 @@ impl ObjectHeader {
         rest.advance(ClusterId::LEN);
         let ident = [rest.get_u64_le(), rest.get_u64_le()];
         let frame_count = rest.get_u32_le();
-        let zero = rest.get_u32_le();
+        rest.advance(2 * size_of::<u8>());
+        let zero = rest.get_u16_le();
         let plain_bytes = rest.get_u64_le();
         let total_len = rest.get_u64_le();
         let (kek_id, wrapped_key) = rest.split_at_checked(KEK_ID_BYTES_MAX).ok_or(CorruptError)?;
@@ -509,13 +545,32 @@ mod tests {
         assert_eq!(open(&name, &swapped, &keks()), Err(OpenError::Damaged));
     }
 
+    #[test]
+    fn newer_format_is_not_mistaken_for_damage() {
+        let object = sealed_object(&NAME, b"content");
+        // These are the positions of the version, the codec and the cipher.
+        for at in [8, 52, 53] {
+            let mut changed = object.clone();
+            assert_eq!(changed[at], 1, "byte {at}");
+            changed[at] = 2;
+            assert_eq!(open(&NAME, &changed, &keks()), Err(OpenError::Damaged), "byte {at}");
+            // The MAC of a newer object covers its own format.
+            changed[HEADER_LEN + 80] ^= 1;
+            assert_eq!(open(&NAME, &changed, &keks()), Err(OpenError::Unsupported), "byte {at}");
+            changed[at] = 0;
+            assert_eq!(open(&NAME, &changed, &keks()), Err(OpenError::Damaged), "byte {at}");
+            changed[8] = 2;
+            assert_eq!(open(&NAME, &changed, &keks()), Err(OpenError::Unsupported), "byte {at}");
+        }
+    }
+
     /// This test covers invariant I8 of `docs/internals/security.md`.
     #[test]
     fn header_with_oversized_fields_is_rejected() {
         let object = sealed_object(&NAME, b"content");
         // Corrupt frame_count, the reserved field, plain_bytes, total_len and the KEK id padding.
         for (at, value) in
-            [(48, 0xff), (51, 0xff), (52, 1), (56, 0xff), (63, 0xff), (71, 0xff), (103, b'x')]
+            [(48, 0xff), (51, 0xff), (54, 1), (56, 0xff), (63, 0xff), (71, 0xff), (103, b'x')]
         {
             let mut changed = object.clone();
             changed[at] = value;

@@ -7,6 +7,11 @@
 //!
 //! `/metrics` uses the `OpenMetrics` text format. The unit is appended to each name, followed by
 //! `_total` for counters.
+//!
+//! A help text can end with these sentences, in this order, which [`update_reference`] reads:
+//!
+//! - `Labels: a, b` names the labels of a metric that can have no series.
+//! - `Stable` promises that the metric keeps its name, its labels and its meaning.
 
 mod families;
 mod reference;
@@ -135,9 +140,10 @@ impl Scrape<'_> {
         Ok(())
     }
 
-    /// Writes an info metric, which exposes constant values as labels.
-    pub fn info(&mut self, name: &str, help: &str, labels: &Labels<'_>) -> fmt::Result {
-        self.metric(name, None, help, MetricType::Info)?.encode_info(&labels)
+    /// Writes the program's version. It is a gauge, because only `OpenMetrics` has the type `info`.
+    pub fn build_info(&mut self, version: &str) -> fmt::Result {
+        let help = "Always 1, with the program's version as a label. Stable";
+        self.gauges("build_info", None, help, [([("version", version)], 1_u64)])
     }
 
     fn metric<'s>(
@@ -176,8 +182,6 @@ pub fn register(registry: &mut Registry, collector: impl Collector) {
 pub struct Certificate {
     /// The expiry time in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
-    /// The number of successful reloads.
-    pub reloads: u64,
     /// The number of failed reloads. The previous certificate stays in use after a failure.
     pub reload_failures: u64,
 }
@@ -195,20 +199,13 @@ struct CertificateCollector(WatchCertificate);
 impl Collector for CertificateCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         let certificate = (self.0)();
-        let Certificate { not_after_ms, reloads, reload_failures } =
-            certificate.unwrap_or_default();
+        let Certificate { not_after_ms, reload_failures } = certificate.unwrap_or_default();
         scrape.gauge_if(
             "certificate_not_after_timestamp",
             Some(Unit::Seconds),
             "Expiry time of the current certificate in seconds since the Unix epoch; absent \
-             without TLS",
+             without TLS. Stable",
             certificate.map(|_| std::time::Duration::from_millis(not_after_ms).as_secs_f64()),
-        )?;
-        scrape.counter(
-            "certificate_reloads",
-            None,
-            "Number of successful reloads of the certificate or trust bundle",
-            reloads,
         )?;
         scrape.counter(
             "certificate_reload_failures",
@@ -301,7 +298,7 @@ mod tests {
             scrape.counter("turns", None, "Turns taken", 4_u64)?;
             let series = [([("stream", "a\"b")], 1_u64), ([("stream", "c")], 2)];
             scrape.gauges("next_offset", None, "Next offset of each stream", series)?;
-            scrape.info("build", "Build information", &[("version", "1")])
+            scrape.build_info("1")
         }
     }
 
@@ -349,22 +346,18 @@ mod tests {
             let mut registry = Registry::with_prefix("p");
             register_certificate(&mut registry, Arc::new(move || certificate));
             let text = text(&registry);
-            assert_eq!(text.matches("# HELP ").count(), 3);
+            assert_eq!(text.matches("# HELP ").count(), 2);
             let lines = text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned);
             lines.collect::<Vec<_>>()
         };
-        let shown = series(Some(Certificate {
-            not_after_ms: 1_700_000_000_500,
-            reloads: 4,
-            reload_failures: 1,
-        }));
+        let shown =
+            series(Some(Certificate { not_after_ms: 1_700_000_000_500, reload_failures: 1 }));
         let expected = [
             "p_certificate_not_after_timestamp_seconds 1700000000.5",
-            "p_certificate_reloads_total 4",
             "p_certificate_reload_failures_total 1",
         ];
         assert_eq!(shown, expected);
-        let expected = ["p_certificate_reloads_total 0", "p_certificate_reload_failures_total 0"];
+        let expected = ["p_certificate_reload_failures_total 0"];
         assert_eq!(series(None), expected);
     }
 }

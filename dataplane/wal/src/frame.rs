@@ -193,6 +193,7 @@ impl Frame {
         let len = fields.try_get_u32_le().map_err(|_| DecodeError::Incomplete)?;
         let id = get_log_id(&mut fields).ok_or(DecodeError::Incomplete)?;
         let crc = fields.try_get_u32_le().map_err(|_| DecodeError::Incomplete)?;
+        let reserved = fields.try_get_u32_le().map_err(|_| DecodeError::Incomplete)?;
         let len = usize::try_from(len).map_err(|_| DecodeError::Incomplete)?;
         let padded = len.checked_next_multiple_of(ALIGN).ok_or(DecodeError::Incomplete)?;
         if bytes.len() - HEADER_LEN < padded {
@@ -210,7 +211,7 @@ impl Frame {
         }
         // Unknown flags must not be ignored.
         let unknown = DecodeError::Unknown { kind };
-        if rest != 0 {
+        if rest != 0 || reserved != 0 {
             return Err(unknown);
         }
         Self::from_parts(kind, id, payload).ok_or(unknown)
@@ -408,7 +409,7 @@ pub(crate) mod tests {
 
     #[test]
     fn unknown_type_or_flag_is_not_reported_as_damage() {
-        for (at, value) in [(0, 0), (0, 8), (1, 1), (2, 1), (3, 1)] {
+        for (at, value) in [(0, 0), (0, 8), (1, 1), (2, 1), (3, 1), (28, 1), (31, 1)] {
             let mut bytes = encode_frame(&Frame::Idle);
             bytes[at] = value;
             bytes[CRC_OFFSET].fill(0);

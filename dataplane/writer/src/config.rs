@@ -1,14 +1,15 @@
 //! Parses flags and environment variables into a validated [`Config`].
 
 pub mod quota;
-pub mod size;
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args as ClapArgs, Parser};
 use pyramid_protocol::checksum::crc32c;
+use pyramid_runtime::{duration, size};
 use pyramid_state::entry;
 use pyramid_storage::object_store::{SettingsError, StoreOptions, StoreSettings};
 use pyramid_storage::{ClusterId, ObjectNames};
@@ -31,7 +32,17 @@ const WAL_BYTES_MIN: u64 = 1 << 20;
 pub const SEGMENT_BYTES: u64 = 64 << 20;
 
 /// The default of the shortest election timeout.
-const ELECTION_TIMEOUT_MS: u64 = 500;
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
+
+// The ranges of the duration flags.
+const ELECTION_TIMEOUTS: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_secs(60);
+const ARCHIVE_INTERVALS: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_secs(600);
+const URL_LIFETIMES: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
+const RECOVERY_WINDOWS: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
 
 /// The heading of the listen addresses in `--help`.
 const NETWORK_HEADING: &str = "Network options";
@@ -94,7 +105,7 @@ pub struct ReplicaArgs {
     pub tls: Option<PathBuf>,
 
     /// Identifier that the Admin service reports. The operator sets it to the UID of the Pod.
-    #[arg(long, env = "PYRAMID_INSTANCE_ID", value_name = "ID")]
+    #[arg(long, env = "PYRAMID_INSTANCE_ID", value_name = "ID", hide = true)]
     pub instance_id: Option<String>,
 
     /// Further object store settings.
@@ -127,12 +138,12 @@ pub struct RaftArgs {
     #[arg(long, env = "PYRAMID_RAFT_LISTEN", value_name = "ADDRESS")]
     pub raft_listen: Option<SocketAddr>,
 
-    /// Raft election timeout in milliseconds (100 to 60000). A failover takes three to four times
-    /// as long. It should be at least 10 times the round-trip time
-    /// between replicas, and longer than their slowest disk flush.
-    #[arg(long, env = "PYRAMID_ELECTION_TIMEOUT_MS", default_value_t = ELECTION_TIMEOUT_MS,
-        value_name = "MS", value_parser = clap::value_parser!(u64).range(100..=60_000))]
-    pub election_timeout_ms: u64,
+    /// Raft election timeout (100ms to 1m). A failover takes three to four times as long. It should
+    /// be at least 10 times the round-trip time between replicas, and longer than their slowest
+    /// disk flush.
+    #[arg(long, env = "PYRAMID_ELECTION_TIMEOUT", default_value = "500ms", value_name = "DURATION",
+        value_parser = duration::within(ELECTION_TIMEOUTS))]
+    pub election_timeout: Duration,
     /// Support the feature level that exists only in tests, as a newer version would.
     #[cfg(feature = "testing")]
     #[arg(long, hide = true)]
@@ -143,7 +154,7 @@ impl Default for RaftArgs {
     fn default() -> Self {
         Self {
             raft_listen: None,
-            election_timeout_ms: ELECTION_TIMEOUT_MS,
+            election_timeout: ELECTION_TIMEOUT,
             #[cfg(feature = "testing")]
             test_feature_level: false,
         }
@@ -164,9 +175,9 @@ impl RaftArgs {
 #[derive(Clone, Debug, Default, ClapArgs)]
 pub struct ObjectArgs {
     /// Prefix for all object keys. A trailing slash is added automatically.
-    #[arg(long, env = "PYRAMID_OBJECT_PREFIX", default_value = "", value_name = "PREFIX",
-        value_parser = object_prefix)]
-    pub object_prefix: String,
+    #[arg(long, env = "PYRAMID_STORE_PREFIX", default_value = "", value_name = "PREFIX",
+        value_parser = store_prefix)]
+    pub store_prefix: String,
 
     /// Endpoint of the object store: `https://HOST[:PORT]`. For S3, it implies path-style
     /// addressing. Default: the service of AWS, Google or Azure.
@@ -175,8 +186,8 @@ pub struct ObjectArgs {
 
     /// Region of an S3 bucket. Default: `AWS_REGION` or the AWS profile. If neither is set, the
     /// region of the EC2 instance is used, or us-east-1 if --store-endpoint is set.
-    #[arg(long, env = "PYRAMID_S3_REGION", value_name = "REGION")]
-    pub s3_region: Option<String>,
+    #[arg(long, env = "PYRAMID_STORE_REGION", value_name = "REGION")]
+    pub store_region: Option<String>,
 
     /// CA certificates (PEM) for verifying the object store. Default: the system trust store.
     #[arg(long, env = "PYRAMID_STORE_CA", value_name = "FILE")]
@@ -196,19 +207,19 @@ impl ObjectArgs {
     ///
     /// The error names the invalid flag.
     pub fn into_settings(self, url: &str) -> Result<(StoreSettings, String), SettingsError> {
-        let Self { object_prefix, store_endpoint, s3_region, store_ca, store_credentials } = self;
+        let Self { store_prefix, store_endpoint, store_region, store_ca, store_credentials } = self;
         let options = StoreOptions {
             endpoint: store_endpoint,
-            region: s3_region,
+            region: store_region,
             ca_file: store_ca,
             credentials_dir: store_credentials,
         };
-        Ok((StoreSettings::parse(url, options)?, object_prefix))
+        Ok((StoreSettings::parse(url, options)?, store_prefix))
     }
 }
 
 /// Parses a key prefix. Trailing slashes are ignored.
-fn object_prefix(text: &str) -> Result<String, &'static str> {
+fn store_prefix(text: &str) -> Result<String, &'static str> {
     let prefix = text.trim_end_matches('/');
     // The validity of a prefix does not depend on the cluster id.
     let names = ObjectNames::new(prefix, ClusterId::new([0; ClusterId::LEN]));
@@ -238,26 +249,25 @@ pub struct LimitArgs {
         value_parser = size::within(1..=CHUNK_BYTES_MAX))]
     pub chunk_bytes: u64,
 
-    /// Seal a chunk when its oldest record reaches this age in milliseconds. A snapshot is started
-    /// this often too, and trimmed chunks wait for two of them and for the recovery window.
-    #[arg(long, env = "PYRAMID_CHUNK_AGE_MS", default_value_t = 3_600_000, value_name = "MS",
-        value_parser = clap::value_parser!(u64).range(1..))]
-    pub chunk_age_ms: u64,
+    /// Seal a chunk when its oldest record reaches this age. A snapshot is started this often too,
+    /// and trimmed chunks wait for two of them and for the recovery window.
+    #[arg(long, env = "PYRAMID_CHUNK_AGE", default_value = "1h", value_name = "DURATION",
+        value_parser = duration::within(Duration::from_millis(1)..=Duration::MAX))]
+    pub chunk_age: Duration,
 
-    /// Upload new log entries to the archive this often, in milliseconds (100 to 600000). A loss of
-    /// all volumes costs about this much. A longer interval saves requests, and fewer records are
-    /// uploaded twice.
-    #[arg(long, env = "PYRAMID_ARCHIVE_INTERVAL_MS", default_value_t = 2_000, value_name = "MS",
-        value_parser = clap::value_parser!(u64).range(100..=600_000))]
-    pub archive_interval_ms: u64,
+    /// Upload new log entries to the archive this often (100ms to 10m). A loss of all volumes costs
+    /// about this much. A longer interval saves requests, and fewer records are uploaded twice.
+    #[arg(long, env = "PYRAMID_ARCHIVE_INTERVAL", default_value = "2s", value_name = "DURATION",
+        value_parser = duration::within(ARCHIVE_INTERVALS))]
+    pub archive_interval: Duration,
 
     /// Maximum disk space for the write-ahead log (at least 1 MiB). One segment is reserved as a
     /// spare. Appends are throttled when the rest is 70% full, and refused when it is 90% full.
     /// The smallest value among the voters applies to all.
     /// Default: 60% of the volume, at most 32 GiB.
-    #[arg(long, env = "PYRAMID_WAL_BYTES_MAX", value_name = "SIZE",
+    #[arg(long, env = "PYRAMID_MAX_WAL_BYTES", value_name = "SIZE",
         value_parser = size::within(WAL_BYTES_MIN..=u64::MAX))]
-    pub wal_bytes_max: Option<u64>,
+    pub max_wal_bytes: Option<u64>,
 
     /// Size of a write-ahead log segment. Must be a multiple of 4096 between 16MiB and 1GiB. Cannot
     /// be changed for an existing data directory.
@@ -267,9 +277,9 @@ pub struct LimitArgs {
 
     /// Memory limit of this process, such as 512MiB or 2GB. Default: the cgroup limit, or else the
     /// machine's memory.
-    #[arg(long, env = "PYRAMID_MEMORY_BYTES_MAX", value_name = "SIZE",
+    #[arg(long, env = "PYRAMID_MAX_MEMORY_BYTES", value_name = "SIZE",
         value_parser = size::within(0..=u64::MAX))]
-    pub memory_bytes_max: Option<u64>,
+    pub max_memory_bytes: Option<u64>,
 
     /// Limits of each tenant, such as `rate=10MiB,share=25`: the appended bytes per second, and the
     /// percentage of each shared pool (1 to 90). Add `tenant=NAME` for an exception for one namespace
@@ -288,27 +298,23 @@ pub struct LimitArgs {
 #[derive(Clone, Copy, Debug, ClapArgs)]
 #[command(next_help_heading = "Deletion options")]
 pub struct DeletionArgs {
-    /// Lifetime of the chunk URLs that are given to readers (1 to 604800 seconds). A chunk stays
-    /// for at least twice as long after it is trimmed or deleted.
-    #[arg(long, env = "PYRAMID_URL_LIFETIME_SECONDS", default_value_t = 300, value_name = "SECONDS",
-        value_parser = clap::value_parser!(u64).range(1..=604_800))]
-    pub url_lifetime_seconds: u64,
+    /// Lifetime of the chunk URLs that are given to readers (1s to 1w). A chunk stays for at least
+    /// twice as long after it is trimmed or deleted.
+    #[arg(long, env = "PYRAMID_URL_LIFETIME", default_value = "5m", value_name = "DURATION",
+        value_parser = duration::within(URL_LIFETIMES))]
+    pub url_lifetime: Duration,
 
-    /// How far back a recovery can end, and how far a copy of the bucket may lag (1 second to 30
-    /// days). A deleted stream or an old key leaves the object store after one to three such windows.
-    #[arg(long, env = "PYRAMID_RECOVERY_WINDOW_SECONDS", default_value_t = 3_600,
-        value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
-    pub recovery_window_seconds: u64,
+    /// How far back a recovery can end, and how far a copy of the bucket may lag (1s to 30d). A
+    /// deleted stream or an old key leaves the object store after one to three such windows.
+    #[arg(long, env = "PYRAMID_RECOVERY_WINDOW", default_value = "1h", value_name = "DURATION",
+        value_parser = duration::within(RECOVERY_WINDOWS))]
+    pub recovery_window: Duration,
 
     /// Minimum age at which orphaned objects, left over from failed uploads, are deleted. For the
     /// same time after a recovery, retention is off and no chunk is deleted.
-    #[arg(
-        long,
-        env = "PYRAMID_ORPHAN_AGE_SECONDS",
-        default_value_t = 86_400,
-        value_name = "SECONDS"
-    )]
-    pub orphan_age_seconds: u64,
+    #[arg(long, env = "PYRAMID_ORPHAN_AGE", default_value = "1d", value_name = "DURATION",
+        value_parser = duration::within(Duration::ZERO..=Duration::MAX))]
+    pub orphan_age: Duration,
 }
 
 /// Controls which objects a replica may claim.
@@ -336,7 +342,7 @@ pub struct Config {
     /// The object store that holds chunks and snapshots.
     pub object_store: StoreSettings,
     /// The prefix of all object keys.
-    pub object_prefix: String,
+    pub store_prefix: String,
     /// Whether to write `cluster.json` again if it is missing.
     pub restore_cluster_file: bool,
     /// The identifier that `GetInfo` reports, or an empty string.
@@ -380,7 +386,7 @@ pub enum Error {
     #[error(transparent)]
     ObjectStore(#[from] SettingsError),
     /// The memory limit given by the flag is too small.
-    #[error("--memory-bytes-max {bytes}: must be at least {bytes_min}")]
+    #[error("--max-memory-bytes {bytes}: must be at least {bytes_min}")]
     MemoryFlag { bytes: u64, bytes_min: u64 },
     /// The memory limit of the cgroup, or the machine's memory, is too small.
     #[error(
@@ -410,15 +416,14 @@ impl ReplicaArgs {
             claim,
             raft,
         } = self;
-        let DeletionArgs { url_lifetime_seconds, recovery_window_seconds, orphan_age_seconds } =
-            waits;
+        let DeletionArgs { url_lifetime, recovery_window, orphan_age } = waits;
         let memory = limits.memory()?;
-        let LimitArgs { chunk_bytes, chunk_age_ms, wal_bytes_max, segment_bytes, .. } = limits;
-        let (object_store, object_prefix) = objects.into_settings(&object_store)?;
+        let LimitArgs { chunk_bytes, chunk_age, max_wal_bytes, segment_bytes, .. } = limits;
+        let (object_store, store_prefix) = objects.into_settings(&object_store)?;
         Ok(Config {
             data_dir,
             object_store,
-            object_prefix,
+            store_prefix,
             restore_cluster_file: claim.restore_cluster_file,
             instance_id: instance_id.unwrap_or_default(),
             read_only: claim.read_only,
@@ -429,24 +434,24 @@ impl ReplicaArgs {
             chunks: ShipperSettings {
                 chunk_bytes,
                 chunk_bytes_max: chunk_bytes_max(memory.uploads, chunk_bytes),
-                chunk_age: Duration::from_millis(chunk_age_ms),
+                chunk_age,
                 chunk_memory_bytes_max: memory.uploads,
-                delete_wait: Duration::from_secs(2 * url_lifetime_seconds),
-                recovery_window: Duration::from_secs(recovery_window_seconds),
-                orphan_age: Duration::from_secs(orphan_age_seconds),
-                archive_interval: Duration::from_millis(limits.archive_interval_ms),
+                delete_wait: 2 * url_lifetime,
+                recovery_window,
+                orphan_age,
+                archive_interval: limits.archive_interval,
                 archive_bytes_max: memory.archive.min(archive::OBJECT_BYTES_MAX),
                 live_index_bytes_max: memory.live_index,
                 index: IndexLimits::new(memory.unpaged_bytes_max()),
             },
-            url_lifetime: Duration::from_secs(url_lifetime_seconds),
-            wal_bytes_max,
+            url_lifetime,
+            wal_bytes_max: max_wal_bytes,
             segment_bytes,
             checkpoint_bytes: CHECKPOINT_BYTES,
             cache_bytes_max: memory.cache,
             memory,
             quotas: limits.quota.into_iter().collect(),
-            timing: RaftTiming::new(Duration::from_millis(raft.election_timeout_ms)),
+            timing: RaftTiming::new(raft.election_timeout),
             raft_listen: raft.raft_listen,
         })
     }
@@ -460,12 +465,12 @@ impl Config {
             self.chunks;
         vec![
             format!("--chunk-bytes={chunk_bytes}"),
-            format!("--chunk-age-ms={}", chunk_age.as_millis()),
-            format!("--archive-interval-ms={}", self.chunks.archive_interval.as_millis()),
-            format!("--url-lifetime-seconds={}", self.url_lifetime.as_secs()),
-            format!("--recovery-window-seconds={}", recovery_window.as_secs()),
-            format!("--orphan-age-seconds={}", orphan_age.as_secs()),
-            format!("--election-timeout-ms={}", self.timing.election_min.as_millis()),
+            format!("--chunk-age={}", duration::format(chunk_age)),
+            format!("--archive-interval={}", duration::format(self.chunks.archive_interval)),
+            format!("--url-lifetime={}", duration::format(self.url_lifetime)),
+            format!("--recovery-window={}", duration::format(recovery_window)),
+            format!("--orphan-age={}", duration::format(orphan_age)),
+            format!("--election-timeout={}", duration::format(self.timing.election_min)),
             // The list can be long, and replicas exchange their settings often.
             format!("--quota (checksum {:08x})", crc32c(format!("{:?}", self.quotas).as_bytes())),
         ]
@@ -476,7 +481,7 @@ impl LimitArgs {
     /// Divides the memory that is available to the Writer into shares.
     fn memory(&self) -> Result<MemoryShares, Error> {
         let bytes_min = MEMORY_BYTES_MIN + self.other_memory_bytes;
-        let bytes = match self.memory_bytes_max {
+        let bytes = match self.max_memory_bytes {
             Some(bytes) if bytes < bytes_min => return Err(Error::MemoryFlag { bytes, bytes_min }),
             Some(bytes) => bytes,
             None => memory_limit(),
@@ -512,20 +517,40 @@ mod tests {
     #[test]
     fn delete_wait_is_twice_the_url_lifetime() {
         let wait = |flags: &[&str]| config(flags).unwrap().chunks.delete_wait.as_secs();
-        assert_eq!([wait(&[]), wait(&["--url-lifetime-seconds=3"])], [600, 6]);
+        assert_eq!([wait(&[]), wait(&["--url-lifetime=3s"])], [600, 6]);
     }
 
     #[test]
-    fn recovery_window_is_between_a_second_and_30_days() {
-        assert_eq!(config(&[]).unwrap().chunks.recovery_window.as_secs(), 3_600);
-        let is_valid = |it: u64| parse(&[&format!("--recovery-window-seconds={it}")]).is_ok();
-        assert_eq!([0, 1, 2_592_000, 2_592_001].map(is_valid), [false, true, true, false]);
+    fn durations_have_their_documented_defaults() {
+        let ReplicaArgs { limits, waits, raft, .. } = parse(&[]).unwrap();
+        assert_eq!(raft.election_timeout, RaftArgs::default().election_timeout);
+        let DeletionArgs { url_lifetime, recovery_window, orphan_age } = waits;
+        let defaults =
+            [limits.chunk_age, limits.archive_interval, url_lifetime, recovery_window, orphan_age];
+        assert_eq!(defaults, [3_600, 2, 300, 3_600, 86_400].map(Duration::from_secs));
     }
 
     #[test]
-    fn object_prefix_is_validated_and_may_end_with_a_slash() {
+    fn durations_have_a_unit_and_a_range() {
+        let cases: [(&str, &[&str], &[&str]); 6] = [
+            ("election-timeout", &["100ms", "1m"], &["500", "99ms", "1m1ms"]),
+            ("chunk-age", &["1ms", "9999w"], &["1000", "0s"]),
+            ("archive-interval", &["100ms", "10m"], &["2000", "99ms", "10m1ms"]),
+            ("url-lifetime", &["1s", "1w"], &["300", "999ms", "1w1ms"]),
+            ("recovery-window", &["1s", "30d"], &["3600", "999ms", "30d1ms"]),
+            ("orphan-age", &["0s", "9999w"], &["86400"]),
+        ];
+        for (flag, valid, invalid) in cases {
+            let is_valid = |value: &&str| parse(&[&format!("--{flag}={value}")]).is_ok();
+            assert!(valid.iter().all(is_valid), "{flag}");
+            assert!(!invalid.iter().any(is_valid), "{flag}");
+        }
+    }
+
+    #[test]
+    fn store_prefix_is_validated_and_may_end_with_a_slash() {
         let prefix = |given: &str| {
-            config(&[&format!("--object-prefix={given}")]).map(|config| config.object_prefix)
+            config(&[&format!("--store-prefix={given}")]).map(|config| config.store_prefix)
         };
         for (given, expected) in [("", ""), ("pre", "pre"), ("pre/", "pre"), ("a/b/", "a/b")] {
             assert_eq!(prefix(given), Ok(expected.to_owned()), "{given}");
@@ -533,7 +558,7 @@ mod tests {
         for given in ["/pre", "a//b", "../a", "a b"] {
             let error = prefix(given).unwrap_err();
             let expected =
-                format!("'{given}' for '--object-prefix <PREFIX>': use up to 512 letters");
+                format!("'{given}' for '--store-prefix <PREFIX>': use up to 512 letters");
             assert!(error.contains(&expected), "{error}");
         }
     }
@@ -541,11 +566,11 @@ mod tests {
     #[test]
     fn size_flags_accept_units() {
         let sizes = ["--chunk-bytes=1MB", "--segment-bytes=16MiB"];
-        let limits = ["--wal-bytes-max=1GiB", "--memory-bytes-max=512MiB"];
-        let LimitArgs { chunk_bytes, segment_bytes, wal_bytes_max, memory_bytes_max, .. } =
+        let limits = ["--max-wal-bytes=1GiB", "--max-memory-bytes=512MiB"];
+        let LimitArgs { chunk_bytes, segment_bytes, max_wal_bytes, max_memory_bytes, .. } =
             parse(&[sizes, limits].concat()).unwrap().limits;
         assert_eq!((chunk_bytes, segment_bytes), (1_000_000, 16 << 20));
-        assert_eq!((wal_bytes_max, memory_bytes_max), (Some(1 << 30), Some(512 << 20)));
+        assert_eq!((max_wal_bytes, max_memory_bytes), (Some(1 << 30), Some(512 << 20)));
         let error = parse(&["--segment-bytes=20MB"]).unwrap_err();
         assert!(error.contains("must be a multiple of 4096"), "{error}");
     }
@@ -562,8 +587,8 @@ mod tests {
 
     #[test]
     fn wal_budget_below_the_minimum_is_refused() {
-        assert!(parse(&["--wal-bytes-max=1048576"]).is_ok());
-        assert!(parse(&["--wal-bytes-max=1048575"]).is_err());
+        assert!(parse(&["--max-wal-bytes=1048576"]).is_ok());
+        assert!(parse(&["--max-wal-bytes=1048575"]).is_err());
     }
 
     #[test]
@@ -579,9 +604,9 @@ mod tests {
 
     #[test]
     fn too_small_memory_limit_reports_the_minimum() {
-        let limits = |bytes: u64| parse(&[&format!("--memory-bytes-max={bytes}")]).unwrap().limits;
+        let limits = |bytes: u64| parse(&[&format!("--max-memory-bytes={bytes}")]).unwrap().limits;
         let error = limits(128 << 20).memory().unwrap_err();
-        assert_eq!(error.to_string(), "--memory-bytes-max 134217728: must be at least 201326592");
+        assert_eq!(error.to_string(), "--max-memory-bytes 134217728: must be at least 201326592");
         assert!(limits(MEMORY_BYTES_MIN).memory().is_ok());
         let shared = LimitArgs { other_memory_bytes: 1 << 20, ..limits(MEMORY_BYTES_MIN) };
         assert!(shared.memory().is_err(), "the memory of other components must be subtracted");

@@ -51,7 +51,10 @@ fn checkpoint(bytes: &[u8]) {
     disk.create_dir("checkpoint").expect("the disk is empty");
     let created = disk.create(&format!("checkpoint/{index:016x}.ckpt"));
     created.and_then(|created| created.write_at(&file, 0)).expect("the disk has space");
-    let found = checkpoint::find(&disk, &CLUSTER).expect("the header has the current version");
+    let found = match checkpoint::find(&disk, &CLUSTER) {
+        Err(checkpoint::Error::Unsupported { .. }) => return,
+        found => found.expect("the disk does not fail"),
+    };
     if let Some(found) = found.newest {
         check_image(found.image);
     }

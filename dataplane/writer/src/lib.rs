@@ -52,3 +52,5 @@ pub mod pool;
 pub mod recover;
 pub mod replica;
 pub mod task;
+#[cfg(test)]
+mod unknown_field_tests;

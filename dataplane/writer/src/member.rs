@@ -10,7 +10,6 @@ pub(crate) mod parking;
 pub mod permissions;
 pub(crate) mod refusals;
 pub(crate) mod revocation;
-pub(crate) mod stats;
 pub(crate) mod stream_ids;
 
 use std::cmp::Reverse;

@@ -52,7 +52,7 @@ const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
 const STATE_BYTES_MAX: u64 = 2 << 30;
 
 /// Above this percentage of the share for State, commands evict idle producers. It is below the 80%
-/// of the alert `PyramidStateLarge`, so that old names alone do not keep that alert firing.
+/// of the alert `PyramidWriterMetadataFilling`, so that old names alone do not keep that alert firing.
 const STATE_EVICTION_PERCENT: u64 = 75;
 
 /// Commands may fill this percentage of the share for State. The rest is left for the references

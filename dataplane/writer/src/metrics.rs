@@ -39,11 +39,11 @@ macro_rules! label {
 
 label! {
     /// The gRPC method that a client called.
-    Call = "call" {
-        Append = "append",
-        Read = "read",
-        Watch = "watch",
-        Attach = "attach",
+    Call = "method" {
+        Append = "Append",
+        Read = "Read",
+        Watch = "Watch",
+        Attach = "Attach",
         /// Covers the unary methods, and any call that was refused before it started.
         Other = "other",
     }
@@ -64,9 +64,9 @@ label! {
     /// The source of the records that were sent to a reader.
     ReadSource = "source" {
         /// The records came from the log.
-        Live = "live",
+        Wal = "wal",
         /// The Writer read the records from a chunk on behalf of the reader.
-        Chunk = "chunk",
+        ObjectStore = "object_store",
     }
 }
 
@@ -80,7 +80,7 @@ label! {
 
 label! {
     /// A method of [`pyramid_storage::ObjectStore`].
-    StoreCall = "call" {
+    StoreCall = "operation" {
         Put = "put",
         Get = "get",
         List = "list",
@@ -146,27 +146,28 @@ macro_rules! metrics {
 }
 
 metrics! {
-    appends: Counter = "appends", "Number of appends written";
-    appended_records: Counter = "appended_records", "Number of records written";
-    appended_bytes: Counter = "appended" in Bytes, "Encoded size of the records written";
+    appends: Counter = "appends", "Number of appends written. Stable";
+    appended_records: Counter = "appended_records", "Number of records written. Stable";
+    appended_bytes: Counter = "appended" in Bytes, "Encoded size of the records written. Stable";
     duplicates: Counter = "append_duplicates",
         "Number of producer retries that were acknowledged as duplicates";
-    append_latency: Histogram = "append_latency" in Seconds,
-        "Time from the arrival of an append to its response, for appends that reached the log";
+    append_duration: Histogram = "append_duration" in Seconds,
+        "Time from the arrival of an append to its response, for appends that reached the log. \
+         Stable";
     refusals: Counters<(Call, Reason)> = "refusals",
-        "Number of refused requests, by call and by the reason shown in the error";
-    conditions: Counters<ConditionResult> = "conditions",
+        "Number of refused requests, by method and by the reason shown in the error. Stable";
+    key_condition_checks: Counters<ConditionResult> = "key_condition_checks",
         "Number of conditions on keys that were checked, by result: passed, changed or unknown";
-    open_calls: Gauges<Call> = "open_calls", "Number of open streaming calls, by call";
+    open_calls: Gauges<Call> = "open_calls", "Number of open streaming calls, by method";
     connections: Gauges<Port> = "connections", "Number of open connections, by port";
-    sent: Counters<ReadSource> = "sent" in Bytes,
+    read: Counters<ReadSource> = "read" in Bytes,
         "Size of the batches as the Writer sent them to readers, possibly compressed, by source";
-    locations: Counter = "locations",
+    chunk_locations: Counter = "chunk_locations",
         "Number of chunk locations returned to readers that fetch chunks directly";
     uploads: Counter = "uploads", "Number of chunk upload attempts";
     upload_failures: Counters<UploadFailure> = "upload_failures",
         "Number of chunk upload attempts that failed and will be retried, by reason";
-    upload_latency: Histogram = "upload_latency" in Seconds, "Time to upload and commit a chunk";
+    upload_duration: Histogram = "upload_duration" in Seconds, "Time to upload and commit a chunk";
     archive_objects: Counter = "archive_objects", "Number of archive objects uploaded";
     archive_bytes: Counter = "archive_stored" in Bytes, "Size of the archive objects as stored";
     archive_failures: Counter = "archive_failures",
@@ -175,21 +176,21 @@ metrics! {
         "Number of key objects uploaded again because they were missing or damaged";
     chunks: Counter = "chunks_shipped", "Number of chunks shipped";
     chunk_plain_bytes: Counter = "chunks_shipped_plain" in Bytes,
-        "Size of the shipped chunks before compression";
+        "Size of the shipped chunks before compression. Stable";
     chunk_stored_bytes: Counter = "chunks_shipped_stored" in Bytes,
-        "Size of the shipped chunks as stored";
+        "Size of the shipped chunks as stored. Stable";
     chunks_merged: Counter = "chunks_merged", "Number of small chunks that were merged into larger ones";
     pages_stored: Counter = "index_pages_stored", "Number of index pages stored";
-    repairs: Counter = "index_repairs",
+    repairs: Counter = "object_repairs",
         "Number of times that a lost index page or chunk was replaced using other objects or the log";
     store_calls: Counters<(StoreCall, StoreResult)> = "store_calls",
-        "Number of object store calls, by call and result";
-    store_latency: Histograms<StoreCall> = "store_latency" in Seconds,
-        "Duration of object store calls, including failed ones, by call";
+        "Number of object store calls, by operation and result. Stable";
+    store_call_duration: Histograms<StoreCall> = "store_call_duration" in Seconds,
+        "Duration of object store calls, including failed ones, by operation";
     store_received: Counter = "store_received" in Bytes, "Bytes read from the object store";
     store_sent: Counter = "store_sent" in Bytes, "Bytes written to the object store";
-    wal_sync: Histogram = "wal_sync" in Seconds,
-        "Time to sync a block of the write-ahead log to disk";
+    wal_sync: Histogram = "wal_sync_duration" in Seconds,
+        "Time to sync a block of the write-ahead log to disk. Stable";
 }
 
 impl Metrics {
@@ -213,7 +214,7 @@ impl Metrics {
             }
             Err(refusal) => self.refused(Call::Append, refusal),
         }
-        self.append_latency.observe(latency);
+        self.append_duration.observe(latency);
     }
 
     /// Counts a refused call or request.

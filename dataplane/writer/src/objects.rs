@@ -21,6 +21,7 @@ pub mod keks;
 pub(crate) mod key_objects;
 pub(crate) mod leader;
 pub(crate) mod log_listing;
+pub(crate) mod outcomes;
 pub(crate) mod overdue;
 pub mod ownership;
 pub mod page_cache;

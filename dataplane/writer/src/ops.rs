@@ -91,8 +91,8 @@ impl Ops {
 }
 
 fn certificate(tls: &Tls) -> Certificate {
-    let TlsStatus { not_after_ms, reloads, reload_failures, .. } = tls.status();
-    Certificate { not_after_ms, reloads, reload_failures }
+    let TlsStatus { not_after_ms, reload_failures, .. } = tls.status();
+    Certificate { not_after_ms, reload_failures }
 }
 
 /// Collects the TLS handshake counts of both ports. All counts are 0 without TLS.

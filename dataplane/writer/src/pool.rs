@@ -99,7 +99,7 @@ impl Pool {
             }
             Self::Wal => {
                 "; retry when more records are shipped; check the Writer's log for upload errors, \
-                 or raise --wal-bytes-max and restart"
+                 or raise --max-wal-bytes and restart"
             }
             Self::Rate => "; send less, or ask for a higher quota",
         }

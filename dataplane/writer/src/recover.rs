@@ -62,7 +62,7 @@ use self::epoch::NewEpoch;
 use self::fence::Fencer;
 use self::listing::BucketListing;
 use self::replay::{Repair, Replay};
-pub use self::report::{Loss, RecoveredStream, RecoveryReport, SkippedObject};
+pub use self::report::{Loss, RecoveredStream, RecoveryReport, SkippedObject, UndoneChange};
 use self::scan::{BucketScanner, GETS_MAX};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
 pub use self::verify::{Finding, Verification, VerifyOptions};

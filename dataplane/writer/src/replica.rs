@@ -308,7 +308,7 @@ async fn open_store(
     config: &Config,
 ) -> Result<Arc<dyn ObjectStore>, Box<dyn std::error::Error + Send + Sync>> {
     let store = config.object_store.open().await?;
-    let Some(probe) = config.object_store.probe(&store, &config.object_prefix)? else {
+    let Some(probe) = config.object_store.probe(&store, &config.store_prefix)? else {
         return Ok(store);
     };
     let store = Arc::new(ProbedStore::new(probe));
@@ -316,7 +316,7 @@ async fn open_store(
         return Ok(store);
     }
     // Other failures are reported, and retried, when the Writer claims the objects.
-    let access = timeout(STORE_RESPONSE_TIMEOUT, check_access(&*store, &config.object_prefix));
+    let access = timeout(STORE_RESPONSE_TIMEOUT, check_access(&*store, &config.store_prefix));
     if let Ok(Ok(_)) = access.await
         && let Ok(Err(error @ ProbeError::Missing { .. })) =
             timeout(PROBE_TIMEOUT, store.ensure_probed(Occasion::FirstStart)).await

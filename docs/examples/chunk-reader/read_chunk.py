@@ -27,11 +27,11 @@ ChunkHeader = namedtuple(
     " next_offset batch_count frame_count intent generation codec cipher zero first_time_ms"
     " last_time_ms plain_bytes total_len wrapped_key digest_before digest_after writer_mac",
 )
-SEALED_HEADER = struct.Struct("<8sHHI 16s 16s II QQ 32s 40s")
+SEALED_HEADER = struct.Struct("<8sHHI 16s 16s I BBH QQ 32s 40s")
 SealedHeader = namedtuple(
     "SealedHeader",
-    "magic version header_len kind cluster_id ident frame_count zero plain_bytes total_len kek_id"
-    " wrapped_key",
+    "magic version header_len kind cluster_id ident frame_count codec cipher zero plain_bytes"
+    " total_len kek_id wrapped_key",
 )
 FRAME_ROW = struct.Struct("<QQ IIII 16s 32s")
 FrameRow = namedtuple(
@@ -127,6 +127,7 @@ def open_key_object(data, keks, cluster_id, stream_id):
     header = SealedHeader._make(SEALED_HEADER.unpack_from(data))
     known = (header.magic, header.version, header.header_len, header.kind)
     check(known == (b"PYRSEAL1", 1, SEALED_HEADER.size, 1), "not a version 1 key object")
+    check((header.codec, header.cipher) == (1, 1), "it has an unknown codec or cipher")
     ident = struct.pack("<QQ", stream_id, 0)
     check((header.cluster_id, header.ident) == (cluster_id, ident), "it belongs to another stream")
     kek_id = header.kek_id.rstrip(b"\0").decode()

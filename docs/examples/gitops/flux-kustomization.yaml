@@ -15,7 +15,7 @@ spec:
     name: flux-system
   # Flux evaluates inProgress, failed and current in this order, and keeps waiting if none is true.
   healthCheckExprs:
-    - apiVersion: pyramid.dev/v1alpha1
+    - apiVersion: pyramid.dev/v1
       kind: Writer
       inProgress: &outdated >-
         !status.conditions.exists(c, c.type == 'Ready' &&
@@ -25,13 +25,13 @@ spec:
       current: >-
         status.conditions.exists(c, c.type == 'Ready' && c.status == 'True') &&
         !status.conditions.exists(c, c.type in ['Progressing', 'Degraded', 'Paused'] && c.status == 'True')
-    - apiVersion: pyramid.dev/v1alpha1
+    - apiVersion: pyramid.dev/v1
       kind: Stream
       inProgress: *outdated
       failed: *stalled
       current: &ready >-
         status.conditions.exists(c, c.type == 'Ready' && c.status == 'True')
-    - apiVersion: pyramid.dev/v1alpha1
+    - apiVersion: pyramid.dev/v1
       kind: Subscription
       inProgress: *outdated
       failed: *stalled

@@ -1,5 +1,5 @@
 # The default Writer, declared in Git. Install the chart with defaultWriter.create=false.
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: default
@@ -13,7 +13,7 @@ spec:
   replicas: 3
   allowedStreams:
     from: All
-  objectStorage:
+  objectStore:
     bucket: my-events
     region: eu-north-1
     credentialsSecretRef:

@@ -29,7 +29,7 @@ has_more_than() { (($(rows) > $1)); }
 # Succeeds if there is a leader, and both followers have its log up to a few entries.
 is_healthy() {
     "$pyramid" replica list --output json >replicas.json 2>>list.log &&
-        (($(grep -cE '"role":"(leader|follower)".*"lag":[0-9],' replicas.json) == 3))
+        (($(grep -cE '"role":"(leader|follower)".*"lag_entries":[0-9],' replicas.json) == 3))
 }
 leader() { grep '"role":"leader"' replicas.json | number "$1"; }
 

@@ -41,9 +41,9 @@ step "3. Seal the remaining records, and check that the object store holds only 
 "$pyramid" stream seal orders --wait
 mapfile -t chunks < <(find data/objects -name '*.pyc')
 info="$("$pyramid" stream info orders --output json)"
-[[ "$(number live_bytes <<<"$info")" -eq 0 && "$(number chunk_count <<<"$info")" -eq ${#chunks[@]} ]] ||
+[[ "$(number unshipped_bytes <<<"$info")" -eq 0 && "$(number chunk_count <<<"$info")" -eq ${#chunks[@]} ]] ||
     fail "some records are not in chunks: $info"
-plain=$(wc -c <expected) stored=$(number chunk_bytes <<<"$info")
+plain=$(wc -c <expected) stored=$(number shipped_bytes <<<"$info")
 echo "${#chunks[@]} chunks, $stored bytes for $plain bytes of orders"
 echo "\"$marker\": $(grep -c "$marker" expected) lines of the file," \
     "$(grep -rla "$marker" data/objects | wc -l) objects in the store"

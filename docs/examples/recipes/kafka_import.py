@@ -26,9 +26,9 @@ def to_line(message):
 
 def read_cursor(partition):
     response = pyramid.post("/records", headers={"Pyramid-Cursor": f"{topic}/{partition}"})
-    if "position" not in response.json():
+    if "cursor_value" not in response.json():
         sys.exit(response.text)
-    return response.json()["position"] or ""
+    return response.json()["cursor_value"] or ""
 
 
 while True:  # Each round starts from the cursors, and so notices a recovery or a new partition.
@@ -39,8 +39,8 @@ while True:  # Each round starts from the cursors, and so notices a recovery or 
     for _ in range(300):
         for partition, messages in groupby(kafka.consume(100, timeout=0.1), Message.partition):
             lines = {message.offset(): to_line(message) for message in messages}
-            move = {"Pyramid-Cursor": f"{topic}/{partition}", "Pyramid-Base": cursors[partition], "Pyramid-Next": str(max(lines) + 1)}
+            move = {"Pyramid-Cursor": f"{topic}/{partition}", "Pyramid-Cursor-Base": cursors[partition], "Pyramid-Cursor-Next": str(max(lines) + 1)}
             response = pyramid.post("/records", content="\n".join(lines.values()), headers=move)
             if not response.is_success:  # Also after a 409, because the consumer is not at the stored cursor.
                 sys.exit(response.text)
-            cursors[partition] = move["Pyramid-Next"]
+            cursors[partition] = move["Pyramid-Cursor-Next"]

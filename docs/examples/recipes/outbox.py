@@ -20,9 +20,9 @@ db.execute("SELECT pg_advisory_lock(7410);" + TABLE)  # Other copies of this pro
 lines, move = [], {}  # Without these, the request only reads the cursor: the mark of the last row in the stream.
 while True:
     response = pyramid.post("/records", content="\n".join(lines), headers=move)
-    if "position" not in response.json():
+    if "cursor_value" not in response.json():
         raise SystemExit(response.text)
-    base = response.json()["position"] or ""
+    base = response.json()["cursor_value"] or ""
     last = db.execute("SELECT number FROM outbox WHERE mark = %s", [base]).fetchone() if base else [0]
     if not last:
         raise SystemExit(f"no row has the mark {base}; was the database restored? See docs/guides/outbox.md")
@@ -31,5 +31,5 @@ while True:
     db.execute(NUMBER)
     rows = db.execute("SELECT mark, key, value FROM outbox WHERE number > %s ORDER BY number LIMIT 100", last).fetchall()
     lines = [json.dumps({"key": key, "value": value, "headers": [{"name": "mark", "value": mark}]}) for mark, key, value in rows]
-    move = {"Pyramid-Base": base, "Pyramid-Next": rows[-1][0]} if rows else {}
+    move = {"Pyramid-Cursor-Base": base, "Pyramid-Cursor-Next": rows[-1][0]} if rows else {}
     time.sleep(0 if rows else 0.1)

@@ -1,6 +1,6 @@
 # Checks every night that the Writer "default" can be recovered from its bucket. The job reads the
 # newest objects and a sample of the others, and changes nothing. Fill in the values from the Writer's
-# spec.objectStorage, then apply it in the Writer's namespace.
+# spec.objectStore, then apply it in the Writer's namespace.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -28,13 +28,13 @@ spec:
           containers:
             - name: pyramid
               image: localhost/pyramid:0.1.0
-              args: ["verify", "--max-age", "30m"]
+              args: ["verify", "--max-staleness", "30m"]
               env:
-                # For gs://BUCKET or az://ACCOUNT/CONTAINER, remove PYRAMID_S3_REGION.
+                # For gs://BUCKET or az://ACCOUNT/CONTAINER, remove PYRAMID_STORE_REGION.
                 - {name: PYRAMID_OBJECT_STORE, value: "s3://my-events"}
-                - {name: PYRAMID_OBJECT_PREFIX, value: pyramid-system/default}
-                - {name: PYRAMID_S3_REGION, value: eu-north-1}
-                # If the Writer has objectStorage.endpoint:
+                - {name: PYRAMID_STORE_PREFIX, value: pyramid-system/default}
+                - {name: PYRAMID_STORE_REGION, value: eu-north-1}
+                # If the Writer has objectStore.endpoint:
                 # - {name: PYRAMID_STORE_ENDPOINT, value: "https://s3.example.com"}
                 # If it has caConfigMapRef, also mount that ConfigMap, and name its file:
                 # - {name: PYRAMID_STORE_CA, value: /etc/pyramid/store-ca/ca.crt}

@@ -21,7 +21,7 @@ The chart rejects unknown values. To [install Pyramid](docs/guides/install.md), 
 ```yaml
 defaultWriter:
   spec:
-    objectStorage:
+    objectStore:
       bucket: my-events
 ```
 

@@ -7,19 +7,20 @@ from dataclasses import dataclass
 
 from markup import alternatives, bullets, code, entry, fence, inline, link, sentence, title
 
-SERVERS = ("pyramid-writer", "pyramid-pusher", "pyramid-operator")
+# The operator is left out, because only the chart starts it.
+SERVERS = ("pyramid-writer", "pyramid-pusher")
 # The groups of options that many commands of the CLI have. They are listed once.
 SHARED_GROUPS = ("Connection options", "Kubernetes options")
 # The title and the indented body of a section that clap prints.
 SECTION = re.compile(r"\n*(Commands|Arguments|Options|[A-Z][\w ,]* options):\n((?: .*\n|\n)*)")
 
 INTRODUCTION = """\
-This page has the `--help` of every command of [`pyramid`](#pyramid), and the flags of the three servers:
-[`pyramid-writer`](#pyramid-writer), [`pyramid-pusher`](#pyramid-pusher) and [`pyramid-operator`](#pyramid-operator).
+This page has the `--help` of every command of [`pyramid`](#pyramid), and the flags of
+[`pyramid-writer`](#pyramid-writer) and [`pyramid-pusher`](#pyramid-pusher).
 A flag takes precedence over its environment variable.
 On Kubernetes, the servers get their flags from the [custom resources](docs/reference/crds.md) and the [chart's values](docs/reference/chart.md).
 
-See also [how to use the CLI](docs/reference/cli-usage.md), and the [exit codes](docs/reference/errors.md#exit-codes)."""
+See also [how to use the CLI](docs/reference/cli-usage.md), [how to write durations and sizes](docs/reference/cli-usage.md#durations-and-sizes), and the [exit codes](docs/reference/errors.md#exit-codes)."""
 
 
 @dataclass

@@ -18,10 +18,10 @@ KUBERNETES_API = "https://kubernetes.io/docs/reference/kubernetes-api"
 POD_SCHEDULING = f"{KUBERNETES_API}/workload-resources/pod-v1/#scheduling"
 # The fields whose types are documented elsewhere.
 EXTERNAL_TYPES = {
-    "spec.scheduling.affinity": f"[Affinity]({POD_SCHEDULING})",
-    "spec.scheduling.tolerations": f"[Toleration]({POD_SCHEDULING})",
-    "spec.scheduling.topologySpreadConstraints": f"[TopologySpreadConstraint]({POD_SCHEDULING})",
-    "spec.selector": f"[LabelSelector]({KUBERNETES_API}/common-definitions/label-selector/)",
+    "spec.pod.affinity": f"[Affinity]({POD_SCHEDULING})",
+    "spec.pod.tolerations": f"[Toleration]({POD_SCHEDULING})",
+    "spec.pod.topologySpreadConstraints": f"[TopologySpreadConstraint]({POD_SCHEDULING})",
+    "spec.streamSelector": f"[LabelSelector]({KUBERNETES_API}/common-definitions/label-selector/)",
     "status.conditions": "[Condition](docs/reference/conditions.md)",
 }
 

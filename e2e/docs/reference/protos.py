@@ -18,7 +18,7 @@ Generate a client from the [.proto files]({PROTOS}/pyramid/v1).
 - [Writer](#writer) appends and reads directly, with mutual TLS.
 - [Issuer](#issuer) issues the certificate for that on Kubernetes.
 
-The operator's API is described in [admin.proto]({PROTOS}/pyramid/v1/admin.proto).
+The services `Admin` and `Raft` and the call `Writer.Attach` are only for Pyramid's own programs, and not for applications.
 See also the rules of the [push protocol](docs/reference/push-protocol.md) and of [appends](docs/reference/appends.md)."""
 
 # The lists in a descriptor, with the field numbers by which source locations refer to them.

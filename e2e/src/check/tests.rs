@@ -56,7 +56,10 @@ impl HistoryBuilder {
     /// Adds an append that is definitely refused.
     fn refused_append(mut self, records: &[u64]) -> Self {
         let op = self.invoke("producer", append(records));
-        self.line("producer", HistoryEvent::Fail { op, reason: "FENCED".into(), next: None });
+        self.line(
+            "producer",
+            HistoryEvent::Fail { op, reason: "PRODUCER_FENCED".into(), next: None },
+        );
         self
     }
 

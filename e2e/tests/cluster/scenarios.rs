@@ -11,6 +11,7 @@ mod admission;
 mod authorization;
 mod certificates;
 mod cli;
+mod compatibility;
 mod deletion;
 mod delivery;
 mod display;
@@ -55,14 +56,15 @@ const REMOTE_NAMESPACE: &str = "elsewhere";
 /// statistics are frequent, and certificates expire within minutes. The shortest lifetime still
 /// covers the scenarios without operators, because a Pod's certificate is renewed at least two
 /// minutes before it expires.
-const CHART_VALUES: &str = "--set waits.chunkUrlSeconds=5 --set waits.statsSeconds=5 \
+const CHART_VALUES: &str = "--set writer.chunkURLLifetimeSeconds=5 \
+                      --set operator.statusIntervalSeconds=5 \
                       --set pki.writerLifetimeSeconds=420 --set pki.operatorLifetimeSeconds=360 \
                       --set pki.podLifetimeSeconds=360";
 
 /// The scenarios that share the default Writer need only one replica, which saves CPU time. They
 /// wait for the erasure of deleted Streams, so its recovery window is short.
 const WRITER_VALUES: &str = "--set defaultWriter.spec.replicas=1 \
-                             --set defaultWriter.spec.objectStorage.recoveryWindowSeconds=5";
+                             --set defaultWriter.spec.objectStore.recoveryWindowSeconds=5";
 
 /// Returns [`CHART_VALUES`] with [`REMOTE_NAMESPACE`] enabled as a Writer namespace.
 fn values() -> String {
@@ -336,6 +338,18 @@ async fn planned_handovers_are_short() {
     let cluster = open_or_start_cluster(&dir).await;
     ensure_installed(&cluster, INSTALL_COMMAND).await;
     timed("planned handovers", replicas::measure_handovers(&cluster).boxed_local()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the images of an earlier revision; run `make upgrade-test FROM=REVISION`"]
+async fn earlier_revision_is_upgraded() {
+    let Some(revision) = env_var("PYRAMID_REVISION") else {
+        panic!("PYRAMID_REVISION is not set; run `make upgrade-test FROM=REVISION`");
+    };
+    let dir = TestDir::new().unwrap();
+    let cluster = start_cluster(&dir).await;
+    let phases = compatibility::upgrade_from(&cluster, Path::new(&revision)).boxed_local();
+    timed("the upgrade test", phases).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -23,8 +23,8 @@ const CHUNK_BYTES: u64 = 4 << 20;
 
 #[tokio::test]
 async fn python_reader_prints_the_same_records_as_the_cli() {
-    let options =
-        TestEnvOptions { flags: vec![("--chunk-bytes", CHUNK_BYTES)], ..TestEnvOptions::default() };
+    let flags = vec![("--chunk-bytes", CHUNK_BYTES.to_string())];
+    let options = TestEnvOptions { flags, ..TestEnvOptions::default() };
     let mut env = TestEnv::bootstrap(options, &[STREAM]).await.unwrap();
     let mut next_offset = 0;
     // The digest of the second chunk continues that of the first one.

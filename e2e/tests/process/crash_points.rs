@@ -49,7 +49,7 @@ const TEMP_EXTENSION: &str = ".tmp";
 const SPARE_PREFIX: &str = "spare";
 
 /// The chunk age, which also determines how soon checkpoints and snapshots are due.
-const CHUNK_AGE_MS: u64 = 1_000;
+const CHUNK_AGE: &str = "1s";
 
 /// Large chunks need few uploads, so the WAL can be purged soon.
 const CHUNK_BYTES: u64 = 2 << 20;
@@ -78,7 +78,8 @@ async fn acknowledged_records_survive_every_crash_point() {
     // This many records alone fill more than five chunks.
     let minimum = MinActivity { acknowledged_records: 1_000, sealed_chunks: 5, faults };
     let mut suite = SuiteConfig::new("crash points", minimum);
-    let flags = vec![("--chunk-age-ms", CHUNK_AGE_MS), ("--chunk-bytes", CHUNK_BYTES)];
+    let flags =
+        vec![("--chunk-age", CHUNK_AGE.to_owned()), ("--chunk-bytes", CHUNK_BYTES.to_string())];
     suite.options = TestEnvOptions { has_bucket: true, flags, ..TestEnvOptions::default() };
     suite.value_bytes = VALUE_BYTES;
     let kill_all = async |run: &mut TestRun| {

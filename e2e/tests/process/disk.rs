@@ -111,13 +111,13 @@ const CUTS_VARIABLE: &str = "PYRAMID_POWER_CUTS";
 const DISK_BYTES: u64 = 1 << 30;
 
 /// A short chunk age makes checkpoints frequent, so that power cuts hit them too.
-const CHUNK_AGE_MS: u64 = 1_000;
+const CHUNK_AGE: &str = "1s";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_records_survive_power_loss() {
     let cuts = count_from_env(CUTS_VARIABLE, DEFAULT_POWER_CUTS);
     let mut suite = SuiteConfig::new("power suite", min_activity(cuts, [Fault::PowerLoss]));
-    let flags = vec![("--chunk-age-ms", CHUNK_AGE_MS)];
+    let flags = vec![("--chunk-age", CHUNK_AGE.to_owned())];
     suite.options =
         TestEnvOptions { disk_bytes: Some(DISK_BYTES), flags, ..TestEnvOptions::default() };
     let cut_all = async |run: &mut TestRun| {

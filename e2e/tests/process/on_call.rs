@@ -17,7 +17,7 @@ wait_for() { until "$@"; do sleep 0.2; done; }
 shows() { pyramid sub status billing | grep -E -- "$1"; }
 start_pusher() {
     pyramid-pusher --writer 127.0.0.1:7400,127.0.0.2:7400,127.0.0.3:7400 --tls tls-billing \
-        --subscriptions billing --pod-name billing-1 --chunk-directory .pyramid/objects \
+        --subscriptions billing --pod-name billing-1 --store-dir .pyramid/objects \
         --local-listen 127.0.0.1:0 --ops-listen 127.0.0.1:0 2>>pusher.log &
     pusher=$!
 }
@@ -27,7 +27,7 @@ start_application() {
 }
 has_three_replicas() {
     pyramid replica list --output json >replicas
-    [ $(grep -cE '"role":"(leader|follower)".*"lag":[0-9],' replicas) = 3 ]
+    [ $(grep -cE '"role":"(leader|follower)".*"lag_entries":[0-9],' replicas) = 3 ]
 }
 kill_leader() {
     wait_for has_three_replicas
@@ -45,7 +45,7 @@ wait_for pyramid stream create orders
 pyramid stream create orders-parked
 billing=$(pyramid certificate issue --identity billing --out tls-billing | grep -o 'spiffe://[^ ;,]*')
 pyramid stream grant orders-parked --append $billing
-pyramid sub create billing --stream orders --allow $billing
+pyramid sub apply billing --stream orders --attach $billing
 { seq 1000; echo poison; seq 1000; echo poison; seq 1000; } | pyramid stream append orders
 shows ' start .* 3002 +3002 '
 start_pusher
@@ -66,7 +66,7 @@ wait_for is_rejected_again
 skip
 crash
 wait_for shows 'HALTED_REJECTED +reported +2001 '
-pyramid sub create billing --stream orders --allow $billing --park-to orders-parked
+pyramid sub apply billing --stream orders --attach $billing --park-to orders-parked
 crash
 wait_for shows CAUGHT_UP
 table_is_exact

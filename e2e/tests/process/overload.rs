@@ -69,7 +69,10 @@ async fn overload_stays_within_all_limits() {
     let minimum = min_activity(1, [Fault::Overload]);
     let minimum = MinActivity { acknowledged_records: 1_000, sealed_chunks: 1, ..minimum };
     let mut suite = SuiteConfig::new("overload", minimum);
-    let flags = vec![("--memory-bytes-max", MEMORY_BYTES), ("--wal-bytes-max", WAL_BYTES)];
+    let flags = vec![
+        ("--max-memory-bytes", MEMORY_BYTES.to_string()),
+        ("--max-wal-bytes", WAL_BYTES.to_string()),
+    ];
     suite.options = TestEnvOptions { flags, ..TestEnvOptions::default() };
     let overload = async |run: &mut TestRun| {
         run.env.api.put_streams([FLOOD_STREAM]).await?;
@@ -226,7 +229,7 @@ async fn read_until(
         let batches = match response.context("the read ended unexpectedly")? {
             Item::Batches(batches) => batches.batches,
             Item::Refused(refusal) => return Err(Status::from(refusal).into()),
-            Item::Start(_) | Item::Chunk(_) | Item::CaughtUp(_) | Item::Moved(_) => continue,
+            Item::Start(_) | Item::Chunk(_) | Item::CaughtUp(_) | Item::ContinueAt(_) => continue,
         };
         for batch in batches {
             let batch = Batch::decode(batch)?;
@@ -273,6 +276,10 @@ impl ResourcePeaks {
             .collect();
         for (name, max) in &values {
             let Some(name) = name.strip_suffix("_max_bytes") else { continue };
+            // A tenant's limit can fall below its usage.
+            if name == "pyramid_writer_tenant" {
+                continue;
+            }
             let used = ["", "_used"]
                 .iter()
                 .find_map(|kind| values.get(format!("{name}{kind}_bytes").as_str()));

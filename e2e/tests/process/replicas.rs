@@ -390,7 +390,7 @@ impl<'a> FaultInjector<'a> {
         let status = replica.spec.spawn()?.wait_for_exit(PROGRESS_TIMEOUT).await?;
         let log = replica.log()?;
         let message = log.lines().next_back().unwrap_or_default();
-        ensure!(status.code() == Some(75), "{status}: {message}");
+        ensure!(status.code() == Some(81), "{status}: {message}");
         for part in ["acknowledged data is damaged", "pyramid replica replace"] {
             ensure!(message.contains(part), "{message}");
         }

@@ -43,7 +43,7 @@ pub(crate) struct TestEnvOptions {
     /// in a private network.
     pub(crate) is_replicated: bool,
     /// Additional flags for the Writer.
-    pub(crate) flags: Vec<(&'static str, u64)>,
+    pub(crate) flags: Vec<(&'static str, String)>,
     /// The command that starts the application, or `None` for the sample application.
     pub(crate) application: Option<Vec<String>>,
     /// Whether the sample application receives its pushes over HTTP.
@@ -139,7 +139,7 @@ impl TestEnv {
             let spec = ProcessSpec::new(name, program("pyramid-pusher")?, "ready ", &dir)
                 .args(["--writer", &writers.join(","), "--subscriptions", &subscription])
                 .flags([("--local-listen", loopback(local)), ("--ops-listen", loopback(0))])
-                .flags([("--chunk-directory", dir.join("objects").display())])
+                .flags([("--store-dir", dir.join("objects").display())])
                 .flags([("--tls", identities.pusher.display())])
                 .args(["--store-http"]);
             anyhow::Ok(spec.through("env", ALLOCATOR_ENV))

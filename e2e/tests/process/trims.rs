@@ -48,7 +48,7 @@ async fn pushers_stay_attached_and_idle_during_trims() {
 async fn compare(dir: &TestDir, count: u32) -> anyhow::Result<()> {
     // The Watch calls of 300 pushers reserve 300 MiB.
     let spec = writer::spec(program("pyramid-writer")?, dir)?.flags([SMALL_SEGMENTS]);
-    let writer = spec.flags([("--memory-bytes-max", 4_u64 << 30)]).start().await?;
+    let writer = spec.flags([("--max-memory-bytes", 4_u64 << 30)]).start().await?;
     let api = WriterApi::of(&writer)?;
     api.bootstrap().await?;
     let others = (1..count * 10 / 3).map(|number| format!("stream-{number}"));

@@ -227,3 +227,19 @@ fn mentioned_metrics_exist() {
     assert_no_problems(&problems);
     assert!(count > 100, "only {count} names were checked");
 }
+
+#[test]
+fn chart_and_keda_example_use_only_stable_metrics() {
+    let files = checkout();
+    let page = files.iter().find(|file| file.path == METRICS_PAGE).unwrap().text();
+    let entries = page.split("\n### `").filter_map(|entry| entry.split_once("`\n\n"));
+    let stable: BTreeSet<&str> =
+        entries.filter(|(_, text)| text.contains(". Stable.\n")).map(|(name, _)| name).collect();
+    let is_user = |file: &&RepoFile| {
+        file.path.starts_with("helm/") || file.path.starts_with("docs/examples/keda/")
+    };
+    let used = files.iter().filter(is_user).flat_map(|file| metric_names(file.text()));
+    let used: BTreeSet<&str> = used.map(|it| it.strip_suffix("_bucket").unwrap_or(it)).collect();
+    let diagnostic: Vec<_> = used.difference(&stable).collect();
+    assert!(diagnostic.is_empty(), "end the help texts of {diagnostic:?} with `. Stable`");
+}

@@ -50,7 +50,7 @@ impl DevProcess {
     /// Describes a `pyramid dev` with this data directory and the same bucket.
     pub(crate) fn spec(&self, dir: &str) -> ProcessSpec {
         ProcessSpec::new(dir, program("pyramid").unwrap(), "Pyramid is ready.", &self.dir)
-            .args(["dev", "--chunk-bytes", CHUNK_BYTES, "--object-prefix", "dev"])
+            .args(["dev", "--chunk-bytes", CHUNK_BYTES, "--store-prefix", "dev"])
             .flags([("--data-dir", self.dir.join(dir).display())])
             .flags(["--listen", "--admin-listen", "--local-listen"].map(|it| (it, "127.0.0.1:0")))
             .flags(self.store.clone())
@@ -123,7 +123,7 @@ async fn verify_detects_chunks_missing_from_the_bucket() {
         let bytes = store.get(gone, 0..len).await.unwrap().bytes;
         store.delete(gone).await.unwrap();
         let (code, output) = dev.run(&["verify"]).await;
-        assert_eq!(code, Some(1), "{output}");
+        assert_eq!(code, Some(3), "{output}");
         let missing = format!("finding: {gone} is missing or damaged");
         assert!(output.contains(&missing), "{output} lacks {missing}");
         store.put(gone, bytes, pyramid_storage::object_store::Condition::Absent).await.unwrap();

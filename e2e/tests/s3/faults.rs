@@ -203,7 +203,7 @@ async fn store_outage_blocks_no_append_until_wal_is_full() {
     /// The number of appends per stream while the store is unresponsive.
     const ROUNDS: u64 = 8;
 
-    let flags = ["--wal-bytes-max", &WAL_BYTES_MAX.to_string()];
+    let flags = ["--max-wal-bytes", &WAL_BYTES_MAX.to_string()];
     let env = start_env(Bucket::http().await, 13, LARGE_CHUNK_BYTES, &flags).await.unwrap();
     let mut load = RecordingAppender::new(&env, 13, LARGE_RECORD_BYTES);
     load.append().await.unwrap();

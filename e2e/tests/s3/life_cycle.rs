@@ -35,26 +35,38 @@ const UNSET_PROXY_VARIABLES: &str = "-uHTTP_PROXY -uHTTPS_PROXY -uALL_PROXY -uNO
 pub(crate) struct Installation {
     writer: Option<(Process, WriterApi)>,
     pub(crate) store: StoreConfig,
-    /// The environment of the Writer and the pusher, as `NAME=VALUE`.
-    variables: Vec<String>,
+    /// The value of `--store-prefix`.
+    prefix: Option<String>,
+    /// The arguments of `env`, through which the programs are started.
+    environment: Vec<String>,
     values: Vec<Vec<u8>>,
     pub(crate) dir: TestDir,
 }
 
 impl Installation {
-    /// Prepares an installation without starting its Writer.
+    /// Prepares an installation without starting its Writer. Each variable is `NAME=VALUE`.
     pub(crate) fn new(store: StoreConfig, variables: Vec<String>) -> Self {
-        Self { writer: None, store, variables, values: Vec::new(), dir: TestDir::new().unwrap() }
+        let unset = UNSET_PROXY_VARIABLES.split(' ').map(str::to_owned);
+        let (environment, dir) = (unset.chain(variables).collect(), TestDir::new().unwrap());
+        Self { writer: None, store, prefix: None, environment, values: Vec::new(), dir }
+    }
+
+    /// Prepares an installation below a prefix of a user's bucket. It uses the machine's proxy.
+    pub(crate) fn below(store: StoreConfig, prefix: String) -> Self {
+        Self { prefix: Some(prefix), environment: Vec::new(), ..Self::new(store, Vec::new()) }
     }
 
     fn with_environment(&self, spec: ProcessSpec) -> ProcessSpec {
-        let unset = UNSET_PROXY_VARIABLES.split(' ');
-        spec.through("env", unset.chain(self.variables.iter().map(String::as_str)))
+        spec.through("env", &self.environment)
+    }
+
+    fn store_flags(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
+        self.store.flags().chain(self.prefix.clone().map(|prefix| ("--store-prefix", prefix)))
     }
 
     pub(crate) fn writer_spec(&self) -> ProcessSpec {
         let spec = writer::spec(program("pyramid-writer").unwrap(), &self.dir).unwrap();
-        self.with_environment(spec.flags([SMALL_SEGMENTS]).flags(self.store.flags()))
+        self.with_environment(spec.flags([SMALL_SEGMENTS]).flags(self.store_flags()))
     }
 
     fn api(&self) -> &WriterApi {
@@ -135,15 +147,14 @@ impl Installation {
             .args(["recover"])
             .flags(paths.map(|(flag, name)| (flag, self.dir.join(name).display().to_string())))
             .flags([SMALL_SEGMENTS])
-            .flags(self.store.flags());
+            .flags(self.store_flags());
         let spec = self.with_environment(spec);
         capture_stdout(Command::new(spec.program).args(spec.arguments), None).await
     }
 }
 
-/// Runs the whole life cycle in an empty bucket.
-pub(crate) async fn check_life_cycle(store: StoreConfig) {
-    let mut installation = Installation::new(store, Vec::new());
+/// Runs the whole life cycle of a new installation.
+pub(crate) async fn check_life_cycle(installation: &mut Installation) {
     installation.bootstrap().await;
     for _ in 0..3 {
         installation.ship_chunk().await;

@@ -2,7 +2,7 @@
 //! replay from the bucket.
 //!
 //! `make build tools` builds the programs and installs the server. The tests in `stores` need other
-//! servers, and only `make stores-test` runs them.
+//! servers, and only `make stores-test` runs them. With `STORE=URL`, it runs `account` instead.
 
 #![allow(
     clippy::unwrap_used,
@@ -11,6 +11,7 @@
     reason = "all of this is test code"
 )]
 
+mod account;
 mod conditions;
 mod contract;
 mod dev;

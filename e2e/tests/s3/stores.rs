@@ -1,6 +1,7 @@
 //! The contract, the life cycle and the errors of each kind of store, against other servers than
 //! `SeaweedFS`. `make stores-test` installs the servers and runs these tests.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,15 +10,22 @@ use futures::{StreamExt, stream};
 use pyramid_e2e::process::{free_port, log_line};
 use pyramid_storage::object_store::contract::{self, bytes, get_whole_object, key, list_all};
 use pyramid_storage::object_store::{
-    Condition, Error, LISTING_LEN_MAX, ListedObject, RetryingStore, Version,
+    Condition, Error, LISTING_LEN_MAX, ListedObject, ObjectStore, RetryingStore, Version,
 };
 
 use crate::conditions::{check_first_start_is_refused, check_recovery_is_refused};
 use crate::errors::try_operations;
 use crate::fetch::fetch;
-use crate::life_cycle::check_life_cycle;
+use crate::life_cycle::{Installation, check_life_cycle};
 use crate::servers::{Server, ServerKind};
 use crate::test_env::{StoreConfig, fetcher};
+
+pub(crate) const CONCURRENT_REQUESTS: usize = 16;
+
+pub(crate) const LISTING_KEYS: [&str; 9] =
+    ["a/b", "a/b-c", "a/b.c", "a/b0/x", "a/b0/y-1.pyc", "a/b0/y-10.pyc", "a0", "ab/c", "b"];
+pub(crate) const LISTING_PREFIXES: [&str; 11] =
+    ["", "a", "a/", "a/b", "a/b-", "a0", "b", "b/", "c", "a/b0/", "a/b0/y-1"];
 
 macro_rules! store_tests {
     ($module:ident, $kind:expr, [$($test:ident),+ $(,)?]) => {
@@ -81,8 +89,10 @@ store_tests!(garage, ServerKind::Garage, [first_start_and_recovery_are_refused])
 async fn objects_meet_the_contract(server: &Server) {
     contract::check_round_trip(server.new_bucket().await.open().await).await;
     contract::check_ranges(server.new_bucket().await.open().await).await;
+    check_large_object(server.new_bucket().await.open().await).await;
+}
 
-    let store = server.new_bucket().await.open().await;
+pub(crate) async fn check_large_object(store: Arc<dyn ObjectStore>) {
     let chunk: Bytes = (0..=250).cycle().take(9 << 20).collect();
     store.put(&key("a"), chunk.clone(), Condition::Absent).await.unwrap();
     assert!(get_whole_object(&*store, "a").await.unwrap() == chunk, "the object has changed");
@@ -106,16 +116,16 @@ async fn only_existing_objects_have_conditions(server: &Server) {
 }
 
 async fn listings_meet_the_contract(server: &Server) {
-    let keys =
-        ["a/b", "a/b-c", "a/b.c", "a/b0/x", "a/b0/y-1.pyc", "a/b0/y-10.pyc", "a0", "ab/c", "b"];
-    let prefixes = ["", "a", "a/", "a/b", "a/b-", "a0", "b", "b/", "c", "a/b0/", "a/b0/y-1", "/"];
-    contract::check_listing(server.new_bucket().await.open().await, &keys, &prefixes).await;
+    let prefixes: Vec<&str> = LISTING_PREFIXES.into_iter().chain(["/"]).collect();
+    contract::check_listing(server.new_bucket().await.open().await, &LISTING_KEYS, &prefixes).await;
+    check_pagination(server.new_bucket().await.open().await).await;
+}
 
-    let store = server.new_bucket().await.open().await;
+pub(crate) async fn check_pagination(store: Arc<dyn ObjectStore>) {
     let object = |number| ListedObject { key: key(&format!("p/{number:05}.pyc")), len: 1 };
     let objects: Vec<ListedObject> = (0..=LISTING_LEN_MAX).map(object).collect();
     let puts = objects.iter().map(|object| store.put(&object.key, bytes("x"), Condition::None));
-    let mut puts = stream::iter(puts).buffer_unordered(16);
+    let mut puts = stream::iter(puts).buffer_unordered(CONCURRENT_REQUESTS);
     while let Some(put) = puts.next().await {
         put.unwrap();
     }
@@ -126,18 +136,22 @@ async fn listings_meet_the_contract(server: &Server) {
 }
 
 async fn signed_url_reads_only_its_object(server: &Server) {
-    let (store, reader) = (server.new_bucket().await.open().await, fetcher(None));
+    check_signed_url(server.new_bucket().await.open().await, None).await;
+}
+
+pub(crate) async fn check_signed_url(store: Arc<dyn ObjectStore>, ca_file: Option<PathBuf>) {
+    let reader = fetcher(ca_file);
     for name in ["a", "b"] {
         store.put(&key(name), bytes("0123456789"), Condition::None).await.unwrap();
     }
     let url = store.locate(&key("a"), 4..8, Duration::from_secs(3600)).await.unwrap();
     assert_eq!(fetch(&reader, &url, 1..100).await, Ok(bytes("567")));
-    let error = fetch(&reader, &url.replacen("/a?", "/b?", 1), 0..4).await.unwrap_err();
+    let error = fetch(&reader, &url.replacen("a?", "b?", 1), 0..4).await.unwrap_err();
     assert!(matches!(error, Error::Expired { .. } | Error::Refused { .. }), "{error:?}");
 }
 
 async fn records_survive_the_life_cycle(server: &Server) {
-    check_life_cycle(server.new_bucket().await).await;
+    check_life_cycle(&mut Installation::new(server.new_bucket().await, Vec::new())).await;
 }
 
 /// Returns the errors of a put and a listing. A get cannot always tell a missing bucket from a

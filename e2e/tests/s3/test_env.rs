@@ -55,7 +55,7 @@ impl TestEnv {
             .flags([("--listen", &address), ("--admin-listen", &admin_address)])
             .flags([SMALL_SEGMENTS])
             .flags(bucket.flags())
-            .flags([("--object-prefix", "some/where"), ("--store-endpoint", &proxy.url())]);
+            .flags([("--store-prefix", "some/where"), ("--store-endpoint", &proxy.url())]);
         let api = WriterApi::new(vec![address], slice::from_ref(&admin_address), None)?;
         Ok(Self { bucket, proxy, api, admin_address, dir, spec, writer: None })
     }
@@ -177,7 +177,7 @@ impl StoreConfig {
         let flags = [
             ("--object-store", Some(self.url.clone())),
             ("--store-endpoint", endpoint),
-            ("--s3-region", region),
+            ("--store-region", region),
             ("--store-ca", ca_file.map(text)),
             ("--store-credentials", credentials_dir.map(text)),
         ];

@@ -1,21 +1,25 @@
 # Overrides every default, except for the switches that bare.yaml covers, one of tag and digest per
 # image, and the resources that are not listed here.
 commonLabels: {team: platform}
-image: {registry: "registry.example.com:5000/pyramid", tag: 0.1.1, pullPolicy: Always}
+image: {registry: "registry.example.com:5000/pyramid"}
 imagePullSecrets: [{name: registry}, {name: mirror}]
 writer:
   image: {digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef", pullPolicy: Always}
   podSecurityContext: {fsGroup: null, fsGroupChangePolicy: null, supplementalGroups: [1000]}
+  chunkURLLifetimeSeconds: 60
+  featureLevelDelaySeconds: 0
 pusher:
   image: {tag: 0.1.1, pullPolicy: Never}
   imagePullSecrets: [{name: registry}]
   logLevel: debug
   resources: {requests: {cpu: 1}, limits: {cpu: 2, memory: 64Mi}}
-serviceAccount: {annotations: {note: x}}
 operator:
+  image: {tag: 0.1.1, pullPolicy: Always}
+  serviceAccount: {annotations: {note: x}}
   replicas: 3
   logLevel: pyramid_operator=debug,warn
   logFormat: json
+  statusIntervalSeconds: 1
   resources: {requests: {cpu: 10m}}
   priorityClassName: system-cluster-critical
   nodeSelector: {pool: infra}
@@ -27,21 +31,18 @@ operator:
   podSecurityContext: {runAsUser: 1000660000}
   extraEnv: [{name: TZ, value: Europe/Stockholm}]
   hostNetwork: true
-  dnsPolicy: Default
   ports: {webhook: 9443, issuer: 9444, ops: 9445}
 writerNamespaces: [shop, pyramid-system]
-createNamespaces: [shop]
 defaultWriter:
   annotations: {pyramid.dev/backed-up-keys: 0123456789abcdef0123456789abcdef}
   spec:
     storage: {size: 50Gi, storageClassName: fast}
-    objectStorage: {bucket: acme-events, region: eu-north-1, credentialsSecretRef: {name: acme-s3}}
-    chunks: {size: 16Mi, maxAgeSeconds: 600}
+    objectStore: {bucket: acme-events, region: eu-north-1, credentialsSecretRef: {name: acme-s3}}
+    chunks: {maxBytes: 16Mi, maxAgeSeconds: 600}
     allowedStreams: {from: Same}
     quotas: {default: {sharePercent: 25}, namespaces: [{name: shop, bytesPerSecond: 50Mi}]}
 injector: {failurePolicy: Ignore, timeoutSeconds: 10, excludedNamespaces: [legacy], enforce: false, caBundle: cm9vdAo=}
-pki: {trustDomain: acme.example, rootLifetimeSeconds: 7200, writerLifetimeSeconds: 600, operatorLifetimeSeconds: 360, podLifetimeSeconds: 360, unboundLifetimeSeconds: 360}
-waits: {resyncSeconds: 60, progressSeconds: 1, statsSeconds: 1, driftSeconds: 10, leaseSeconds: 5, chunkUrlSeconds: 60}
+pki: {trustDomain: acme.example, rootLifetimeSeconds: 7200, writerLifetimeSeconds: 600, operatorLifetimeSeconds: 360, podLifetimeSeconds: 360, userLifetimeSeconds: 360}
 clusterDomain: acme.local
 monitoring:
   podMonitor: {enabled: true, labels: {release: prometheus}}

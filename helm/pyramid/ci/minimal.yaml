@@ -1,5 +1,5 @@
 # Sets only a bucket.
 defaultWriter:
   spec:
-    objectStorage:
+    objectStore:
       bucket: acme-events

@@ -34,7 +34,7 @@ spec:
       name: Leader
       type: string
     - description: The number of bound Streams
-      jsonPath: .status.streams
+      jsonPath: .status.streamCount
       name: Streams
       type: integer
     - jsonPath: .status.conditions[?(@.type=='Ready')].status
@@ -49,13 +49,13 @@ spec:
       type: string
     - description: The age of the oldest record that is not archived in the bucket yet
       jsonPath: .status.recoveryPoint
-      name: RecoveryPoint
+      name: Recovery-Point
       priority: 1
       type: date
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
-    name: v1alpha1
+    name: v1
     schema:
       openAPIV3Schema:
         description: >-
@@ -103,7 +103,7 @@ spec:
                     maximum: 86400
                     minimum: 1
                     type: integer
-                  size:
+                  maxBytes:
                     description: >-
                       The size of the records at which a chunk is sealed, from 64Ki to 64Mi. Defaults
                       to 8Mi. The Writer reduces it if its memory limit is less than 12 times this
@@ -113,7 +113,7 @@ spec:
                     pattern: ^[0-9]+([.][0-9]+)?([kMGTPE]|[KMGTPE]i)?$
                     type: string
                     x-kubernetes-validations:
-                    - message: chunks.size must be from 64Ki to 64Mi
+                    - message: chunks.maxBytes must be from 64Ki to 64Mi
                       rule: "!isQuantity(self) || (quantity(self).compareTo(quantity('64Ki')) >= 0 && quantity(self).compareTo(quantity('64Mi')) <= 0)"
                 type: object
               encryption:
@@ -147,7 +147,7 @@ spec:
                 x-kubernetes-validations:
                 - message: image must be a reference such as registry.example.com/pyramid-writer:0.1.0
                   rule: self.matches('^[a-zA-Z0-9][a-zA-Z0-9._:/@-]*$')
-              objectStorage:
+              objectStore:
                 description: The bucket to which sealed chunks of the log are shipped.
                 properties:
                   account:
@@ -159,7 +159,7 @@ spec:
                     pattern: ^[a-z0-9]+$
                     type: string
                     x-kubernetes-validations:
-                    - message: objectStorage.account is immutable
+                    - message: objectStore.account is immutable
                       rule: self == oldSelf
                   archiveIntervalSeconds:
                     description: >-
@@ -177,7 +177,7 @@ spec:
                     pattern: ^[a-z0-9][a-z0-9._-]*[a-z0-9]$
                     type: string
                     x-kubernetes-validations:
-                    - message: objectStorage.bucket must not contain consecutive dots or be an IP address
+                    - message: objectStore.bucket must not contain consecutive dots or be an IP address
                       rule: "!self.contains('..') && !isIP(self)"
                   caConfigMapRef:
                     description: >-
@@ -218,14 +218,14 @@ spec:
                     minLength: 1
                     type: string
                     x-kubernetes-validations:
-                    - message: objectStorage.endpoint must be an http or https URL
+                    - message: objectStore.endpoint must be an http or https URL
                       rule: isURL(self) && url(self).getScheme() in ['https', 'http']
                     - message: >-
-                        objectStorage.endpoint must contain only a scheme, host and port, such as
+                        objectStore.endpoint must contain only a scheme, host and port, such as
                         https://s3.example.com:9000; put credentials in a Secret
                       rule: "!isURL(self) || self.matches('^[a-zA-Z]+://[^/?#@]+/?$')"
                     - message: >-
-                        objectStorage.endpoint must not point to an instance metadata service, such as
+                        objectStore.endpoint must not point to an instance metadata service, such as
                         169.254.169.254; use the address of an object store
                       rule: "!self.matches('(?i)^[a-z]+://(169[.]254[.][0-9.]*|0[.]0[.]0[.]0|100[.]100[.]100[.]200|168[.]63[.]129[.]16|192[.]0[.]0[.]192|metadata[.]?|metadata[.]google[.]internal[.]?|instance-data[.]?|[0-9]+([.][0-9]+){0,2}[.]?|([0-9]+[.]){4}|([0-9]+[.])*0[0-9]+([.][0-9]+)*|([^/:]*[.])?0x[0-9a-f]*[.]?|\\\\[(fe[89ab][0-9a-f]:.*|fd00:ec2::254|fd20:ce::254|::|.*[.%].*|(0*:)*:?ffff:.*)\\\\])(:[0-9]*)?/?$')"
                   prefix:
@@ -264,7 +264,7 @@ spec:
                     type: string
                     x-kubernetes-validations:
                     - message: >-
-                        objectStorage.region must consist of lowercase letters, digits and '-', such as
+                        objectStore.region must consist of lowercase letters, digits and '-', such as
                         eu-north-1
                       rule: self.matches('^[a-z0-9-]+$')
                 required:
@@ -272,302 +272,39 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - fieldPath: .bucket
-                  message: objectStorage.bucket is immutable
+                  message: objectStore.bucket is immutable
                   rule: self.bucket == oldSelf.bucket
                 - fieldPath: .prefix
-                  message: objectStorage.prefix cannot be added, changed or removed
+                  message: objectStore.prefix cannot be added, changed or removed
                   rule: >-
                     has(self.prefix) == has(oldSelf.prefix) && (!has(self.prefix) || self.prefix ==
                     oldSelf.prefix)
                 - fieldPath: .endpoint
-                  message: objectStorage.endpoint cannot be added or removed
+                  message: objectStore.endpoint cannot be added or removed
                   rule: has(self.endpoint) == has(oldSelf.endpoint)
                 - fieldPath: .provider
-                  message: objectStorage.provider is immutable
+                  message: objectStore.provider is immutable
                   rule: self.provider == oldSelf.provider
                 - fieldPath: .account
                   message: >-
-                    objectStorage.account is required for the provider Azure, and not allowed for
+                    objectStore.account is required for the provider Azure, and not allowed for
                     others
                   rule: has(self.account) == (self.provider == 'Azure')
                 - fieldPath: .region
-                  message: objectStorage.region applies only to the provider S3
+                  message: objectStore.region applies only to the provider S3
                   rule: "!has(self.region) || self.provider == 'S3'"
                 - fieldPath: .bucket
-                  message: objectStorage.bucket may contain underscores only with the provider GCS
+                  message: objectStore.bucket may contain underscores only with the provider GCS
                   rule: "!self.bucket.contains('_') || self.provider == 'GCS'"
                 - fieldPath: .bucket
                   message: >-
-                    objectStorage.bucket is an Azure container, and must not contain dots or
+                    objectStore.bucket is an Azure container, and must not contain dots or
                     consecutive hyphens
                   rule: self.provider != 'Azure' || !self.bucket.matches('[.]|--')
               pod:
                 description: >-
-                  The labels, annotations, service account, environment and user of the Pods. A
-                  change restarts the replicas, one at a time.
-                properties:
-                  annotations:
-                    additionalProperties:
-                      maxLength: 2048
-                      type: string
-                    description: >-
-                      Additional annotations. Those of pyramid.dev, AppArmor and seccomp are refused.
-                      Change any annotation for a rolling restart.
-                    maxProperties: 16
-                    type: object
-                    x-kubernetes-validations:
-                    - message: annotations of pyramid.dev, AppArmor and seccomp are not allowed here
-                      rule: >-
-                        self.all(key,
-                        !key.matches('^(pyramid[.]dev|[^/]*security[.](alpha|beta)[.]kubernetes[.]io)/'))
-                    - message: a key must have at most 317 characters
-                      rule: self.all(key, key.size() <= 317)
-                  env:
-                    description: Additional environment variables, such as HTTPS_PROXY.
-                    items:
-                      description: An environment variable.
-                      properties:
-                        name:
-                          description: >-
-                            The name of the variable. Of the Writer's own variables, only PYRAMID_LOG is
-                            allowed.
-                          maxLength: 128
-                          minLength: 1
-                          pattern: ^[A-Za-z_][A-Za-z0-9_]*$
-                          type: string
-                          x-kubernetes-validations:
-                          - message: >-
-                              pod.env must not set AWS_ENDPOINT_URL, AWS_ENDPOINT_URL_S3 or a PYRAMID_
-                              variable other than PYRAMID_LOG; use the fields of the Writer
-                            rule: self == 'PYRAMID_LOG' || !self.matches('^(PYRAMID_|AWS_ENDPOINT_URL(_S3)?$)')
-                        value:
-                          description: The value of the variable.
-                          maxLength: 2048
-                          type: string
-                        valueFrom:
-                          description: The source of the value, which is read when the container starts.
-                          properties:
-                            secretKeyRef:
-                              description: A key of a Secret in the Writer's namespace.
-                              properties:
-                                key:
-                                  description: The key in the Secret.
-                                  maxLength: 253
-                                  minLength: 1
-                                  pattern: ^[A-Za-z0-9._-]+$
-                                  type: string
-                                name:
-                                  description: The name of the Secret.
-                                  maxLength: 253
-                                  minLength: 1
-                                  pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
-                                  type: string
-                              required:
-                              - key
-                              - name
-                              type: object
-                          required:
-                          - secretKeyRef
-                          type: object
-                      required:
-                      - name
-                      type: object
-                      x-kubernetes-validations:
-                      - message: a variable in pod.env cannot have both value and valueFrom
-                        rule: "!has(self.value) || !has(self.valueFrom)"
-                    maxItems: 16
-                    type: array
-                    x-kubernetes-list-map-keys:
-                    - name
-                    x-kubernetes-list-type: map
-                  labels:
-                    additionalProperties:
-                      maxLength: 63
-                      pattern: ^([A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?)?$
-                      type: string
-                    description: Additional labels. Those that the operator or Kubernetes sets are refused.
-                    maxProperties: 16
-                    type: object
-                    x-kubernetes-validations:
-                    - message: >-
-                        pod.labels must not contain labels that Pyramid or Kubernetes sets, such as
-                        app.kubernetes.io/name and pyramid.dev/writer
-                      rule: >-
-                        self.all(key,
-                        !key.matches('^(pyramid[.]dev/|(statefulset|apps)[.]kubernetes[.]io/|(app[.]kubernetes[.]io/(name|instance|part-of|managed-by)|controller-revision-hash)$)'))
-                    - message: a key must have at most 317 characters
-                      rule: self.all(key, key.size() <= 317)
-                  securityContext:
-                    description: >-
-                      The user and groups of the Pods. Each field overrides that of the chart value
-                      writer.podSecurityContext.
-                    properties:
-                      fsGroup:
-                        description: The group that owns the volumes.
-                        format: int32
-                        minimum: 1
-                        type: integer
-                      runAsGroup:
-                        description: The primary group ID of the process. Defaults to that of the image.
-                        format: int32
-                        minimum: 1
-                        type: integer
-                      runAsUser:
-                        description: The user ID of the process. Defaults to that of the image.
-                        format: int32
-                        minimum: 1
-                        type: integer
-                      supplementalGroups:
-                        description: Additional group IDs of the process.
-                        items:
-                          format: int32
-                          minimum: 1
-                          type: integer
-                        maxItems: 16
-                        type: array
-                        x-kubernetes-list-type: atomic
-                    type: object
-                  serviceAccountAnnotations:
-                    additionalProperties:
-                      maxLength: 2048
-                      type: string
-                    description: >-
-                      Annotations for the service account "NAME-writer", such as
-                      eks.amazonaws.com/role-arn.
-                    maxProperties: 16
-                    type: object
-                    x-kubernetes-validations:
-                    - message: annotations of pyramid.dev, AppArmor and seccomp are not allowed here
-                      rule: >-
-                        self.all(key,
-                        !key.matches('^(pyramid[.]dev|[^/]*security[.](alpha|beta)[.]kubernetes[.]io)/'))
-                    - message: a key must have at most 317 characters
-                      rule: self.all(key, key.size() <= 317)
-                  serviceAccountName:
-                    description: >-
-                      An existing service account to use instead of "NAME-writer", which the operator
-                      creates. It must have the label pyramid.dev/allow-writers=true, and must not be
-                      the operator's.
-                    maxLength: 253
-                    minLength: 1
-                    pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
-                    type: string
-                type: object
-                x-kubernetes-validations:
-                - message: >-
-                    pod.serviceAccountAnnotations cannot be combined with pod.serviceAccountName;
-                    annotate that service account yourself
-                  rule: "!has(self.serviceAccountName) || !has(self.serviceAccountAnnotations)"
-              quotas:
-                description: >-
-                  Limits what each namespace may use. Without quotas, there is no rate, and a
-                  namespace may use 75% of what the others leave of each shared pool. A change
-                  restarts the replicas, one at a time.
-                properties:
-                  default:
-                    description: The limits of each namespace.
-                    properties:
-                      bytesPerSecond:
-                        description: >-
-                          The size of the records that all Pods of the namespace may append per second,
-                          as a whole number with the unit Ki, Mi or Gi. Faster producers wait. Defaults to
-                          no limit.
-                        maxLength: 8
-                        minLength: 3
-                        pattern: ^[1-9][0-9]*[KMG]i$
-                        type: string
-                      sharePercent:
-                        description: "The percentage of each shared pool that the namespace may use: connections, calls, reads, responses, appends in flight, metadata, and the end of a filling log. Defaults to 75."
-                        format: int32
-                        maximum: 90
-                        minimum: 1
-                        type: integer
-                    type: object
-                  namespaces:
-                    description: The exceptions. A limit that an exception does not set has its default.
-                    items:
-                      description: The limits of one namespace.
-                      properties:
-                        bytesPerSecond:
-                          description: >-
-                            The size of the records that all Pods of the namespace may append per second,
-                            as a whole number with the unit Ki, Mi or Gi. Faster producers wait. Defaults to
-                            no limit.
-                          maxLength: 8
-                          minLength: 3
-                          pattern: ^[1-9][0-9]*[KMG]i$
-                          type: string
-                        name:
-                          description: The name of the namespace.
-                          maxLength: 63
-                          minLength: 1
-                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
-                          type: string
-                        sharePercent:
-                          description: "The percentage of each shared pool that the namespace may use: connections, calls, reads, responses, appends in flight, metadata, and the end of a filling log. Defaults to 75."
-                          format: int32
-                          maximum: 90
-                          minimum: 1
-                          type: integer
-                      required:
-                      - name
-                      type: object
-                    maxItems: 256
-                    type: array
-                    x-kubernetes-list-map-keys:
-                    - name
-                    x-kubernetes-list-type: map
-                type: object
-              replicas:
-                default: 1
-                description: "The number of replicas that store the log: 1, 3 or 5. With 3, appends continue while one replica is down, and with 5 while two are. It can be changed while the Writer serves."
-                format: int32
-                type: integer
-                x-kubernetes-validations:
-                - message: replicas must be 1, 3 or 5
-                  rule: self in [1, 3, 5]
-              resources:
-                description: >-
-                  The compute resources of each replica. Defaults to requests of 250m CPU and
-                  512Mi memory, and a memory limit of 1Gi. The memory limit must be at least 192Mi and
-                  determines the size of the Writer's caches.
-                properties:
-                  limits:
-                    additionalProperties:
-                      anyOf:
-                      - {}
-                      - {}
-                      maxLength: 32
-                      pattern: ^([0-9]+(\.[0-9]*)?|\.[0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
-                      x-kubernetes-int-or-string: true
-                    description: The maximum amount of each resource that a replica may use.
-                    maxProperties: 16
-                    type: object
-                    x-kubernetes-validations:
-                    - message: a key must have at most 317 characters
-                      rule: self.all(key, key.size() <= 317)
-                  requests:
-                    additionalProperties:
-                      anyOf:
-                      - {}
-                      - {}
-                      maxLength: 32
-                      pattern: ^([0-9]+(\.[0-9]*)?|\.[0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
-                      x-kubernetes-int-or-string: true
-                    description: The minimum amount of each resource that a replica requires.
-                    maxProperties: 16
-                    type: object
-                    x-kubernetes-validations:
-                    - message: a key must have at most 317 characters
-                      rule: self.all(key, key.size() <= 317)
-                type: object
-                x-kubernetes-validations:
-                - message: resources.requests.memory must not exceed resources.limits.memory
-                  rule: "!has(self.requests) || !has(self.limits) || !('memory' in self.requests) || !('memory' in self.limits) || quantity(string(self.requests['memory'])).compareTo(quantity(string(self.limits['memory']))) <= 0"
-                - message: resources.requests.cpu must not exceed resources.limits.cpu
-                  rule: "!has(self.requests) || !has(self.limits) || !('cpu' in self.requests) || !('cpu' in self.limits) || quantity(string(self.requests['cpu'])).compareTo(quantity(string(self.limits['cpu']))) <= 0"
-              scheduling:
-                description: Constrains the nodes on which replicas may run.
+                  The labels, annotations, service account, environment, user and placement of
+                  the Pods. A change restarts the replicas, one at a time.
                 properties:
                   affinity:
                     description: >-
@@ -1134,6 +871,97 @@ spec:
                             x-kubernetes-list-type: atomic
                         type: object
                     type: object
+                  annotations:
+                    additionalProperties:
+                      maxLength: 2048
+                      type: string
+                    description: >-
+                      Additional annotations. Those of pyramid.dev, AppArmor and seccomp are refused.
+                      Change any annotation for a rolling restart.
+                    maxProperties: 16
+                    type: object
+                    x-kubernetes-validations:
+                    - message: annotations of pyramid.dev, AppArmor and seccomp are not allowed here
+                      rule: >-
+                        self.all(key,
+                        !key.matches('^(pyramid[.]dev|[^/]*security[.](alpha|beta)[.]kubernetes[.]io)/'))
+                    - message: a key must have at most 317 characters
+                      rule: self.all(key, key.size() <= 317)
+                  env:
+                    description: Additional environment variables, such as HTTPS_PROXY.
+                    items:
+                      description: An environment variable.
+                      properties:
+                        name:
+                          description: >-
+                            The name of the variable. Of the Writer's own variables, only PYRAMID_LOG is
+                            allowed.
+                          maxLength: 128
+                          minLength: 1
+                          pattern: ^[A-Za-z_][A-Za-z0-9_]*$
+                          type: string
+                          x-kubernetes-validations:
+                          - message: >-
+                              pod.env must not set AWS_ENDPOINT_URL, AWS_ENDPOINT_URL_S3 or a PYRAMID_
+                              variable other than PYRAMID_LOG; use the fields of the Writer
+                            rule: self == 'PYRAMID_LOG' || !self.matches('^(PYRAMID_|AWS_ENDPOINT_URL(_S3)?$)')
+                        value:
+                          description: The value of the variable.
+                          maxLength: 2048
+                          type: string
+                        valueFrom:
+                          description: The source of the value, which is read when the container starts.
+                          properties:
+                            secretKeyRef:
+                              description: A key of a Secret in the Writer's namespace.
+                              properties:
+                                key:
+                                  description: The key in the Secret.
+                                  maxLength: 253
+                                  minLength: 1
+                                  pattern: ^[A-Za-z0-9._-]+$
+                                  type: string
+                                name:
+                                  description: The name of the Secret.
+                                  maxLength: 253
+                                  minLength: 1
+                                  pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                                  type: string
+                              required:
+                              - key
+                              - name
+                              type: object
+                          required:
+                          - secretKeyRef
+                          type: object
+                      required:
+                      - name
+                      type: object
+                      x-kubernetes-validations:
+                      - message: a variable in pod.env cannot have both value and valueFrom
+                        rule: "!has(self.value) || !has(self.valueFrom)"
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
+                  labels:
+                    additionalProperties:
+                      maxLength: 63
+                      pattern: ^([A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?)?$
+                      type: string
+                    description: Additional labels. Those that the operator or Kubernetes sets are refused.
+                    maxProperties: 16
+                    type: object
+                    x-kubernetes-validations:
+                    - message: >-
+                        pod.labels must not contain labels that Pyramid or Kubernetes sets, such as
+                        app.kubernetes.io/name and pyramid.dev/writer
+                      rule: >-
+                        self.all(key,
+                        !key.matches('^(pyramid[.]dev/|(statefulset|apps)[.]kubernetes[.]io/|(app[.]kubernetes[.]io/(name|instance|part-of|managed-by)|controller-revision-hash)$)'))
+                    - message: a key must have at most 317 characters
+                      rule: self.all(key, key.size() <= 317)
                   nodeSelector:
                     additionalProperties:
                       maxLength: 317
@@ -1154,9 +982,64 @@ spec:
                     type: string
                     x-kubernetes-validations:
                     - message: >-
-                        scheduling.priorityClassName must not be a system class, which could preempt
-                        the cluster's own Pods; create a PriorityClass
+                        pod.priorityClassName must not be a system class, which could preempt the
+                        cluster's own Pods; create a PriorityClass
                       rule: "!self.startsWith('system-')"
+                  securityContext:
+                    description: >-
+                      The user and groups of the Pods. Each field overrides that of the chart value
+                      writer.podSecurityContext.
+                    properties:
+                      fsGroup:
+                        description: The group that owns the volumes.
+                        format: int32
+                        minimum: 1
+                        type: integer
+                      runAsGroup:
+                        description: The primary group ID of the process. Defaults to that of the image.
+                        format: int32
+                        minimum: 1
+                        type: integer
+                      runAsUser:
+                        description: The user ID of the process. Defaults to that of the image.
+                        format: int32
+                        minimum: 1
+                        type: integer
+                      supplementalGroups:
+                        description: Additional group IDs of the process.
+                        items:
+                          format: int32
+                          minimum: 1
+                          type: integer
+                        maxItems: 16
+                        type: array
+                        x-kubernetes-list-type: atomic
+                    type: object
+                  serviceAccountAnnotations:
+                    additionalProperties:
+                      maxLength: 2048
+                      type: string
+                    description: >-
+                      Annotations for the service account "NAME-writer", such as
+                      eks.amazonaws.com/role-arn.
+                    maxProperties: 16
+                    type: object
+                    x-kubernetes-validations:
+                    - message: annotations of pyramid.dev, AppArmor and seccomp are not allowed here
+                      rule: >-
+                        self.all(key,
+                        !key.matches('^(pyramid[.]dev|[^/]*security[.](alpha|beta)[.]kubernetes[.]io)/'))
+                    - message: a key must have at most 317 characters
+                      rule: self.all(key, key.size() <= 317)
+                  serviceAccountName:
+                    description: >-
+                      An existing service account to use instead of "NAME-writer", which the operator
+                      creates. It must have the label pyramid.dev/allow-writers=true, and must not be
+                      the operator's.
+                    maxLength: 253
+                    minLength: 1
+                    pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                    type: string
                   tolerations:
                     description: The tolerations of the replica Pods.
                     items:
@@ -1304,14 +1187,137 @@ spec:
                     type: array
                     x-kubernetes-list-type: atomic
                 type: object
+                x-kubernetes-validations:
+                - message: >-
+                    pod.serviceAccountAnnotations cannot be combined with pod.serviceAccountName;
+                    annotate that service account yourself
+                  rule: "!has(self.serviceAccountName) || !has(self.serviceAccountAnnotations)"
+              quotas:
+                description: >-
+                  Limits what each namespace may use. Without quotas, there is no rate, and a
+                  namespace may use 75% of what the others leave of each shared pool. A change
+                  restarts the replicas, one at a time.
+                properties:
+                  default:
+                    description: The limits of each namespace.
+                    properties:
+                      bytesPerSecond:
+                        description: >-
+                          The size of the records that all Pods of the namespace may append per second,
+                          as a whole number with the unit Ki, Mi or Gi. Faster producers wait. Defaults to
+                          no limit.
+                        maxLength: 8
+                        minLength: 3
+                        pattern: ^[1-9][0-9]*[KMG]i$
+                        type: string
+                      sharePercent:
+                        description: "The percentage of each shared pool that the namespace may use: connections, calls, reads, responses, appends in flight, metadata, and the end of a filling log. Defaults to 75."
+                        format: int32
+                        maximum: 90
+                        minimum: 1
+                        type: integer
+                    type: object
+                  namespaces:
+                    description: The exceptions. A limit that an exception does not set has its default.
+                    items:
+                      description: The limits of one namespace.
+                      properties:
+                        bytesPerSecond:
+                          description: >-
+                            The size of the records that all Pods of the namespace may append per second,
+                            as a whole number with the unit Ki, Mi or Gi. Faster producers wait. Defaults to
+                            no limit.
+                          maxLength: 8
+                          minLength: 3
+                          pattern: ^[1-9][0-9]*[KMG]i$
+                          type: string
+                        name:
+                          description: The name of the namespace.
+                          maxLength: 63
+                          minLength: 1
+                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                          type: string
+                        sharePercent:
+                          description: "The percentage of each shared pool that the namespace may use: connections, calls, reads, responses, appends in flight, metadata, and the end of a filling log. Defaults to 75."
+                          format: int32
+                          maximum: 90
+                          minimum: 1
+                          type: integer
+                      required:
+                      - name
+                      type: object
+                    maxItems: 256
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
+                type: object
+              replicas:
+                default: 1
+                description: "The number of replicas that store the log: 1, 3 or 5. With 3, appends continue while one replica is down, and with 5 while two are. It can be changed while the Writer serves."
+                format: int32
+                type: integer
+                x-kubernetes-validations:
+                - message: replicas must be 1, 3 or 5
+                  rule: self in [1, 3, 5]
+              resources:
+                description: >-
+                  The compute resources of each replica. Defaults to requests of 250m CPU and
+                  512Mi memory, and a memory limit of 1Gi. The memory limit must be at least 192Mi and
+                  determines the size of the Writer's caches.
+                properties:
+                  limits:
+                    additionalProperties:
+                      anyOf:
+                      - {}
+                      - {}
+                      maxLength: 32
+                      pattern: ^([0-9]+(\.[0-9]*)?|\.[0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
+                      x-kubernetes-int-or-string: true
+                    description: The maximum amount of each resource that a replica may use.
+                    maxProperties: 16
+                    type: object
+                    x-kubernetes-validations:
+                    - message: a key must have at most 317 characters
+                      rule: self.all(key, key.size() <= 317)
+                  requests:
+                    additionalProperties:
+                      anyOf:
+                      - {}
+                      - {}
+                      maxLength: 32
+                      pattern: ^([0-9]+(\.[0-9]*)?|\.[0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
+                      x-kubernetes-int-or-string: true
+                    description: The minimum amount of each resource that a replica requires.
+                    maxProperties: 16
+                    type: object
+                    x-kubernetes-validations:
+                    - message: a key must have at most 317 characters
+                      rule: self.all(key, key.size() <= 317)
+                type: object
+                x-kubernetes-validations:
+                - message: resources.requests.memory must not exceed resources.limits.memory
+                  rule: "!has(self.requests) || !has(self.limits) || !('memory' in self.requests) || !('memory' in self.limits) || quantity(string(self.requests['memory'])).compareTo(quantity(string(self.limits['memory']))) <= 0"
+                - message: resources.requests.cpu must not exceed resources.limits.cpu
+                  rule: "!has(self.requests) || !has(self.limits) || !('cpu' in self.requests) || !('cpu' in self.limits) || quantity(string(self.requests['cpu'])).compareTo(quantity(string(self.limits['cpu']))) <= 0"
               storage:
                 default:
+                  deletionPolicy: Retain
                   size: 10Gi
-                  whenDeleted: Retain
                 description: >-
                   Configures the volume of each replica, which stores records until they are
                   shipped to the bucket.
                 properties:
+                  deletionPolicy:
+                    default: Retain
+                    description: >-
+                      Determines what happens to the volumes when the Writer is deleted. Retain keeps
+                      them, and a new Writer with the same name adopts them. Delete removes them once
+                      no Stream is bound to the Writer.
+                    enum:
+                    - Retain
+                    - Delete
+                    type: string
                   size:
                     default: 10Gi
                     description: >-
@@ -1335,19 +1341,9 @@ spec:
                     minLength: 1
                     pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                     type: string
-                  whenDeleted:
-                    default: Retain
-                    description: >-
-                      Determines what happens to the volumes when the Writer is deleted. Retain keeps
-                      them, and a new Writer with the same name adopts them. Delete removes them once
-                      no Stream is bound to the Writer.
-                    enum:
-                    - Retain
-                    - Delete
-                    type: string
                 type: object
             required:
-            - objectStorage
+            - objectStore
             type: object
           status:
             default:
@@ -1367,7 +1363,7 @@ spec:
               conditions:
                 description: >-
                   The current conditions of the Writer. Known types are Ready, Degraded,
-                  Progressing, StorageReady, ObjectStorageReady, ReplicasSpread, KeyBackedUp, Drained,
+                  Progressing, StorageReady, ObjectStoreReady, ReplicasSpread, KeyBackedUp, Drained,
                   Paused, Deleting and Stalled.
                 items:
                   description: >-
@@ -1429,7 +1425,7 @@ spec:
                 description: The feature level, which selects the formats that the replicas write.
                 format: int64
                 type: integer
-              featureLevelRisesAt:
+              featureLevelRaiseTime:
                 description: >-
                   When the operator will raise the feature level. The previous image can be
                   restored until then. Unset if the replicas support no higher level.
@@ -1446,7 +1442,10 @@ spec:
                     id:
                       description: The number of the key in the Secret.
                       type: string
-                    neededUntil:
+                    message:
+                      description: Why the newest key is not active yet.
+                      type: string
+                    neededUntilTime:
                       description: When a retired key should be unused, to within five minutes.
                       format: date-time
                       type: string
@@ -1457,9 +1456,6 @@ spec:
                     unused:
                       description: Whether the key is retired, and no object in the bucket needs it.
                       type: boolean
-                    waiting:
-                      description: Why the newest key is not active yet.
-                      type: string
                   required:
                   - active
                   - id
@@ -1486,30 +1482,28 @@ spec:
                     image:
                       description: The container image of the Pod.
                       type: string
-                    lag:
+                    lagEntries:
                       description: >-
                         The number of committed log entries that the member lacks, rounded down to one
                         significant digit. Unset if it is unknown.
                       format: int64
                       type: integer
+                    message:
+                      description: Why the member is not healthy. Unset if it is.
+                      type: string
                     name:
                       description: The name of the member's Pod.
                       type: string
-                    node:
+                    nodeName:
                       description: The node on which the Pod runs.
-                      type: string
-                    problem:
-                      description: Why the member is not healthy. Unset if it is.
                       type: string
                     role:
                       default: Follower
-                      description: Leader, Follower or Learner. A learner is catching up and does not vote yet.
-                      enum:
-                      - Leader
-                      - Follower
-                      - Learner
+                      description: >-
+                        Leader, Follower or Learner. A learner is catching up and does not vote yet. A
+                        later version may add roles.
                       type: string
-                    volumeUid:
+                    volumeUID:
                       description: The UID of the PersistentVolumeClaim that holds the member's data.
                       type: string
                   required:
@@ -1537,7 +1531,7 @@ spec:
                   recoveryError:
                     description: Why the last recovery from the bucket failed.
                     type: string
-                  since:
+                  startTime:
                     description: When the operator first found no leader.
                     format: date-time
                     type: string
@@ -1547,7 +1541,7 @@ spec:
                       pyramid.dev/continue-from and pyramid.dev/start-empty. It changes after each use.
                     type: string
                 required:
-                - since
+                - startTime
                 - token
                 type: object
               readyReplicas:
@@ -1607,6 +1601,9 @@ spec:
                   would be lost with the volumes. Unset unless the archive is over a minute late.
                 format: date-time
                 type: string
+              recoveryWindowToken:
+                description: The value for the annotation pyramid.dev/end-recovery-window. It works once.
+                type: string
               replicas:
                 description: The number of existing replicas.
                 format: int32
@@ -1614,7 +1611,7 @@ spec:
               selector:
                 description: The label selector of the Pods, used by the scale subresource.
                 type: string
-              streams:
+              streamCount:
                 description: The number of Streams bound to the Writer.
                 format: int32
                 type: integer
@@ -1643,9 +1640,6 @@ spec:
                 maxItems: 16
                 type: array
                 x-kubernetes-list-type: atomic
-              windowToken:
-                description: The value for the annotation pyramid.dev/end-window. It works once.
-                type: string
             type: object
         required:
         - spec

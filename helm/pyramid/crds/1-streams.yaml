@@ -42,13 +42,13 @@ spec:
       type: string
     - description: The age of the oldest record that is not archived in the bucket yet
       jsonPath: .status.recoveryPoint
-      name: RecoveryPoint
+      name: Recovery-Point
       priority: 1
       type: date
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
-    name: v1alpha1
+    name: v1
     schema:
       openAPIV3Schema:
         description: "A Stream is an ordered log of records with consecutive offsets starting at 0. The spec is optional: by default the Stream is bound to the default Writer, and all service accounts in its namespace may append and read. Clients address it as \"NAMESPACE/NAME\"."
@@ -133,35 +133,7 @@ spec:
                 - namespace
                 - serviceAccount
                 x-kubernetes-list-type: map
-              retention:
-                description: >-
-                  Limits how long records are kept. If unset, records are kept forever. Records
-                  are deleted oldest first in chunks of a few megabytes, so slightly more data than
-                  configured may be retained.
-                properties:
-                  maxAgeSeconds:
-                    description: >-
-                      The maximum age of a record in seconds, for example 604800 for one week. Only
-                      time during which the Writer is running counts. Must be at least 60.
-                    format: int64
-                    minimum: 60
-                    type: integer
-                  maxBytes:
-                    description: >-
-                      The maximum size of the Stream in the bucket, for example 10Gi. The oldest
-                      records are deleted once newer ones take up this much space. Must be at least 1Mi.
-                    maxLength: 32
-                    minLength: 1
-                    pattern: ^[0-9]+([.][0-9]+)?([kMGTPE]|[KMGTPE]i)?$
-                    type: string
-                    x-kubernetes-validations:
-                    - message: retention.maxBytes must be at least 1Mi
-                      rule: "!isQuantity(self) || quantity(self).compareTo(quantity('1Mi')) >= 0"
-                type: object
-                x-kubernetes-validations:
-                - message: retention must set maxAgeSeconds or maxBytes; omit it to keep records forever
-                  rule: has(self.maxAgeSeconds) || has(self.maxBytes)
-              subscribers:
+              readers:
                 description: >-
                   The service accounts that may read. Defaults to all service accounts in the
                   Stream's namespace. An empty list allows only Subscriptions in that namespace.
@@ -192,6 +164,34 @@ spec:
                 - namespace
                 - serviceAccount
                 x-kubernetes-list-type: map
+              retention:
+                description: >-
+                  Limits how long records are kept. If unset, records are kept forever. Records
+                  are deleted oldest first in chunks of a few megabytes, so slightly more data than
+                  configured may be retained.
+                properties:
+                  maxAgeSeconds:
+                    description: >-
+                      The maximum age of a record in seconds, for example 604800 for one week. Only
+                      time during which the Writer is running counts. Must be at least 60.
+                    format: int64
+                    minimum: 60
+                    type: integer
+                  maxBytes:
+                    description: >-
+                      The maximum size of the Stream in the bucket, for example 10Gi. The oldest
+                      records are deleted once newer ones take up this much space. Must be at least 1Mi.
+                    maxLength: 32
+                    minLength: 1
+                    pattern: ^[0-9]+([.][0-9]+)?([kMGTPE]|[KMGTPE]i)?$
+                    type: string
+                    x-kubernetes-validations:
+                    - message: retention.maxBytes must be at least 1Mi
+                      rule: "!isQuantity(self) || quantity(self).compareTo(quantity('1Mi')) >= 0"
+                type: object
+                x-kubernetes-validations:
+                - message: retention must set maxAgeSeconds or maxBytes; omit it to keep records forever
+                  rule: has(self.maxAgeSeconds) || has(self.maxBytes)
               writerRef:
                 description: >-
                   The Writer that stores the Stream. If unset, the operator binds the Stream to
@@ -306,9 +306,10 @@ spec:
                 type: integer
               streamID:
                 description: >-
-                  The decimal ID that the Writer assigned to the stream. It distinguishes streams
-                  that have had the same name.
-                type: string
+                  The ID that the Writer assigned to the stream. It distinguishes streams that
+                  have had the same name.
+                format: int64
+                type: integer
             type: object
         type: object
     selectableFields:

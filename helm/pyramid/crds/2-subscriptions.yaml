@@ -45,7 +45,7 @@ spec:
       name: Caught-Up
       type: string
     - description: The number of Pods with a connected pusher
-      jsonPath: .status.connectedPushers
+      jsonPath: .status.pusherCount
       name: Pushers
       type: integer
     - jsonPath: .status.conditions[?(@.type=='Ready')].status
@@ -63,7 +63,7 @@ spec:
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
-    name: v1alpha1
+    name: v1
     schema:
       openAPIV3Schema:
         description: >-
@@ -83,21 +83,11 @@ spec:
             properties:
               delivery:
                 default:
-                  ackTimeoutSeconds: 30
                   mode: Broadcast
+                  pushTimeoutSeconds: 30
                   shards: 1
                 description: Configures how records are delivered to Pods.
                 properties:
-                  ackTimeoutSeconds:
-                    default: 30
-                    description: >-
-                      How long the application may take to handle one push, in seconds. After a
-                      timeout, the next push has half as many records. For a single record the timeout grows
-                      instead, up to 5 minutes.
-                    format: int32
-                    maximum: 3600
-                    minimum: 1
-                    type: integer
                   maxPushBytes:
                     description: >-
                       The maximum size of the records in one push, in bytes, without the overhead of
@@ -128,6 +118,16 @@ spec:
                     x-kubernetes-validations:
                     - message: delivery.mode is immutable
                       rule: self == oldSelf
+                  pushTimeoutSeconds:
+                    default: 30
+                    description: >-
+                      How long the application may take to handle one push, in seconds. After a
+                      timeout, the next push has half as many records. For a single record the timeout grows
+                      instead, up to 5 minutes.
+                    format: int32
+                    maximum: 3600
+                    minimum: 1
+                    type: integer
                   shards:
                     default: 1
                     description: >-
@@ -175,7 +175,7 @@ spec:
                         description: >-
                           The namespace of the Stream. Defaults to the Subscription's namespace. A Stream
                           in another namespace must list the Subscription's service accounts in
-                          spec.subscribers.
+                          spec.readers.
                         maxLength: 63
                         pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$
                         type: string
@@ -184,65 +184,6 @@ spec:
                     type: object
                 required:
                 - parkTo
-                type: object
-              selector:
-                description: >-
-                  Selects Streams in the Subscription's namespace by label, including Streams
-                  that are created later. It never selects the Stream in onReject.parkTo.
-                properties:
-                  matchExpressions:
-                    description: >-
-                      matchExpressions is a list of label selector requirements. The requirements are
-                      ANDed.
-                    items:
-                      description: >-
-                        A label selector requirement is a selector that contains values, a key, and an
-                        operator that relates the key and values.
-                      properties:
-                        key:
-                          description: key is the label key that the selector applies to.
-                          maxLength: 317
-                          type: string
-                        operator:
-                          description: >-
-                            operator represents a key's relationship to a set of values. Valid operators
-                            are In, NotIn, Exists and DoesNotExist.
-                          enum:
-                          - In
-                          - NotIn
-                          - Exists
-                          - DoesNotExist
-                          type: string
-                        values:
-                          description: >-
-                            values is an array of string values. If the operator is In or NotIn, the values
-                            array must be non-empty. If the operator is Exists or DoesNotExist, the values
-                            array must be empty. This array is replaced during a strategic merge patch.
-                          items:
-                            maxLength: 63
-                            type: string
-                          maxItems: 64
-                          type: array
-                      required:
-                      - key
-                      - operator
-                      type: object
-                    maxItems: 16
-                    type: array
-                  matchLabels:
-                    additionalProperties:
-                      maxLength: 63
-                      type: string
-                    description: >-
-                      matchLabels is a map of {key,value} pairs. A single {key,value} in the
-                      matchLabels map is equivalent to an element of matchExpressions, whose key field is
-                      "key", the operator is "In", and the values array contains only "value". The
-                      requirements are ANDed.
-                    maxProperties: 16
-                    type: object
-                    x-kubernetes-validations:
-                    - message: a key must have at most 317 characters
-                      rule: self.all(key, key.size() <= 317)
                 type: object
               serviceAccounts:
                 description: >-
@@ -321,7 +262,7 @@ spec:
                           format: int64
                           minimum: 0
                           type: integer
-                        streamId:
+                        streamID:
                           description: The current id of the stream.
                           format: int64
                           maximum: 9007199254740991
@@ -330,7 +271,7 @@ spec:
                       required:
                       - epoch
                       - offset
-                      - streamId
+                      - streamID
                       type: object
                     stream:
                       description: The name of the Stream.
@@ -338,7 +279,7 @@ spec:
                       minLength: 1
                       pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                       type: string
-                    streamId:
+                    streamID:
                       description: The stream id of the application's position, as in status.streams.
                       format: int64
                       maximum: 9007199254740991
@@ -357,7 +298,7 @@ spec:
                   - offset
                   - reason
                   - stream
-                  - streamId
+                  - streamID
                   type: object
                   x-kubernetes-validations:
                   - message: toOffset must be greater than offset
@@ -367,7 +308,7 @@ spec:
                 maxItems: 101
                 type: array
                 x-kubernetes-list-map-keys:
-                - streamId
+                - streamID
                 - epoch
                 - offset
                 - key
@@ -406,6 +347,65 @@ spec:
                 - Active
                 - Paused
                 type: string
+              streamSelector:
+                description: >-
+                  Selects Streams in the Subscription's namespace by label, including Streams
+                  that are created later. It never selects the Stream in onReject.parkTo.
+                properties:
+                  matchExpressions:
+                    description: >-
+                      matchExpressions is a list of label selector requirements. The requirements are
+                      ANDed.
+                    items:
+                      description: >-
+                        A label selector requirement is a selector that contains values, a key, and an
+                        operator that relates the key and values.
+                      properties:
+                        key:
+                          description: key is the label key that the selector applies to.
+                          maxLength: 317
+                          type: string
+                        operator:
+                          description: >-
+                            operator represents a key's relationship to a set of values. Valid operators
+                            are In, NotIn, Exists and DoesNotExist.
+                          enum:
+                          - In
+                          - NotIn
+                          - Exists
+                          - DoesNotExist
+                          type: string
+                        values:
+                          description: >-
+                            values is an array of string values. If the operator is In or NotIn, the values
+                            array must be non-empty. If the operator is Exists or DoesNotExist, the values
+                            array must be empty. This array is replaced during a strategic merge patch.
+                          items:
+                            maxLength: 63
+                            type: string
+                          maxItems: 64
+                          type: array
+                      required:
+                      - key
+                      - operator
+                      type: object
+                    maxItems: 16
+                    type: array
+                  matchLabels:
+                    additionalProperties:
+                      maxLength: 63
+                      type: string
+                    description: >-
+                      matchLabels is a map of {key,value} pairs. A single {key,value} in the
+                      matchLabels map is equivalent to an element of matchExpressions, whose key field is
+                      "key", the operator is "In", and the values array contains only "value". The
+                      requirements are ANDed.
+                    maxProperties: 16
+                    type: object
+                    x-kubernetes-validations:
+                    - message: a key must have at most 317 characters
+                      rule: self.all(key, key.size() <= 317)
+                type: object
               streams:
                 description: >-
                   Selects between 1 and 64 Streams by name. All Streams of a Subscription must be
@@ -424,7 +424,7 @@ spec:
                       description: >-
                         The namespace of the Stream. Defaults to the Subscription's namespace. A Stream
                         in another namespace must list the Subscription's service accounts in
-                        spec.subscribers.
+                        spec.readers.
                       maxLength: 63
                       pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$
                       type: string
@@ -452,9 +452,7 @@ spec:
                     type: string
                   port:
                     default: 50051
-                    description: >-
-                      The port on which the application listens on the Pod's loopback address. The
-                      Pod annotation pyramid.dev/app-port overrides it.
+                    description: The port on which the application listens on the Pod's loopback address.
                     format: int32
                     maximum: 65535
                     minimum: 1
@@ -478,8 +476,8 @@ spec:
                   rule: "!has(self.path) || self.protocol == 'HTTP'"
             type: object
             x-kubernetes-validations:
-            - message: at least one of streams and selector must be set
-              rule: has(self.streams) || has(self.selector)
+            - message: at least one of streams and streamSelector must be set
+              rule: has(self.streams) || has(self.streamSelector)
             - message: onReject.parkTo must not be one of streams; park in a separate Stream
               rule: "!has(self.onReject) || !has(self.streams) || !self.streams.exists(s, s.name == self.onReject.parkTo.name && s.__namespace__ == self.onReject.parkTo.__namespace__)"
             - message: the number of streams times delivery.shards must be at most 1024
@@ -551,10 +549,6 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
-              connectedPushers:
-                description: The number of Pods with a connected pusher.
-                format: int32
-                type: integer
               lagRecords:
                 description: >-
                   The number of records that the application has not accepted yet, summed over
@@ -583,6 +577,10 @@ spec:
                   parks again counts again. Absent if it is unknown.
                 format: int64
                 type: integer
+              pusherCount:
+                description: The number of Pods with a connected pusher.
+                format: int32
+                type: integer
               streamCount:
                 description: The number of Streams that the Subscription currently selects.
                 format: int32
@@ -596,11 +594,6 @@ spec:
                       description: The offset of the next record that the application will accept.
                       format: int64
                       type: integer
-                    activePod:
-                      description: >-
-                        The Pod that reported this state. With Exclusive delivery, this Pod receives
-                        the records.
-                      type: string
                     epoch:
                       description: The epoch of the application's position.
                       format: int64
@@ -628,6 +621,11 @@ spec:
                     namespace:
                       description: The namespace of the Stream.
                       type: string
+                    pod:
+                      description: >-
+                        The Pod that reported this state. With Exclusive delivery, this Pod receives
+                        the records.
+                      type: string
                     recordFails:
                       description: >-
                         True if the application returns an error for the record at acceptedOffset, or
@@ -643,7 +641,7 @@ spec:
                         The state of that Pod's pusher for this Stream, such as PUSHING, WAITING,
                         RETRYING or HALTED_REJECTED. Absent if no connected pusher reports the Stream.
                       type: string
-                    streamId:
+                    streamID:
                       description: The stream id of the application's position.
                       format: int64
                       type: integer

@@ -121,7 +121,7 @@ The NetworkPolicy rule for connections to the API server.
 The checksum of everything in the release from which the operator builds a Writer's Pods.
 */}}
 {{- define "pyramid.checksum" -}}
-{{- $image := include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.image) }}
+{{- $image := include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.operator.image) }}
 {{- print $image (include "pyramid.settings" .) | sha256sum }}
 {{- end }}
 
@@ -162,7 +162,7 @@ pusher:
     {{- toYaml .Values.pusher.resources | nindent 4 }}
   imagePullSecrets: {{ include "pyramid.secretNames" .Values.pusher.imagePullSecrets }}
 pki:
-  {{- $rootMin := max .Values.pki.operatorLifetimeSeconds .Values.pki.podLifetimeSeconds .Values.pki.unboundLifetimeSeconds | mul 10 | add 3600 }}
+  {{- $rootMin := max .Values.pki.operatorLifetimeSeconds .Values.pki.podLifetimeSeconds .Values.pki.userLifetimeSeconds | mul 10 | add 3600 }}
   {{- if lt (int64 .Values.pki.rootLifetimeSeconds) $rootMin }}
   {{- fail (printf "pki.rootLifetimeSeconds must be at least %d, so that a rotation fits into its last third" $rootMin) }}
   {{- end }}
@@ -170,9 +170,9 @@ pki:
   writerLifetimeSeconds: {{ int64 .Values.pki.writerLifetimeSeconds }}
   operatorLifetimeSeconds: {{ int64 .Values.pki.operatorLifetimeSeconds }}
   podLifetimeSeconds: {{ int64 .Values.pki.podLifetimeSeconds }}
-  unboundLifetimeSeconds: {{ int64 .Values.pki.unboundLifetimeSeconds }}
+  userLifetimeSeconds: {{ int64 .Values.pki.userLifetimeSeconds }}
 waits:
-  {{- range $name, $seconds := .Values.waits }}
-  {{ $name }}: {{ int64 $seconds }}
-  {{- end }}
+  statsSeconds: {{ int64 .Values.operator.statusIntervalSeconds }}
+  chunkUrlSeconds: {{ int64 .Values.writer.chunkURLLifetimeSeconds }}
+  featureLevelSeconds: {{ int64 .Values.writer.featureLevelDelaySeconds }}
 {{- end }}

@@ -3,7 +3,7 @@
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
-  name: pyramid-annotation-asks
+  name: pyramid-pod-annotations
   labels:
     {{- include "pyramid.labels" . | nindent 4 }}
 spec:
@@ -35,10 +35,10 @@ spec:
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
-  name: pyramid-annotation-asks
+  name: pyramid-pod-annotations
   labels:
     {{- include "pyramid.labels" . | nindent 4 }}
 spec:
-  policyName: pyramid-annotation-asks
+  policyName: pyramid-pod-annotations
   validationActions: ["Warn"]
 {{- end }}

@@ -50,17 +50,17 @@ spec:
       terminationGracePeriodSeconds: 30
       {{- if .Values.operator.hostNetwork }}
       hostNetwork: true
+      # The default would be the node's resolver, which cannot resolve Services.
+      dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
-      # With host networking, the default is the node's resolver, which cannot resolve Services.
-      dnsPolicy: {{ .Values.operator.dnsPolicy | default (.Values.operator.hostNetwork | ternary "ClusterFirstWithHostNet" "ClusterFirst") }}
       {{- with .Values.operator.podSecurityContext }}
       securityContext:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       containers:
         - name: operator
-          image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.image) | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.operator.image) | quote }}
+          imagePullPolicy: {{ .Values.operator.image.pullPolicy }}
           args:
             - --settings=/etc/pyramid/operator/settings.yaml
             - --webhook-listen=[::]:{{ include "pyramid.webhookPort" . }}

@@ -14,30 +14,30 @@ spec:
         - alert: PyramidWriterNoLeader
           # One replica without a leader, such as an empty one that waits to join, is not an outage.
           expr: >-
-            max by (namespace, name)
-            (label_replace(pyramid_writer_leader_known, "name", "$1", "pod", "(.+)-writer-[0-9]+")) == 0
+            max by (namespace, writer)
+            (label_replace(pyramid_writer_leader_known, "writer", "$1", "pod", "(.+)-writer-[0-9]+")) == 0
           for: 1m
           labels:
             severity: critical
           annotations:
             summary: A Writer has no leader; appends are refused.
             runbook_url: {{ $runbooks }}#pyramidwriternoleader
-        - alert: PyramidMajorityLost
-          expr: 2 * pyramid_writer_replicas_acknowledging <= pyramid_writer_replicas
+        - alert: PyramidWriterQuorumLost
+          expr: 2 * pyramid_writer_voters_acknowledging <= pyramid_writer_voters
           for: 1m
           labels:
             severity: critical
           annotations:
             summary: Fewer than a majority of a Writer's replicas can acknowledge; appends are refused.
-            runbook_url: {{ $runbooks }}#pyramidmajoritylost
-        - alert: PyramidReplicaLost
-          expr: pyramid_writer_replicas_acknowledging < pyramid_writer_replicas and pyramid_writer_leader == 1
+            runbook_url: {{ $runbooks }}#pyramidwriterquorumlost
+        - alert: PyramidReplicaUnavailable
+          expr: pyramid_writer_voters_acknowledging < pyramid_writer_voters and pyramid_writer_leader == 1
           for: 2m
           labels:
             severity: warning
           annotations:
             summary: A Writer replica cannot acknowledge appends; the Writer tolerates one failure less.
-            runbook_url: {{ $runbooks }}#pyramidreplicalost
+            runbook_url: {{ $runbooks }}#pyramidreplicaunavailable
         - alert: PyramidReplicaStuck
           expr: >-
             pyramid_writer_peer_lag_entries > 0
@@ -67,19 +67,19 @@ spec:
           annotations:
             summary: Two replicas of a Writer have a different state.
             runbook_url: {{ $runbooks }}#pyramidreplicasdiverged
-        - alert: PyramidWriterFenced
+        - alert: PyramidReplicaFenced
           expr: pyramid_writer_fenced == 1
           for: 2m
           labels:
             severity: critical
           annotations:
             summary: A Writer replica serves nothing, because it is fenced or was removed.
-            runbook_url: {{ $runbooks }}#pyramidwriterfenced
+            runbook_url: {{ $runbooks }}#pyramidreplicafenced
         - alert: PyramidWriterRefusesAppends
-          # A full follower refuses no appends, and PyramidReplicaLost reports it.
+          # A full follower refuses no appends, and PyramidReplicaUnavailable reports it.
           expr: >-
             (max by (namespace, pod) (pyramid_writer_wal_full) == 1
-            or max by (namespace, pod) (pyramid_writer_tenant_used{pool="wal"} > pyramid_writer_tenant_limit))
+            or max by (namespace, pod) (pyramid_writer_tenant_used_bytes{pool="wal"} > pyramid_writer_tenant_max_bytes))
             unless on (namespace, pod) pyramid_writer_role{role="follower"} == 1
           for: 1m
           labels:
@@ -87,14 +87,14 @@ spec:
           annotations:
             summary: The write-ahead log or its volume is full, for all tenants or for one; appends are refused.
             runbook_url: {{ $runbooks }}#pyramidwriterrefusesappends
-        - alert: PyramidWriterLogFilling
+        - alert: PyramidWriterWALFilling
           expr: pyramid_writer_wal_used_bytes > 0.7 * pyramid_writer_wal_max_bytes
           for: 5m
           labels:
             severity: warning
           annotations:
             summary: The write-ahead log is 70% full; appends are throttled, and refused at 90%.
-            runbook_url: {{ $runbooks }}#pyramidwriterlogfilling
+            runbook_url: {{ $runbooks }}#pyramidwriterwalfilling
         - alert: PyramidWriterDiskFilling
           # The WAL is limited to 60% of the volume, so it cannot trigger this alert on its own.
           expr: pyramid_writer_disk_free_bytes < 0.25 * pyramid_writer_wal_max_bytes
@@ -113,10 +113,7 @@ spec:
             summary: A Writer's keys exist only in memory; do not restart it until the Secret is restored.
             runbook_url: {{ $runbooks }}#pyramidkeyfilerefused
         - alert: PyramidShippingBehind
-          # Followers have the leader's state, and would repeat its alert.
-          expr: >-
-            max by (namespace, pod) (pyramid_writer_open_seal_age_max_seconds) > 1800
-            unless on (namespace, pod) pyramid_writer_role{role="follower"} == 1
+          expr: max by (namespace, pod) (pyramid_writer_oldest_sealed_chunk_age_seconds) > 1800
           for: 15m
           labels:
             severity: warning
@@ -135,7 +132,7 @@ spec:
             runbook_url: {{ $runbooks }}#pyramidrecoverypointold
         - alert: PyramidChunksLost
           expr: >-
-            max by (namespace, pod) (pyramid_writer_chunks_lost) > 0
+            max by (namespace, pod) (pyramid_writer_known_losses) > 0
             unless on (namespace, pod) pyramid_writer_role{role="follower"} == 1
           labels:
             severity: critical
@@ -150,19 +147,20 @@ spec:
           annotations:
             summary: A Writer's bucket still has records that should have been deleted.
             runbook_url: {{ $runbooks }}#pyramiddeletionsoverdue
-        - alert: PyramidStateLarge
+        - alert: PyramidWriterMetadataFilling
           expr: >-
-            max by (namespace, pod) (pyramid_writer_state_memory_bytes / pyramid_writer_state_memory_max_bytes) > 0.8
+            max by (namespace, pod) (pyramid_writer_metadata_memory_bytes / pyramid_writer_metadata_memory_max_bytes) > 0.8
             unless on (namespace, pod) pyramid_writer_role{role="follower"} == 1
           for: 15m
           labels:
             severity: warning
           annotations:
             summary: A Writer's stream and chunk metadata uses over 80% of its memory budget.
-            runbook_url: {{ $runbooks }}#pyramidstatelarge
+            runbook_url: {{ $runbooks }}#pyramidwritermetadatafilling
         - alert: PyramidTenantAtLimit
           expr: >-
-            max by (namespace, pod, tenant, pool) (pyramid_writer_tenant_used / pyramid_writer_tenant_limit) > 0.9
+            max by (namespace, pod, tenant, pool) (pyramid_writer_tenant_used_bytes / pyramid_writer_tenant_max_bytes
+            or label_replace(pyramid_writer_tenant_connections / pyramid_writer_tenant_max_connections, "pool", "connections", "", "")) > 0.9
             unless on (namespace, pod) pyramid_writer_role{role="follower"} == 1
           for: 5m
           labels:
@@ -200,7 +198,7 @@ spec:
           annotations:
             summary: An application is far behind its streams, or its lag is unknown.
             runbook_url: {{ $runbooks }}#pyramidsubscriptionlagging
-        - alert: PyramidSubscriptionNoConsumers
+        - alert: PyramidSubscriptionNoPushers
           # A consumer may scale to zero while it has nothing to read.
           expr: >-
             max by (namespace, subscription) (pyramid_writer_subscription_pushers) == 0
@@ -212,7 +210,7 @@ spec:
             severity: warning
           annotations:
             summary: Records are waiting, but no Pod consumes the Subscription.
-            runbook_url: {{ $runbooks }}#pyramidsubscriptionnoconsumers
+            runbook_url: {{ $runbooks }}#pyramidsubscriptionnopushers
         - alert: PyramidUnreadRecordsExpiring
           expr: max by (namespace, subscription) (pyramid_writer_subscription_expiring_records) > 0
           for: 1m
@@ -231,21 +229,21 @@ spec:
             summary: An application has rejected records in the last hour, and they were parked.
             runbook_url: {{ $runbooks }}#pyramidrecordsparked
         - alert: PyramidPusherNotAttached
-          expr: pyramid_pusher_attached < pyramid_pusher_subscriptions
+          expr: pyramid_pusher_subscriptions_attached < pyramid_pusher_subscriptions
           for: 15m
           labels:
             severity: warning
           annotations:
             summary: A pusher cannot reach its Writer.
             runbook_url: {{ $runbooks }}#pyramidpushernotattached
-        - alert: PyramidAppendsFailingInPod
+        - alert: PyramidPusherAppendsFailing
           expr: pyramid_pusher_appends_failing == 1
           for: 10m
           labels:
             severity: warning
           annotations:
             summary: An application cannot append through its pusher.
-            runbook_url: {{ $runbooks }}#pyramidappendsfailinginpod
+            runbook_url: {{ $runbooks }}#pyramidpusherappendsfailing
         - alert: PyramidCertificateExpiring
           # Every certificate is normally renewed before its last quarter.
           expr: >-
@@ -258,18 +256,18 @@ spec:
           annotations:
             summary: A certificate was not renewed in time; check the operator.
             runbook_url: {{ $runbooks }}#pyramidcertificateexpiring
-        - alert: PyramidAuthorityExpiring
-          expr: min(pyramid_operator_authority_not_after_timestamp_seconds) - time() < 60 * 86400
+        - alert: PyramidRootCertificateExpiring
+          expr: min(pyramid_operator_root_certificate_not_after_timestamp_seconds) - time() < 60 * 86400
           for: 1h
           labels:
             severity: critical
           annotations:
             summary: The root CA certificate expires within 60 days.
-            runbook_url: {{ $runbooks }}#pyramidauthorityexpiring
+            runbook_url: {{ $runbooks }}#pyramidrootcertificateexpiring
         - alert: PyramidWriterNotReady
           expr: >-
-            max by (namespace, name)
-            (pyramid_condition{kind="Writer",type="Ready",status="True"}) == 0
+            max by (namespace, writer)
+            (pyramid_operator_writer_condition{type="Ready",status="True"}) == 0
           for: 10m
           labels:
             severity: critical
@@ -278,8 +276,8 @@ spec:
             runbook_url: {{ $runbooks }}#pyramidwriternotready
         - alert: PyramidWriterDegraded
           expr: >-
-            max by (namespace, name)
-            (pyramid_condition{kind="Writer",type="Degraded",status="True"}) == 1
+            max by (namespace, writer)
+            (pyramid_operator_writer_condition{type="Degraded",status="True"}) == 1
           for: 15m
           labels:
             severity: warning
@@ -288,8 +286,8 @@ spec:
             runbook_url: {{ $runbooks }}#pyramidwriterdegraded
         - alert: PyramidReplicasShareNode
           expr: >-
-            max by (namespace, name)
-            (pyramid_condition{kind="Writer",type="ReplicasSpread",status="False"}) == 1
+            max by (namespace, writer)
+            (pyramid_operator_writer_condition{type="ReplicasSpread",status="False"}) == 1
           for: 1h
           labels:
             severity: warning
@@ -297,7 +295,7 @@ spec:
             summary: One node or zone runs a majority of a Writer's replicas; appends stop if it fails.
             runbook_url: {{ $runbooks }}#pyramidreplicassharenode
         - alert: PyramidObjectsStalled
-          expr: max by (kind) (pyramid_objects{type="Stalled",status="True"}) > 0
+          expr: max by (kind) (pyramid_operator_object_conditions{type="Stalled",status="True"}) > 0
           for: 10m
           labels:
             severity: warning

@@ -37,8 +37,8 @@ spec:
       {{- end }}
       containers:
         - name: check
-          image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.image) | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.operator.image) | quote }}
+          imagePullPolicy: {{ .Values.operator.image.pullPolicy }}
           args:
             - --settings=/etc/pyramid/operator/settings.yaml
             - --pod-namespace={{ .Release.Namespace }}

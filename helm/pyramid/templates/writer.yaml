@@ -1,18 +1,18 @@
 {{- if .Values.defaultWriter.create }}
 {{- $spec := .Values.defaultWriter.spec }}
-{{- $store := $spec.objectStorage | default dict }}
+{{- $store := $spec.objectStore | default dict }}
 {{- if not $store.bucket }}
-{{- fail "set defaultWriter.spec.objectStorage.bucket, or set defaultWriter.create=false and declare a Writer yourself" }}
+{{- fail "set defaultWriter.spec.objectStore.bucket, or set defaultWriter.create=false and declare a Writer yourself" }}
 {{- end }}
 {{- $provider := $store.provider | default "S3" }}
 {{- if ne (eq $provider "Azure") (not (empty $store.account)) }}
-{{- fail "defaultWriter.spec.objectStorage.account is required for the provider Azure, and not allowed for others" }}
+{{- fail "defaultWriter.spec.objectStore.account is required for the provider Azure, and not allowed for others" }}
 {{- end }}
 {{- if and $store.region (ne $provider "S3") }}
-{{- fail "defaultWriter.spec.objectStorage.region applies only to the provider S3; remove it" }}
+{{- fail "defaultWriter.spec.objectStore.region applies only to the provider S3; remove it" }}
 {{- end }}
 # The key is not part of the chart. The operator creates it once, so no rendering can change it.
-apiVersion: pyramid.dev/v1alpha1
+apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:
   name: default

@@ -254,7 +254,7 @@ pub(crate) fn ca_bundle(map: ConfigMap) -> Option<String> {
 /// names such a Writer and lists accounts of another namespace would block that namespace's
 /// updates.
 fn readable_ca_ref<'a>(writer: &'a Writer, settings: &Settings) -> Option<&'a LocalRef> {
-    let reference = writer.spec.object_storage.ca_config_map_ref.as_ref()?;
+    let reference = writer.spec.object_store.ca_config_map_ref.as_ref()?;
     settings.allows_writers_in(writer.namespace().as_deref()?).then_some(reference)
 }
 
@@ -266,7 +266,7 @@ pub(crate) fn missing_entry_condition(is_full: bool) -> DesiredCondition {
             "ConfigMap {CONFIG_MAP} in this namespace has reached its limit of 1 MiB; move \
              Subscriptions to other namespaces, or bind all Streams of a namespace to one Writer"
         );
-        DesiredCondition::new(types::READY, False, reasons::BOOTSTRAP_FULL, text)
+        DesiredCondition::new(types::READY, False, reasons::CONFIG_MAP_FULL, text)
     } else {
         let text = format!("Waiting for an entry in ConfigMap {CONFIG_MAP}");
         DesiredCondition::new(types::READY, False, reasons::PENDING, text)
@@ -317,7 +317,7 @@ mod tests {
         let name = |namespace: &str, storage: &str| {
             let writer: Writer = serde_saphyr::from_str(&format!(
                 "metadata: {{name: w, namespace: {namespace}}}
-spec: {{objectStorage: {{bucket: abc {storage}}}}}"
+spec: {{objectStore: {{bucket: abc {storage}}}}}"
             ))
             .unwrap();
             readable_ca_ref(&writer, &settings).map(|other| other.name.clone())

@@ -24,7 +24,7 @@ where
 
 pub(super) fn object(kind: &str, name: &str, spec: &Value) -> Value {
     json!({
-        "apiVersion": "pyramid.dev/v1alpha1",
+        "apiVersion": "pyramid.dev/v1",
         "kind": kind,
         "metadata": {"name": name, "namespace": "shop", "uid": name},
         "spec": spec,
@@ -33,7 +33,7 @@ pub(super) fn object(kind: &str, name: &str, spec: &Value) -> Value {
 
 /// Returns the bootstrapped Writer `w` of a namespace.
 pub(super) fn writer_object(namespace: &str) -> Value {
-    let mut writer = object("Writer", "w", &json!({"objectStorage": {"bucket": "abc"}}));
+    let mut writer = object("Writer", "w", &json!({"objectStore": {"bucket": "abc"}}));
     writer["metadata"]["namespace"] = json!(namespace);
     writer["status"] = json!({
         "clusterID": "00112233445566778899aabbccddeeff",

@@ -468,7 +468,7 @@ mod tests {
             [ObjectKey::stream("shop", "a"), ObjectKey::subscription("shop", "a")]
                 .map(|name| json!(object_reference(&name)));
         let expected = |kind: &str| {
-            json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": kind,
+            json!({"apiVersion": "pyramid.dev/v1", "kind": kind,
                 "namespace": "shop", "name": "a"})
         };
         assert_eq!(stream, expected("Stream"));
@@ -478,7 +478,7 @@ mod tests {
     #[test]
     fn live_stream_writer_is_read_from_the_spec() {
         let found = |spec: Value| {
-            let object = json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Stream",
+            let object = json!({"apiVersion": "pyramid.dev/v1", "kind": "Stream",
                 "metadata": {"name": "s", "uid": "u"}, "spec": spec});
             to_live_object(&serde_json::from_value(object).unwrap(), "shop")
         };

@@ -25,7 +25,7 @@ mod tests {
         let paused = |value: &str, deleted: Option<&str>| {
             let metadata =
                 json!({"annotations": {annotation::PAUSED: value}, "deletionTimestamp": deleted});
-            let spec = json!({"objectStorage": {"bucket": "abc"}});
+            let spec = json!({"objectStore": {"bucket": "abc"}});
             is_paused(&serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
         };
         assert!(paused("true", None));

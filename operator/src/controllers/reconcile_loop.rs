@@ -30,13 +30,13 @@ use crate::writer_client::AdminError;
 
 /// The reasons that set the `Stalled` condition, because only a user can resolve them.
 const STALLED_REASONS: &[&str] = &[
-    reasons::BOOTSTRAP_FULL,
+    reasons::CONFIG_MAP_FULL,
     reasons::INVALID_SPEC,
-    reasons::NAMESPACE_REPLACED,
+    reasons::NAMESPACE_RECREATED,
     reasons::NOT_ALLOWED_BY_WRITER,
     reasons::OWNER_UNKNOWN,
     reasons::REF_NOT_PERMITTED,
-    reasons::REJECTED_BY_WRITER,
+    reasons::REFUSED_BY_WRITER,
     reasons::STREAM_LOST,
     reasons::MULTIPLE_WRITERS,
 ];
@@ -175,7 +175,7 @@ pub(super) fn failure_condition(error: &AdminError) -> (ConditionStatus, &'stati
     if error.is_transient() {
         (Unknown, reasons::ADMIN_UNREACHABLE, error.to_string())
     } else {
-        (False, reasons::REJECTED_BY_WRITER, error.to_string())
+        (False, reasons::REFUSED_BY_WRITER, error.to_string())
     }
 }
 

@@ -91,7 +91,7 @@ pub(crate) fn resolve(
     let target = parking_target(subscription);
     let found = target.as_ref().and_then(|(namespace, name)| streams.find(namespace, name));
     resolution.parking_target = found.and_then(|it| it.0.as_ref().ok().map(resolve_stream));
-    let Some(selector) = subscription.spec.selector.clone() else { return resolution };
+    let Some(selector) = subscription.spec.stream_selector.clone() else { return resolution };
     match Selector::try_from(selector) {
         Ok(selector) => {
             let all = streams.list_in_namespace(&own);
@@ -128,7 +128,7 @@ fn permits_subscription(stream: &Stream, subscription: &Subscription) -> bool {
     if own == namespace {
         return true;
     }
-    let entries = stream.spec.subscribers.iter().flatten();
+    let entries = stream.spec.readers.iter().flatten();
     let accounts: BTreeSet<&str> = entries
         .filter(|entry| entry.namespace_or(&own) == namespace)
         .map(|entry| entry.service_account.as_str())
@@ -195,7 +195,7 @@ pub(crate) mod tests {
         ]);
         let subscription = subscription(
             "{streams: [{name: orders}, {name: orders, namespace: ''}, {name: orders, namespace: shop}],
-              selector: {matchExpressions: [{key: kind, operator: In, values: [orders, bills]}]}}",
+              streamSelector: {matchExpressions: [{key: kind, operator: In, values: [orders, bills]}]}}",
         );
         let resolution = resolve(&subscription, &streams);
         assert_eq!(resolved_names(&resolution), ["shop/bills", "shop/orders"]);
@@ -207,7 +207,7 @@ pub(crate) mod tests {
     fn selector_never_selects_the_parking_target() {
         let streams = StreamList(["a", "b"].map(|name| stream("shop", name, BOUND_SPEC)).into());
         let selected = |target: &str| {
-            let spec = format!("{{selector: {{}}, onReject: {{parkTo: {target}}}}}");
+            let spec = format!("{{streamSelector: {{}}, onReject: {{parkTo: {target}}}}}");
             resolved_names(&resolve(&subscription(&spec), &streams))
         };
         assert_eq!(selected("{name: b}"), ["shop/a"]);
@@ -217,8 +217,8 @@ pub(crate) mod tests {
 
     #[test]
     fn cross_namespace_stream_must_permit_all_accounts() {
-        let resolve_with = |subscribers: &str, accounts: &str| {
-            let streams = StreamList(vec![stream("web", "clicks", subscribers)]);
+        let resolve_with = |readers: &str, accounts: &str| {
+            let streams = StreamList(vec![stream("web", "clicks", readers)]);
             let subscription = subscription(&format!(
                 "{{streams: [{{name: clicks, namespace: web}}] {accounts}}}"
             ));
@@ -226,9 +226,9 @@ pub(crate) mod tests {
             assert_eq!(resolution.streams.len() + resolution.forbidden.len(), 1);
             resolution.forbidden.is_empty()
         };
-        let all = "{subscribers: [{namespace: shop, serviceAccount: '*'}]}";
-        let one = "{subscribers: [{namespace: shop, serviceAccount: x}]}";
-        let elsewhere = "{subscribers: [{namespace: bank, serviceAccount: '*'}]}";
+        let all = "{readers: [{namespace: shop, serviceAccount: '*'}]}";
+        let one = "{readers: [{namespace: shop, serviceAccount: x}]}";
+        let elsewhere = "{readers: [{namespace: bank, serviceAccount: '*'}]}";
         assert!(resolve_with(all, ""));
         assert!(resolve_with(all, ", serviceAccounts: [x, y]"));
         assert!(resolve_with(one, ", serviceAccounts: [x]"));

@@ -153,7 +153,7 @@ fn shown_point_ms(cache: &Cache, writer: &WriterTarget, point_ms: u64) -> u64 {
     }
     let object = cache.writer(&writer.name);
     let interval_seconds =
-        object.and_then(|it| it.0.as_ref().ok()?.spec.object_storage.archive_interval_seconds);
+        object.and_then(|it| it.0.as_ref().ok()?.spec.object_store.archive_interval_seconds);
     // The statistics of a large Writer can be a minute old, so the current time proves nothing.
     let age_ms = cache.declarations.listed_at_ms(writer).saturating_sub(point_ms);
     if is_archive_late(age_ms, interval_seconds) { point_ms } else { 0 }
@@ -348,8 +348,8 @@ mod tests {
         let info = pb::StreamInfo {
             first_offset: 3,
             next_offset: 9,
-            chunk_bytes: 100,
-            live_bytes: 20,
+            shipped_bytes: 100,
+            unshipped_bytes: 20,
             recovery_point_ms: 1_893_456_000_000,
             ..pb::StreamInfo::default()
         };
@@ -360,7 +360,7 @@ mod tests {
             ("recoveryPoint", json!("2030-01-01T00:00:00Z")),
         ];
         assert_eq!(stream_fields(StreamStats::from(&info)), expected);
-        let most = pb::StreamInfo { chunk_bytes: u64::MAX, live_bytes: 1, ..info };
+        let most = pb::StreamInfo { shipped_bytes: u64::MAX, unshipped_bytes: 1, ..info };
         let most = StreamStats::from(&most);
         assert_eq!(stream_fields(most)[2], ("sizeBytes", json!(i64::MAX)));
     }

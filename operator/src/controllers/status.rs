@@ -191,7 +191,7 @@ metadata: {name: orders, namespace: shop, uid: u, generation: 3}
 spec: {}
 status:
   observedGeneration: 3
-  streamID: '7'
+  streamID: 7
   nextOffset: 12
   conditions:
   - {type: Ready, status: 'True', reason: Ready, message: '', observedGeneration: 3,
@@ -232,7 +232,7 @@ status:
 
     #[test]
     fn unchanged_status_is_not_written() {
-        let fields = || vec![("observedGeneration", json!(3)), ("streamID", json!("7"))];
+        let fields = || vec![("observedGeneration", json!(3)), ("streamID", json!(7))];
         let owned = [types::READY, types::STALLED];
         assert_eq!(status(&stream(), fields(), &owned, &[ready_condition(True)]), None);
     }
@@ -246,8 +246,8 @@ status:
         };
         let owned = [types::READY];
         assert_eq!(
-            status(&stream(), fields(json!("8")), &owned, &[ready_condition(True)]),
-            Some(json!({"observedGeneration": 3, "streamID": "8",
+            status(&stream(), fields(json!(8)), &owned, &[ready_condition(True)]),
+            Some(json!({"observedGeneration": 3, "streamID": 8,
                 "conditions": condition("True", "2030-01-01T00:00:00Z")}))
         );
         assert_eq!(
@@ -263,7 +263,7 @@ status:
         let condition = json!({"type": "Ready", "status": "False", "reason": "Ready",
             "message": "", "observedGeneration": 3, "lastTransitionTime": "2030-01-01T00:00:00Z"});
         let found = json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": "Stream",
             "metadata": {"name": "orders", "namespace": "shop", "generation": 3},
             "spec": {"retention": "invalid"},

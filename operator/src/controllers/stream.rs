@@ -263,7 +263,7 @@ impl<'a> StreamReconciliation<'a> {
         };
         let fields = vec![
             ("observedGeneration", json!(stream.metadata.generation)),
-            ("streamID", decision.stream_id.map_or(Value::Null, |id| json!(id.to_string()))),
+            ("streamID", json!(decision.stream_id)),
         ];
         let update = StatusUpdate {
             manager: FIELD_MANAGER,
@@ -374,10 +374,10 @@ fn finalizer_patch(stream: &Stream, add: bool) -> Option<json_patch::Patch> {
     let same_object = test("uid", json!(stream.metadata.uid));
     // The API server treats an absent list like null.
     let same_list = test("finalizers", json!(stream.metadata.finalizers));
-    let place = stream.finalizers().iter().position(|name| name == finalizer::PURGE_STREAM);
+    let place = stream.finalizers().iter().position(|name| name == finalizer::DELETE_RECORDS);
     let change = match (add, place) {
         (true, None) => {
-            let list = [stream.finalizers(), &[finalizer::PURGE_STREAM.to_owned()]].concat();
+            let list = [stream.finalizers(), &[finalizer::DELETE_RECORDS.to_owned()]].concat();
             let path = path(&["metadata", "finalizers"]);
             PatchOperation::Add(AddOperation { path, value: json!(list) })
         }
@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn finalizer_patch_preserves_other_finalizers() {
-        let ours = finalizer::PURGE_STREAM;
+        let ours = finalizer::DELETE_RECORDS;
         let add = |list: Value| json!({"op": "add", "path": "/metadata/finalizers", "value": list});
         let added = add(json!(["a/b", ours]));
         assert_eq!(patch_for("[a/b]", true), expected_patch(&json!(["a/b"]), &added));

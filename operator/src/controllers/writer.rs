@@ -527,12 +527,12 @@ mod tests {
             let conditions = status["conditions"].as_array().unwrap();
             let brief = |of: &Value| json!([of["type"], of["status"], of["reason"]]);
             let expected = [
-                json!(["Ready", "False", "RefusedByServer"]),
+                json!(["Ready", "False", "RefusedByAPIServer"]),
                 json!(["Degraded", "True", "ReplicasUnhealthy"]),
                 json!(["Progressing", "False", "Stalled"]),
                 json!(["StorageReady", "False", "VolumesPending"]),
-                json!(["ObjectStorageReady", "Unknown", "Pending"]),
-                json!(["Stalled", "True", "RefusedByServer"]),
+                json!(["ObjectStoreReady", "Unknown", "Pending"]),
+                json!(["Stalled", "True", "RefusedByAPIServer"]),
             ];
             assert_eq!(conditions.iter().map(brief).collect::<Vec<_>>(), expected, "{code}");
             let message = conditions[0]["message"].as_str().unwrap();

@@ -31,7 +31,7 @@ const WRITER_TYPES: &[&str] = &[
     types::REPLICAS_SPREAD,
     types::PROGRESSING,
     types::STORAGE_READY,
-    types::OBJECT_STORAGE_READY,
+    types::OBJECT_STORE_READY,
     types::DRAINED,
     types::STALLED,
     types::DELETING,
@@ -150,23 +150,26 @@ impl ObjectSummary {
 
     fn write(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         scrape.gauges(
-            "objects",
+            "object_conditions",
             None,
-            "Writers, Streams and Subscriptions, by kind, condition type and status",
+            "Number of Writers, Streams and Subscriptions with each status of a condition. Labels: \
+             kind, type, status. Stable",
             self.objects.iter().map(|((kind, r#type, status), count)| {
                 ([("kind", *kind), ("type", *r#type), ("status", *status)], *count)
             }),
         )?;
         scrape.gauges(
-            "condition",
+            "writer_condition",
             None,
-            "1 for the current status of each Writer condition, otherwise 0; up to 1000 Writers",
+            "1 for the current status of each Writer condition, otherwise 0; absent if there are \
+             more than 1000 Writers. Labels: namespace, writer, type, status. Stable",
             self.writers.iter().flat_map(WriterSummary::conditions),
         )?;
         scrape.gauges(
             "writer_replicas",
             None,
-            "Desired and ready replicas of each Writer; up to 1000 Writers",
+            "Number of replicas of each Writer, by state: desired or ready; absent if there are \
+             more than 1000 Writers. Labels: namespace, writer, state. Stable",
             self.writers.iter().flat_map(WriterSummary::replicas),
         )
     }
@@ -174,12 +177,11 @@ impl ObjectSummary {
 
 impl WriterSummary {
     /// Returns one series per condition type and status, with the value 1 for the current status.
-    fn conditions(&self) -> Vec<([(&'static str, &str); 5], i64)> {
+    fn conditions(&self) -> Vec<([(&'static str, &str); 4], i64)> {
         let labels = |r#type, status: ConditionStatus| {
             [
-                ("kind", "Writer"),
                 ("namespace", self.namespace.as_str()),
-                ("name", self.name.as_str()),
+                ("writer", self.name.as_str()),
                 ("type", r#type),
                 ("status", status.as_str()),
             ]
@@ -192,7 +194,11 @@ impl WriterSummary {
 
     fn replicas(&self) -> [([(&'static str, &str); 3], i64); 2] {
         let of = |state| {
-            [("namespace", self.namespace.as_str()), ("name", self.name.as_str()), ("state", state)]
+            [
+                ("namespace", self.namespace.as_str()),
+                ("writer", self.name.as_str()),
+                ("state", state),
+            ]
         };
         [(of("desired"), self.desired), (of("ready"), self.ready)]
     }
@@ -269,14 +275,14 @@ mod tests {
     }
 
     fn writer(name: &str, replicas: i32, ready: i32, statuses: &[(&str, &str)]) -> Value {
-        json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Writer",
+        json!({"apiVersion": "pyramid.dev/v1", "kind": "Writer",
             "metadata": {"name": name, "namespace": "shop"},
-            "spec": {"replicas": replicas, "objectStorage": {"bucket": "abc"}},
+            "spec": {"replicas": replicas, "objectStore": {"bucket": "abc"}},
             "status": {"readyReplicas": ready, "conditions": conditions(statuses)}})
     }
 
     fn stream(name: &str, statuses: &[(&str, &str)]) -> Value {
-        json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Stream",
+        json!({"apiVersion": "pyramid.dev/v1", "kind": "Stream",
             "metadata": {"name": name, "namespace": "shop"},
             "spec": {}, "status": {"conditions": conditions(statuses)}})
     }
@@ -299,7 +305,7 @@ mod tests {
     }
 
     fn scrape(objects: &ObjectMetrics) -> String {
-        let mut registry = Registry::with_prefix("pyramid");
+        let mut registry = Registry::with_prefix("pyramid_operator");
         register(&mut registry, objects.clone());
         text(&registry)
     }
@@ -321,7 +327,7 @@ mod tests {
             ("Progressing", [1, 0, 0]),
             ("StorageReady", [0, 0, 1]),
             // This condition has not been set yet.
-            ("ObjectStorageReady", [0, 0, 1]),
+            ("ObjectStoreReady", [0, 0, 1]),
             // These conditions are absent while they are false.
             ("Drained", [0, 1, 0]),
             ("Stalled", [0, 1, 0]),
@@ -331,24 +337,26 @@ mod tests {
         .flat_map(|(r#type, values)| {
             ["True", "False", "Unknown"].into_iter().zip(values).map(move |(status, value)| {
                 format!(
-                    "pyramid_condition{{kind=\"Writer\",namespace=\"shop\",name=\"billing\",\
+                    "pyramid_operator_writer_condition{{namespace=\"shop\",writer=\"billing\",\
                      type=\"{type}\",status=\"{status}\"}} {value}"
                 )
             })
         })
         .collect();
-        assert_eq!(series(&text, "pyramid_condition{"), expected);
+        assert_eq!(series(&text, "pyramid_operator_writer_condition{"), expected);
         let expected = [
-            "pyramid_writer_replicas{namespace=\"shop\",name=\"billing\",state=\"desired\"} 3",
-            "pyramid_writer_replicas{namespace=\"shop\",name=\"billing\",state=\"ready\"} 1",
+            "pyramid_operator_writer_replicas{namespace=\"shop\",writer=\"billing\",\
+             state=\"desired\"} 3",
+            "pyramid_operator_writer_replicas{namespace=\"shop\",writer=\"billing\",\
+             state=\"ready\"} 1",
         ];
-        assert_eq!(series(&text, "pyramid_writer_replicas{"), expected);
+        assert_eq!(series(&text, "pyramid_operator_writer_replicas{"), expected);
     }
 
     #[test]
     fn objects_are_counted_by_condition_status() {
         let objects = ObjectMetrics::default();
-        let unreadable = json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Stream",
+        let unreadable = json!({"apiVersion": "pyramid.dev/v1", "kind": "Stream",
             "metadata": {"name": "d", "namespace": "shop"}, "spec": {"writerRef": 7}});
         let streams = [
             stream("a", &[("Ready", "True")]),
@@ -362,7 +370,8 @@ mod tests {
         let counts = |kind: &str, r#type: &str| {
             ["True", "False", "Unknown"].map(|status| {
                 let labels = format!("kind=\"{kind}\",type=\"{type}\",status=\"{status}\"");
-                let found = series(&text, &format!("pyramid_objects{{{labels}}} "));
+                let found =
+                    series(&text, &format!("pyramid_operator_object_conditions{{{labels}}} "));
                 found[0].rsplit_once(' ').unwrap().1.parse::<u32>().unwrap()
             })
         };
@@ -379,12 +388,13 @@ mod tests {
         let writers = |count: usize| -> Vec<Value> {
             (0..count).map(|n| writer(&format!("w{n}"), 1, 1, &[("Ready", "True")])).collect()
         };
-        let ready = "pyramid_objects{kind=\"Writer\",type=\"Ready\",status=\"True\"} ";
+        let ready = "pyramid_operator_object_conditions{kind=\"Writer\",type=\"Ready\",\
+                     status=\"True\"} ";
         for (count, replicas) in [(1_000, 2_000), (1_001, 0)] {
             let objects = ObjectMetrics::default();
             objects.set_caches(Some(caches(&writers(count), &[])));
             let text = scrape(&objects);
-            assert_eq!(series(&text, "pyramid_writer_replicas{").len(), replicas);
+            assert_eq!(series(&text, "pyramid_operator_writer_replicas{").len(), replicas);
             assert_eq!(series(&text, ready), [format!("{ready}{count}")]);
         }
     }
@@ -392,10 +402,10 @@ mod tests {
     #[test]
     fn former_leader_exports_nothing() {
         let objects = ObjectMetrics::default();
-        assert_eq!(series(&scrape(&objects), "pyramid_objects{"), [""; 0]);
+        assert_eq!(series(&scrape(&objects), "pyramid_operator_object_conditions{"), [""; 0]);
         objects.set_caches(Some(caches(&[], &[])));
-        assert_eq!(series(&scrape(&objects), "pyramid_objects{").len(), 3 * 21);
+        assert_eq!(series(&scrape(&objects), "pyramid_operator_object_conditions{").len(), 3 * 21);
         objects.set_caches(None);
-        assert_eq!(series(&scrape(&objects), "pyramid_objects{"), [""; 0]);
+        assert_eq!(series(&scrape(&objects), "pyramid_operator_object_conditions{"), [""; 0]);
     }
 }

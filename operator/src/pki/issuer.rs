@@ -289,7 +289,7 @@ fn issue_certificate(
         })?;
     let (result, lifetime_seconds) = match grant {
         CertificateGrant::Pod => (IssueOutcome::Pod, lifetimes.pod_lifetime_seconds),
-        CertificateGrant::Unbound => (IssueOutcome::Unbound, lifetimes.unbound_lifetime_seconds),
+        CertificateGrant::Unbound => (IssueOutcome::Unbound, lifetimes.user_lifetime_seconds),
     };
     let request = authority::Request {
         identity,
@@ -465,7 +465,7 @@ mod tests {
     /// Returns access lists that include every service account in `shop`.
     fn allow_shop() -> AccessCache {
         let stream = json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": "Stream",
             "metadata": {"namespace": "shop", "name": "orders"},
             "spec": {},
@@ -563,7 +563,7 @@ mod tests {
         let annotated = pod(&["pyramid.dev/append"]);
         let plain = pod(&[]);
         let not_authorized = "no Stream or Subscription grants access to service account \
-            shop/web; add it to spec.appenders or spec.subscribers of a Stream, or annotate the \
+            shop/web; add it to spec.appenders or spec.readers of a Stream, or annotate the \
             pod with pyramid.dev/subscriptions or pyramid.dev/append";
         // Until the lists are synced, the issuer must not claim that an account is missing from
         // them.

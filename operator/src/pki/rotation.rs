@@ -397,7 +397,7 @@ impl<'a> Planner<'a> {
         // After a certificate's lifetime, its holder has either renewed it or lost access anyway. A
         // request waits only for token holders, because all others follow the trust bundle.
         let (client_ms, replica_ms) = if is_urgent {
-            (to_ms(pki.unbound_lifetime_seconds), to_ms(pki.unbound_lifetime_seconds))
+            (to_ms(pki.user_lifetime_seconds), to_ms(pki.user_lifetime_seconds))
         } else {
             (to_ms(pki.client_lifetime_seconds_max()), to_ms(pki.writer_lifetime_seconds))
         };

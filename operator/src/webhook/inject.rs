@@ -3,7 +3,7 @@
 //!
 //! [`inject`] reads the Pod as plain JSON, so that fields from newer Kubernetes versions pass
 //! through unchanged. The patch only adds: a native sidecar, its volumes, one label, two
-//! annotations, and environment variables that a container does not already define. In particular,
+//! annotations, and `PYRAMID_PUSHER` in each container that does not define it. In particular,
 //! it never sets the Pod's `fsGroup`, `runAsUser` or probes. In a Pod with an [`istio`] proxy, it
 //! also extends the list of ports that bypass the proxy.
 //!
@@ -36,7 +36,7 @@ pub(crate) use self::refusal::InjectionRefusal;
 use self::refusal::PUSHER_CONTAINER;
 
 use self::annotations::{InjectionMode, InjectionRequest};
-use self::container::{APPEND_ENDPOINT, DEFAULT_GRACE_SECONDS, LOCAL_VOLUMES, VOLUMES};
+use self::container::{DEFAULT_GRACE_SECONDS, LOCAL_VOLUMES, PUSHER_URL, VOLUMES};
 use self::pod::PodView;
 use super::subscriptions::{SubscriptionAccess, SubscriptionLookup};
 
@@ -196,7 +196,7 @@ fn patch(
     // This comes first, because the sidecar shifts the indexes of the init containers.
     istio::exclude_probe_port(&mut patch, pod);
     add_sidecar(&mut patch, pod, template.container(requested, grace, pod.runs_as_root)?);
-    add_variables(&mut patch, pod, requested);
+    add_variable(&mut patch, pod);
     patch.append(&["spec", "volumes"], pod.has_volumes, container::volumes());
     let secrets: Vec<Value> = template
         .image_pull_secrets()
@@ -238,20 +238,15 @@ fn add_sidecar(patch: &mut PatchBuilder, pod: &PodView<'_>, container: Value) {
     patch.add(&[spec, containers, &index.to_string()], container);
 }
 
-/// Sets the append endpoint in each application container, and the application port if the Pod
-/// specifies one.
-fn add_variables(patch: &mut PatchBuilder, pod: &PodView<'_>, requested: &InjectionRequest) {
-    let port = requested.app_port.map(|port| ("PYRAMID_APP_PORT", port.to_string()));
-    let endpoint = ("PYRAMID_APPEND_ENDPOINT", APPEND_ENDPOINT.to_owned());
-    let variables: Vec<(&str, String)> = [endpoint].into_iter().chain(port).collect();
+/// Sets the pusher's URL in each application container that does not define the variable.
+fn add_variable(patch: &mut PatchBuilder, pod: &PodView<'_>) {
+    let name = "PYRAMID_PUSHER";
     for (index, container) in pod.containers.iter().enumerate() {
-        let absent: Vec<Value> = variables
-            .iter()
-            .filter(|(name, _)| !container.variables.contains(name))
-            .map(|(name, value)| json!({ "name": name, "value": value }))
-            .collect();
-        let list = ["spec", "containers", &index.to_string(), "env"];
-        patch.append(&list, container.has_env, absent);
+        if !container.variables.contains(&name) {
+            let list = ["spec", "containers", &index.to_string(), "env"];
+            let variable = json!({ "name": name, "value": PUSHER_URL });
+            patch.append(&list, container.has_env, vec![variable]);
+        }
     }
 }
 

@@ -216,7 +216,7 @@ async fn handle_review(Extract(state): Extract<HandlerState>, request: HttpReque
         }
     });
     metrics.injections.inc(outcome);
-    metrics.injection_latency.observe(started.elapsed());
+    metrics.injection_duration.observe(started.elapsed());
     response
 }
 

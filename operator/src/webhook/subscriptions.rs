@@ -59,7 +59,7 @@ fn strip_subscription(guarded: &mut GuardedSubscription) {
     if let Ok(subscription) = &mut guarded.0 {
         subscription.status = None;
         subscription.spec.streams = None;
-        subscription.spec.selector = None;
+        subscription.spec.stream_selector = None;
         subscription.spec.skips = Vec::new();
     }
 }
@@ -89,7 +89,7 @@ mod tests {
 
     fn subscription(name: &str, spec: &Value) -> GuardedSubscription {
         let all = json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": "Subscription",
             "metadata": { "namespace": "shop", "name": name },
             "spec": spec,
@@ -100,9 +100,9 @@ mod tests {
     #[test]
     fn cache_keeps_only_service_accounts() {
         let spec = json!({
-            "skips": [{"stream": "a", "streamId": 7, "epoch": 0, "offset": 1, "reason": "bad"}],
+            "skips": [{"stream": "a", "streamID": 7, "epoch": 0, "offset": 1, "reason": "bad"}],
             "streams": [{ "name": "orders" }],
-            "selector": { "matchLabels": { "team": "shop" } },
+            "streamSelector": { "matchLabels": { "team": "shop" } },
             "serviceAccounts": ["auditor"],
         });
         let mut sent = subscription("audit", &spec);

@@ -52,8 +52,6 @@ fn unexpected_call<T>() -> Result<Response<T>, Status> {
 
 #[tonic::async_trait]
 impl Admin for FakeAdmin {
-    type WatchStatsStream = ReceiverStream<Result<pb::WatchStatsResponse, Status>>;
-
     async fn get_info(
         &self,
         request: Request<pb::GetInfoRequest>,
@@ -72,7 +70,7 @@ impl Admin for FakeAdmin {
         request: Request<pb::BootstrapRequest>,
     ) -> Result<Response<pb::BootstrapResponse>, Status> {
         if request.into_inner().cluster_id != CLUSTER_ID.to_vec() {
-            return Err(Refusal::new(Reason::Foreign, "wrong cluster id").into());
+            return Err(Refusal::new(Reason::WrongCluster, "wrong cluster id").into());
         }
         Ok(Response::new(pb::BootstrapResponse { node_id: 1 }))
     }
@@ -193,13 +191,6 @@ impl Admin for FakeAdmin {
         script.page_tokens.push(request.into_inner().after);
         let page = script.pages.pop_front();
         Ok(Response::new(page.ok_or_else(|| Status::unavailable("shutting down"))?))
-    }
-
-    async fn watch_stats(
-        &self,
-        _: Request<pb::WatchStatsRequest>,
-    ) -> Result<Response<Self::WatchStatsStream>, Status> {
-        unexpected_call()
     }
 
     async fn get_subscription(
@@ -511,8 +502,8 @@ fn page_with_longest_names_fits_the_limit() {
         closed: true,
         last_time_ms: u64::MAX,
         chunk_count: u64::MAX,
-        chunk_bytes: u64::MAX,
-        live_bytes: u64::MAX,
+        shipped_bytes: u64::MAX,
+        unshipped_bytes: u64::MAX,
         settings: None,
         recovery_point_ms: u64::MAX,
         lost_records: u64::MAX,
@@ -627,7 +618,7 @@ fn only_retryable_refusals_are_transient() {
     for reason in [Reason::NotLeader, Reason::WalFull, Reason::Unavailable, Reason::Dropped] {
         assert!(error(reason).is_transient(), "{reason:?}");
     }
-    for reason in [Reason::Foreign, Reason::Invalid, Reason::Internal, Reason::Unimplemented] {
+    for reason in [Reason::WrongCluster, Reason::Invalid, Reason::Internal, Reason::Unimplemented] {
         assert!(!error(reason).is_transient(), "{reason:?}");
     }
     let message = String::new();

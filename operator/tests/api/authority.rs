@@ -140,7 +140,7 @@ async fn ca_is_not_recreated_while_writer_secret_exists() {
     let env = TestEnv::new("authority-gone").await;
     let shop = TestEnv::new("authority-gone-shop").await;
     install_crds(&env.client).await;
-    let spec = json!({"objectStorage": {"bucket": "events"}});
+    let spec = json!({"objectStore": {"bucket": "events"}});
     shop.create::<Writer>(json!({"metadata": {"name": "main"}, "spec": spec})).await;
     shop.create::<Secret>(writer_secret("main-writer-tls")).await;
     let connection = env.connection();
@@ -169,7 +169,7 @@ async fn ca_that_appears_between_two_reads_is_loaded() {
     let other_replica = async {
         held.wait().await;
         let created = load(&env, &env.connection(), &settings).await.unwrap();
-        let spec = json!({"objectStorage": {"bucket": "events"}});
+        let spec = json!({"objectStore": {"bucket": "events"}});
         env.create::<Writer>(json!({"metadata": {"name": "main"}, "spec": spec})).await;
         env.create::<Secret>(writer_secret("main-writer-tls")).await;
         held.wait().await;

@@ -95,7 +95,7 @@ fn checksum_follows_the_images_and_matches_the_deployment() {
     };
     let (before, next) = (checksum(json!({})), json!({"image": {"tag": "next"}}));
     assert_ne!(checksum(json!({"writer": next})), before);
-    assert_ne!(checksum(next), before);
+    assert_ne!(checksum(json!({"operator": next})), before);
     assert_eq!(checksum(json!({"operator": {"replicas": 3}})), before);
 }
 
@@ -150,11 +150,14 @@ fn webhook_port_can_be_limited_to_the_api_server() {
 }
 
 #[test]
-fn writer_namespace_can_be_created_and_is_kept() {
-    let values = json!({"writerNamespaces": ["events"], "createNamespaces": ["events"]});
-    let release = Release::with(&values);
-    let namespace = release.object("Namespace", "events");
-    assert_eq!(namespace["metadata"]["annotations"]["helm.sh/resource-policy"], "keep");
+fn intervals_reach_the_settings() {
+    let release = Release::with(&json!({
+        "operator": {"statusIntervalSeconds": 1},
+        "writer": {"chunkURLLifetimeSeconds": 2, "featureLevelDelaySeconds": 0},
+    }));
+    let waits = release.settings().waits;
+    let seconds = [waits.stats_seconds, waits.chunk_url_seconds, waits.feature_level_seconds];
+    assert_eq!(seconds, [1, 2, 0]);
 }
 
 #[test]
@@ -162,9 +165,12 @@ fn labels_annotations_and_pod_settings_are_passed_on() {
     let variable = json!({"name": "TZ", "value": "UTC"});
     let release = Release::with(&json!({
         "commonLabels": {"team": "platform"},
-        "serviceAccount": {"annotations": {"note": "x"}},
         "pusher": {"extraEnv": [variable]},
-        "operator": {"extraEnv": [variable], "podSecurityContext": {"runAsUser": 1000}},
+        "operator": {
+            "serviceAccount": {"annotations": {"note": "x"}},
+            "extraEnv": [variable],
+            "podSecurityContext": {"runAsUser": 1000},
+        },
     }));
     for object in release.objects.iter().filter(|object| !object.is_null()) {
         assert_eq!(object["metadata"]["labels"]["team"], "platform", "{object}");
@@ -188,7 +194,8 @@ fn notes_warn_only_about_the_registry_localhost() {
 fn one_registry_applies_to_all_images() {
     let digest = format!("sha256:{}", "0".repeat(64));
     let release = Release::with(&json!({
-        "image": {"registry": "example.com:5000/team", "tag": "1"},
+        "image": {"registry": "example.com:5000/team"},
+        "operator": {"image": {"tag": "1"}},
         "writer": {"image": {"digest": digest}},
         "pusher": {"image": {"tag": "2"}},
     }));
@@ -205,15 +212,15 @@ fn default_writer_has_three_replicas() {
         let release = Release::with(&json!({"defaultWriter": {"spec": spec}}));
         release.object("Writer", "default")["spec"]["replicas"].clone()
     };
-    assert_eq!(replicas(json!({"objectStorage": {"bucket": "abc"}})), 3);
-    assert_eq!(replicas(json!({"objectStorage": {"bucket": "abc"}, "replicas": 1})), 1);
+    assert_eq!(replicas(json!({"objectStore": {"bucket": "abc"}})), 3);
+    assert_eq!(replicas(json!({"objectStore": {"bucket": "abc"}, "replicas": 1})), 1);
 }
 
 #[test]
 fn default_writer_needs_a_bucket_unless_it_is_disabled() {
     let output = Command::new(HELM).args(["template", CHART]).output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
-    assert!(error.contains("set defaultWriter.spec.objectStorage.bucket"), "{error}");
+    assert!(error.contains("set defaultWriter.spec.objectStore.bucket"), "{error}");
     let release = Release::with(&json!({"defaultWriter": {"create": false}}));
     assert!(release.objects.iter().all(|object| object["kind"] != "Writer"));
 }

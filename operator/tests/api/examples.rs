@@ -21,7 +21,7 @@ fn resource(kind: &str) -> Option<(&'static str, &'static str)> {
         "NetworkPolicy" => Some(("apis/networking.k8s.io/v1", "networkpolicies")),
         "Service" => Some(("api/v1", "services")),
         "ServiceAccount" => Some(("api/v1", "serviceaccounts")),
-        "Writer" => Some(("apis/pyramid.dev/v1alpha1", "writers")),
+        "Writer" => Some(("apis/pyramid.dev/v1", "writers")),
         "ExternalSecret" | "Kustomization" => None,
         _ => panic!("add the kind {kind} to this test"),
     }

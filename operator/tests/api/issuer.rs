@@ -350,13 +350,13 @@ async fn unannotated_holder_needs_an_access_list() {
     wait_until("Streams are read", DEADLINE, async || Ok(access.is_ready())).await.unwrap();
     for token in &tokens {
         let text = "no Stream or Subscription grants access to service account issuer-named/web; \
-            add it to spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
+            add it to spec.appenders or spec.readers of a Stream, or annotate the pod with \
             pyramid.dev/subscriptions or pyramid.dev/append";
         assert_eq!(service.outcome(token).await, denied_outcome(IssueOutcome::NotAuthorized, text));
     }
-    let spec = json!({"appenders": [{"serviceAccount": "web"}], "subscribers": []});
+    let spec = json!({"appenders": [{"serviceAccount": "web"}], "readers": []});
     let stream = json!({
-        "apiVersion": "pyramid.dev/v1alpha1",
+        "apiVersion": "pyramid.dev/v1",
         "kind": "Stream",
         "metadata": {"name": "orders"},
         "spec": spec,

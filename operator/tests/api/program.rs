@@ -71,7 +71,7 @@ async fn send(env: &TestEnv, request: Request<Vec<u8>>) -> Option<Value> {
 }
 
 fn path(env: &TestEnv, plural: &str) -> String {
-    format!("/apis/pyramid.dev/v1alpha1/namespaces/{}/{plural}", env.namespace)
+    format!("/apis/pyramid.dev/v1/namespaces/{}/{plural}", env.namespace)
 }
 
 /// Returns the conditions of the object `later`.
@@ -94,14 +94,14 @@ async fn undecodable_object_is_reported_in_its_status() {
         (
             "Writer",
             "writers",
-            "storage/properties/whenDeleted",
-            json!({"objectStorage": storage, "storage": {"whenDeleted": "Later"}}),
+            "storage/properties/deletionPolicy",
+            json!({"objectStore": storage, "storage": {"deletionPolicy": "Later"}}),
         ),
     ];
     for (kind, plural, field, spec) in &objects {
         extend_crd_enum(&env, plural, field).await;
         let object = json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": kind,
             "metadata": {"name": "later"},
             "spec": spec,
@@ -149,7 +149,7 @@ async fn repair(env: &TestEnv) {
     for (plural, spec) in [
         ("streams", json!({"deletionPolicy": "Retain"})),
         ("subscriptions", json!({"state": "Active"})),
-        ("writers", json!({"storage": {"whenDeleted": "Retain"}})),
+        ("writers", json!({"storage": {"deletionPolicy": "Retain"}})),
     ] {
         let request = Request::patch(format!("{}/later", path(env, plural)))
             .header("content-type", "application/merge-patch+json")

@@ -43,7 +43,7 @@ const SETTINGS: &str = "{writerImage: 'writer:1', writerNamespaces: [scale], \
 /// Half of the Streams are in one namespace, and the others in namespaces of this size.
 const SMALL_NAMESPACE_LEN: usize = 100;
 /// The Stream of another tenant, whose access list keeps changing.
-const OTHER_STREAM: &str = "/apis/pyramid.dev/v1alpha1/namespaces/bank/streams/payments";
+const OTHER_STREAM: &str = "/apis/pyramid.dev/v1/namespaces/bank/streams/payments";
 
 /// The limits that docs/reference/limits.md and docs/reference/permissions.md state.
 const REVOCATION_MAX: Duration = Duration::from_secs(60);
@@ -56,7 +56,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 const READY_STREAMS: &[(&str, &str)] = &[("kind", "Stream"), ("type", "Ready"), ("status", "True")];
 const READY_SUBSCRIPTIONS: &[(&str, &str)] =
     &[("kind", "Subscription"), ("type", "Ready"), ("status", "True")];
-const OBJECTS: &str = "pyramid_objects";
+const OBJECTS: &str = "pyramid_operator_object_conditions";
 const RECONCILES: &str = "pyramid_operator_reconcile_total";
 const OF_STREAMS: &[(&str, &str)] = &[("controller", "stream")];
 
@@ -114,7 +114,7 @@ impl Installation {
     async fn start_writer(&self) -> Process {
         let writer = json!({
             "metadata": {"name": "main", "annotations": {"pyramid.dev/is-default-writer": "true"}},
-            "spec": {"objectStorage": {"bucket": "events"}, "allowedStreams": {"from": "All"}},
+            "spec": {"objectStore": {"bucket": "events"}, "allowedStreams": {"from": "All"}},
         });
         self.post(&collection(SYSTEM_NAMESPACE, "writers"), &typed("Writer", writer)).await;
         let set: StatefulSet = self.wait_for_object("main-writer").await;
@@ -133,7 +133,7 @@ impl Installation {
             format!("--admin-listen={WRITER_ADDRESS}:7402"),
             "--listen=127.0.0.1:0".to_owned(),
             "--ops-listen=127.0.0.1:0".to_owned(),
-            format!("--memory-bytes-max={}", 4_u64 << 30),
+            format!("--max-memory-bytes={}", 4_u64 << 30),
         ];
         let spec =
             ProcessSpec::new("writer", find_program("pyramid-writer"), "ready ", &self.directory);
@@ -215,13 +215,13 @@ impl Installation {
         self.create_namespace(namespace).await;
         let subscription = json!({
             "metadata": {"name": "projector"},
-            "spec": {"selector": {"matchLabels": {"app": "orders-0"}}},
+            "spec": {"streamSelector": {"matchLabels": {"app": "orders-0"}}},
         });
         let subscription = typed("Subscription", subscription);
         self.post(&collection(namespace, "subscriptions"), &subscription).await;
         let create = |number| async move {
             let spec = match number {
-                0 => json!({"subscribers": [{"namespace": "bank", "serviceAccount": "*"}]}),
+                0 => json!({"readers": [{"namespace": "bank", "serviceAccount": "*"}]}),
                 _ => json!({"writerRef": {"namespace": SYSTEM_NAMESPACE, "name": "main"}}),
             };
             let name = format!("orders-{number}");
@@ -237,7 +237,7 @@ impl Installation {
         let start = Instant::now();
         let account = format!("reader-{}", jiff::Timestamp::now().as_microsecond());
         let readers = json!([{"serviceAccount": account}]);
-        let patch = json!([{"op": "add", "path": "/spec/subscribers", "value": readers}]);
+        let patch = json!([{"op": "add", "path": "/spec/readers", "value": readers}]);
         let generation = self.patch(OTHER_STREAM, &patch).await["metadata"]["generation"].as_i64();
         let is_applied = async || {
             let request = Request::get(OTHER_STREAM).body(Vec::new())?;
@@ -333,11 +333,11 @@ impl Installation {
 }
 
 fn collection(namespace: &str, plural: &str) -> String {
-    format!("/apis/pyramid.dev/v1alpha1/namespaces/{namespace}/{plural}")
+    format!("/apis/pyramid.dev/v1/namespaces/{namespace}/{plural}")
 }
 
 fn typed(kind: &str, mut object: Value) -> Value {
-    object["apiVersion"] = json!("pyramid.dev/v1alpha1");
+    object["apiVersion"] = json!("pyramid.dev/v1");
     object["kind"] = json!(kind);
     object
 }

@@ -103,12 +103,12 @@ async fn each_controller_continues_after_a_lost_request() {
     let env = TestEnv::new("silence").await;
     install_crds(&env.client).await;
     let objects = [
-        ("Writer", "writers", "main", json!({"objectStorage": {"bucket": "events"}})),
+        ("Writer", "writers", "main", json!({"objectStore": {"bucket": "events"}})),
         ("Stream", "streams", "orders", json!({"writerRef": {"name": "main"}})),
         ("Subscription", "subscriptions", "copy", json!({"streams": [{"name": "orders"}]})),
     ];
     let namespace = &env.namespace;
-    let path = |plural: &str| format!("/apis/pyramid.dev/v1alpha1/namespaces/{namespace}/{plural}");
+    let path = |plural: &str| format!("/apis/pyramid.dev/v1/namespaces/{namespace}/{plural}");
     let status = |plural: &str, name: &str| format!("{}/{name}/status", path(plural));
     let lossy = vec![
         status("writers", "main"),
@@ -121,7 +121,7 @@ async fn each_controller_continues_after_a_lost_request() {
     let proxy = LossyProxy::start(env.client.clone(), lossy).await;
     for (kind, plural, name, spec) in &objects {
         let object = json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": kind,
             "metadata": {"name": name},
             "spec": spec,

@@ -79,7 +79,7 @@ fn paused(value: Option<&str>) -> Value {
 /// Returns the API server's error for a new object, or an empty string.
 async fn rejection(env: &TestEnv, object: &Value) -> String {
     let kind = object["kind"].as_str().unwrap().to_lowercase();
-    let path = format!("/apis/pyramid.dev/v1alpha1/namespaces/{}/{kind}s", env.namespace);
+    let path = format!("/apis/pyramid.dev/v1/namespaces/{}/{kind}s", env.namespace);
     let request = http::Request::post(format!("{path}?dryRun=All&fieldValidation=Strict"))
         .header("content-type", "application/json")
         .body(object.to_string().into_bytes());
@@ -121,7 +121,7 @@ async fn pod_settings_are_limited() {
     fn spread(selector: &Value, len: usize) -> Value {
         let one = json!({"maxSkew": 1, "topologyKey": "a", "whenUnsatisfiable": "DoNotSchedule",
             "labelSelector": selector});
-        json!({"scheduling": {"topologySpreadConstraints": vec![one; len]}})
+        json!({"pod": {"topologySpreadConstraints": vec![one; len]}})
     }
     let env = new_env("pod-limits").await;
     let limits: [(usize, BuildSpec); 11] = [
@@ -144,8 +144,8 @@ async fn pod_settings_are_limited() {
         }),
     ];
     let check = async |mut spec: Value| {
-        spec["objectStorage"] = json!({"bucket": "events"});
-        let writer = json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Writer",
+        spec["objectStore"] = json!({"bucket": "events"});
+        let writer = json!({"apiVersion": "pyramid.dev/v1", "kind": "Writer",
             "metadata": {"name": "a"}, "spec": spec});
         rejection(&env, &writer).await
     };
@@ -156,7 +156,7 @@ async fn pod_settings_are_limited() {
     let terms = json!([{"topologyKey": "zone", "namespaceSelector": {}}]);
     let affinity =
         json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
-    assert!(check(json!({"scheduling": {"affinity": affinity}})).await.contains("unknown field"));
+    assert!(check(json!({"pod": {"affinity": affinity}})).await.contains("unknown field"));
 }
 
 #[tokio::test]
@@ -206,10 +206,10 @@ async fn template_of_refused_pods_is_not_applied() {
     let _exclusive = WEBHOOK_LOCK.write().await;
     let (env, directory) = (new_env("refused-pods").await, TestDir::new().unwrap());
     let _operator = start_operator(&env, &directory);
-    env.create::<Writer>(object("a", &json!({"objectStorage": {"bucket": "abc"}}))).await;
+    env.create::<Writer>(object("a", &json!({"objectStore": {"bucket": "abc"}}))).await;
     let set = wait_for::<StatefulSet>(&env, "a-writer", |_| true).await;
     let apply = async |image: &str| {
-        env.patch::<Writer>("a", json!({"spec": {"image": image, "scheduling": null}})).await;
+        env.patch::<Writer>("a", json!({"spec": {"image": image, "pod": null}})).await;
         let is_applied =
             |it: &Value| it["spec"]["template"]["spec"]["containers"][0]["image"] == image;
         wait_for::<StatefulSet>(&env, "a-writer", is_applied).await;
@@ -219,7 +219,7 @@ async fn template_of_refused_pods_is_not_applied() {
         let before = json!(env.get::<StatefulSet>("a-writer").await);
         env.patch::<Writer>("a", json!({"spec": spec})).await;
         let writer = wait_for::<Writer>(&env, "a", |it| has_message(it, "Stalled", cause)).await;
-        assert_eq!(condition(&writer, "Stalled")["reason"], "RefusedByServer");
+        assert_eq!(condition(&writer, "Stalled")["reason"], "RefusedByAPIServer");
         assert_eq!(json!(env.get::<StatefulSet>("a-writer").await)["spec"], before["spec"]);
     };
 
@@ -228,7 +228,7 @@ async fn template_of_refused_pods_is_not_applied() {
     pod["metadata"]["name"] = json!("a-writer-0");
     pod["spec"]["volumes"].as_array_mut().unwrap().push(json!({"name": "data", "emptyDir": {}}));
     env.create::<Pod>(pod).await;
-    let class = json!({"scheduling": {"priorityClassName": "missing"}});
+    let class = json!({"pod": {"priorityClassName": "missing"}});
     refuse(class, "no PriorityClass with name missing").await;
     apply("other:1").await;
 
@@ -267,8 +267,7 @@ async fn service_account_must_opt_in() {
     env.create::<ServiceAccount>(account("pyramid-operator", Some("true"))).await;
     env.create::<ServiceAccount>(account("cloud", Some("false"))).await;
     let pod = json!({"serviceAccountName": "pyramid-operator"});
-    env.create::<Writer>(object("a", &json!({"objectStorage": {"bucket": "abc"}, "pod": pod})))
-        .await;
+    env.create::<Writer>(object("a", &json!({"objectStore": {"bucket": "abc"}, "pod": pod}))).await;
     stalled("belongs to the operator").await;
     env.patch::<Writer>("a", json!({"spec": {"pod": {"serviceAccountName": "cloud"}}})).await;
     stalled("does not allow Writers").await;
@@ -293,7 +292,7 @@ async fn paused_writer_renews_but_applies_nothing() {
     let _exclusive = WEBHOOK_LOCK.write().await;
     let (env, directory) = (new_env("paused-writer").await, TestDir::new().unwrap());
     let _operator = start_operator(&env, &directory);
-    let spec = json!({"objectStorage": {"bucket": "abc"}, "storage": {"whenDeleted": "Delete"}});
+    let spec = json!({"objectStore": {"bucket": "abc"}, "storage": {"deletionPolicy": "Delete"}});
     env.create::<Writer>(object("a", &spec)).await;
     let set = wait_for::<StatefulSet>(&env, "a-writer", |_| true).await;
     let pause = async || {
@@ -322,7 +321,7 @@ async fn paused_writer_renews_but_applies_nothing() {
 async fn subscription_reports_unknown_lag_and_its_parking_target() {
     let _exclusive = WEBHOOK_LOCK.write().await;
     let (env, directory) = (new_env("parking").await, TestDir::new().unwrap());
-    let spec = json!({"selector": {}, "onReject": {"parkTo": {"name": "parked"}}});
+    let spec = json!({"streamSelector": {}, "onReject": {"parkTo": {"name": "parked"}}});
     env.create::<Subscription>(object("a", &spec)).await;
     let _operator = start_operator(&env, &directory);
     let wait_for_parking = async |reason: &str| {
@@ -349,9 +348,9 @@ async fn subscription_reports_unknown_lag_and_its_parking_target() {
 async fn server_side_apply_keeps_the_skips_of_others() {
     let env = new_env("applied-skips").await;
     let skip =
-        |offset| json!({"stream": "a", "streamId": 7, "epoch": 0, "offset": offset, "reason": "r"});
+        |offset| json!({"stream": "a", "streamID": 7, "epoch": 0, "offset": offset, "reason": "r"});
     let sync = async |skips: Option<Value>| {
-        let mut manifest = json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Subscription",
+        let mut manifest = json!({"apiVersion": "pyramid.dev/v1", "kind": "Subscription",
             "metadata": {"name": "a"}, "spec": {"streams": [{"name": "a"}]}});
         json_patch::merge(&mut manifest, &json!({"spec": {"skips": skips}}));
         let (params, manifest) = (PatchParams::apply("git").force(), Patch::Apply(manifest));
@@ -375,7 +374,7 @@ async fn release_check_ends_when_the_key_exists() {
         let output = command.arg("--settings").arg(directory.join(settings)).output();
         timeout(DEADLINE, output).await.unwrap().unwrap()
     };
-    env.create::<Writer>(object("a", &json!({"objectStorage": {"bucket": "abc"}}))).await;
+    env.create::<Writer>(object("a", &json!({"objectStore": {"bucket": "abc"}}))).await;
     let _operator = start_operator(&env, &directory);
     let accepted = check("settings.yaml").await;
     assert!(accepted.status.success(), "{accepted:?}");

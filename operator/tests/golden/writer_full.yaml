@@ -13,7 +13,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     pyramid.dev/writer: billing
   ownerReferences:
-    - apiVersion: pyramid.dev/v1alpha1
+    - apiVersion: pyramid.dev/v1
       kind: Writer
       name: billing
       uid: w1
@@ -95,15 +95,15 @@ spec:
             - {name: PYRAMID_KEK_FILE, value: "/etc/pyramid/kek"}
             - {name: PYRAMID_CONFIRM_NEW_KEYS, value: "true"}
             - {name: PYRAMID_OBJECT_STORE, value: "s3://acme-events"}
-            - {name: PYRAMID_OBJECT_PREFIX, value: "events"}
+            - {name: PYRAMID_STORE_PREFIX, value: "events"}
             - {name: PYRAMID_STORE_ENDPOINT, value: "https://s3.example.com"}
-            - {name: PYRAMID_S3_REGION, value: "eu-north-1"}
+            - {name: PYRAMID_STORE_REGION, value: "eu-north-1"}
             - {name: PYRAMID_STORE_CREDENTIALS, value: "/etc/pyramid/store"}
             - {name: PYRAMID_STORE_CA, value: "/etc/pyramid/store-ca/ca.crt"}
             - {name: PYRAMID_CHUNK_BYTES, value: "1572864"}
-            - {name: PYRAMID_CHUNK_AGE_MS, value: "600000"}
-            - {name: PYRAMID_WAL_BYTES_MAX, value: "34359738368"}
-            - {name: PYRAMID_URL_LIFETIME_SECONDS, value: "300"}
+            - {name: PYRAMID_CHUNK_AGE, value: "600s"}
+            - {name: PYRAMID_MAX_WAL_BYTES, value: "34359738368"}
+            - {name: PYRAMID_URL_LIFETIME, value: "300s"}
             - {name: PYRAMID_LOG_FORMAT, value: "json"}
             - {name: PYRAMID_INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
           ports:

@@ -12,7 +12,7 @@
       app.kubernetes.io/version: 0.1.0
       pyramid.dev/writer: billing
     ownerReferences:
-      - apiVersion: pyramid.dev/v1alpha1
+      - apiVersion: pyramid.dev/v1
         kind: Writer
         name: billing
         uid: w1
@@ -34,7 +34,7 @@
       app.kubernetes.io/version: 0.1.0
       pyramid.dev/writer: billing
     ownerReferences:
-      - apiVersion: pyramid.dev/v1alpha1
+      - apiVersion: pyramid.dev/v1
         kind: Writer
         name: billing
         uid: w1
@@ -60,7 +60,7 @@
       app.kubernetes.io/version: 0.1.0
       pyramid.dev/writer: billing
     ownerReferences:
-      - apiVersion: pyramid.dev/v1alpha1
+      - apiVersion: pyramid.dev/v1
         kind: Writer
         name: billing
         uid: w1
@@ -90,7 +90,7 @@
       app.kubernetes.io/version: 0.1.0
       pyramid.dev/writer: billing
     ownerReferences:
-      - apiVersion: pyramid.dev/v1alpha1
+      - apiVersion: pyramid.dev/v1
         kind: Writer
         name: billing
         uid: w1
@@ -114,7 +114,7 @@
       app.kubernetes.io/version: 0.1.0
       pyramid.dev/writer: billing
     ownerReferences:
-      - apiVersion: pyramid.dev/v1alpha1
+      - apiVersion: pyramid.dev/v1
         kind: Writer
         name: billing
         uid: w1

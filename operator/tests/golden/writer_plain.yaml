@@ -12,7 +12,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     pyramid.dev/writer: billing
   ownerReferences:
-    - apiVersion: pyramid.dev/v1alpha1
+    - apiVersion: pyramid.dev/v1
       kind: Writer
       name: billing
       uid: w1
@@ -88,9 +88,9 @@ spec:
             - {name: PYRAMID_KEK_FILE, value: "/etc/pyramid/kek"}
             - {name: PYRAMID_CONFIRM_NEW_KEYS, value: "true"}
             - {name: PYRAMID_OBJECT_STORE, value: "s3://acme-events"}
-            - {name: PYRAMID_OBJECT_PREFIX, value: "shop/billing"}
-            - {name: PYRAMID_WAL_BYTES_MAX, value: "6442450920"}
-            - {name: PYRAMID_URL_LIFETIME_SECONDS, value: "300"}
+            - {name: PYRAMID_STORE_PREFIX, value: "shop/billing"}
+            - {name: PYRAMID_MAX_WAL_BYTES, value: "6442450920"}
+            - {name: PYRAMID_URL_LIFETIME, value: "300s"}
             - {name: PYRAMID_LOG_FORMAT, value: "json"}
             - {name: PYRAMID_INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
           ports:

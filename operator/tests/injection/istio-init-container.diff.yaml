@@ -27,10 +27,10 @@
     name: istio-proxy
     image: example.invalid/proxyv2:1
     env:
-      PYRAMID_APPEND_ENDPOINT:
-        name: PYRAMID_APPEND_ENDPOINT
+      PYRAMID_PUSHER:
+        name: PYRAMID_PUSHER
         value: http://127.0.0.1:7410
-      (order): PYRAMID_APPEND_ENDPOINT
+      (order): PYRAMID_PUSHER
 - op: replace
   path: /pod/spec/containers/(order)
   value: app, istio-proxy

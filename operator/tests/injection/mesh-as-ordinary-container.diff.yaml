@@ -21,10 +21,10 @@
         protocol: TCP
       (order): http-envoy-prom
     env:
-      PYRAMID_APPEND_ENDPOINT:
-        name: PYRAMID_APPEND_ENDPOINT
+      PYRAMID_PUSHER:
+        name: PYRAMID_PUSHER
         value: http://127.0.0.1:7410
-      (order): PYRAMID_APPEND_ENDPOINT
+      (order): PYRAMID_PUSHER
 - op: replace
   path: /pod/spec/containers/(order)
   value: app, istio-proxy

@@ -17,7 +17,7 @@ pod:
     - name: app
       image: example.invalid/projector:1.0.0
       env:
-      - name: PYRAMID_APPEND_ENDPOINT
+      - name: PYRAMID_PUSHER
         value: http://127.0.0.1:7410
     initContainers:
     - name: pyramid-pusher

@@ -6,7 +6,6 @@ metadata:
     app: projector
   annotations:
     pyramid.dev/subscriptions: orders-projector
-    pyramid.dev/app-port: "6000"
 spec:
   containers:
     - name: app

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, FuturesOrdered};
 use prost::Message as _;
 use pyramid_client::append;
-use pyramid_protocol::cursor::validate_encoded_others;
+use pyramid_protocol::append_request::validate_encoded;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use tokio::sync::mpsc::{self, OwnedPermit};
@@ -172,16 +172,32 @@ struct RequestStream {
     stream: String,
 }
 
-/// Returns the stream of a request, and the request unless its cursor is invalid.
+/// Returns the stream of a request, and the request unless it has an unknown field or an invalid
+/// cursor.
 fn decode(
     message: Bytes,
 ) -> Result<(String, Result<pb::AppendRequest, Refusal>), prost::DecodeError> {
     let RequestStream { stream } = RequestStream::decode(message.clone())?;
-    if let Err(refusal) = validate_encoded_others(&message) {
+    if let Err(refusal) = validate_encoded(&message) {
         return Ok((stream, Err(refusal)));
     }
     let request = pb::AppendRequest::decode(message)?;
     let has_records = request.has_records();
     let checked = request.cursor.as_ref().map_or(Ok(()), |cursor| cursor.validate(has_records));
     Ok((stream, checked.map(|()| request)))
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_client::fake_writer::request;
+
+    use super::*;
+
+    #[test]
+    fn request_with_an_unknown_field_is_refused() {
+        let field_15 = [0x78, 1];
+        let message = [request("a", "x").encode_to_vec().as_slice(), &field_15].concat();
+        let (stream, request) = decode(message.into()).unwrap();
+        assert_eq!((stream.as_str(), request.unwrap_err().reason()), ("a", pb::Reason::Invalid));
+    }
 }

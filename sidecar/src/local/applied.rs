@@ -21,6 +21,8 @@ use crate::application::{ApplicationClient, Target};
 use crate::cursor_request;
 use crate::status::{PushStatus, SubscribedStream};
 
+/// The timeout of a call that sets none.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The maximum timeout of a call.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The time that a call gets for its queries if its own timeout is shorter, such as 0.
@@ -42,7 +44,7 @@ pub(super) async fn wait(
     let position = position.ok_or_else(|| invalid_argument("position is required"))?;
     let position =
         Position::try_from(position).map_err(|error| invalid_argument(&error.to_string()))?;
-    let timeout = Duration::from_millis(timeout_ms.into());
+    let timeout = timeout_ms.map_or(TIMEOUT_DEFAULT, |ms| Duration::from_millis(ms.into()));
     if timeout > TIMEOUT_MAX {
         return Err(invalid_argument("timeout_ms must be at most 60000"));
     }
@@ -106,9 +108,8 @@ impl Waiter<'_> {
             }
         }
         let position = self.position;
-        Err(Status::deadline_exceeded(format!(
-            "position {position} has not been reached yet: {cause}"
-        )))
+        let message = format!("position {position} has not been reached yet: {cause}");
+        Err(Refusal::new(Reason::Unavailable, message).into_timeout_status())
     }
 
     /// Checks the cursors in turn, up to the first one that has not reached the position.
@@ -186,7 +187,7 @@ impl Waiter<'_> {
 
 fn describe(cursor: &Cursor, status: &PushStatus) -> String {
     let at = status.accepted.map_or_else(|| "an unknown position".to_owned(), |it| it.to_string());
-    format!("{cursor} is at {at}, {} {}", status.state.as_str_name(), status.message)
+    format!("{cursor} is at {at}, {} {}", status.state.name(), status.message)
 }
 
 /// The queries of all calls. A subscription's client is created by its first query.

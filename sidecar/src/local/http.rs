@@ -49,8 +49,6 @@ use crate::routes::Upstream;
 /// The total size of the names and values of the headers of a request, as for gRPC.
 const HEADERS_BYTES_MAX: usize = 16 << 10;
 
-const DEFAULT_WAIT_MS: u32 = 10_000;
-
 #[derive(Clone)]
 struct HttpApi {
     service: LocalService,
@@ -172,8 +170,7 @@ async fn get_stream(
     State(api): State<HttpApi>,
     stream: PathResult<String>,
 ) -> Result<Json<Value>, Problem> {
-    let request =
-        tonic::Request::new(pb::GetStreamRequest { stream: stream?.0, min_next_offset: None });
+    let request = tonic::Request::new(pb::GetStreamRequest { stream: stream?.0 });
     let info = api.service.get_stream(request).await?.into_inner();
     let position = |offset| token(info.stream_id, info.epoch, offset);
     Ok(Json(json!({
@@ -207,8 +204,16 @@ impl FromStr for ProducerToken {
 }
 
 /// The `Pyramid-` headers of an append, without that prefix and besides `Pyramid-Header-NAME`.
-const APPEND_HEADERS: [&str; 8] =
-    ["version", "key", "unchanged-since", "cursor", "base", "next", "producer", "sequence"];
+const APPEND_HEADERS: [&str; 8] = [
+    "version",
+    "key",
+    "unchanged-since",
+    "cursor",
+    "cursor-base",
+    "cursor-next",
+    "producer",
+    "sequence",
+];
 
 /// Returns the conditions, the cursor and the producer of an append, as a request without stream and
 /// records.
@@ -239,9 +244,7 @@ pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, P
         _ => return Err(Problem::invalid("Pyramid-Producer and Pyramid-Sequence need each other")),
     };
     Ok(pb::AppendRequest {
-        stream_id: expected.map(|at| at.0.stream_id.get()),
-        epoch: expected.map_or(0, |at| at.0.epoch),
-        expected_next_offset: expected.map(|at| at.0.offset.get()),
+        expected_next: expected.map(|at| at.0.into()),
         producer,
         unchanged_since: since.map(|at| at.0.into()),
         cursor: cursor::from_headers(headers)?,
@@ -306,7 +309,7 @@ async fn append(
             json!({ "first_offset": null, "next_offset": null, "next": null, "duplicate": false });
         return Ok(Json(nothing));
     }
-    let position = options.cursor.as_ref().map(|update| cursor::to_json(&update.next));
+    let cursor_value = options.cursor.as_ref().map(|update| cursor::to_json(&update.next));
     let request = with_records(pb::AppendRequest { stream, ..options }, records);
     let appended = api.sessions.append(upstream, request).await.map_err(strip_redirect)?;
     let mut response = json!({
@@ -315,8 +318,8 @@ async fn append(
         "next": appended.next_offset.and_then(|it| token(appended.stream_id, appended.epoch, it)),
         "duplicate": appended.duplicate,
     });
-    if let Some((position, fields)) = position.zip(response.as_object_mut()) {
-        fields.insert("position".to_owned(), position);
+    if let Some((value, fields)) = cursor_value.zip(response.as_object_mut()) {
+        fields.insert("cursor_value".to_owned(), value);
     }
     Ok(Json(response))
 }
@@ -347,10 +350,10 @@ async fn init_producer(
     let resume_id = resume.map(|token| token.0.id);
     let request =
         tonic::Request::new(pb::InitProducerRequest { stream, name, resume_id, allow_restart });
-    let pb::InitProducerResponse { id, epoch, next_sequence, known, .. } =
+    let pb::InitProducerResponse { id, epoch, next_sequence, existed, .. } =
         api.service.init_producer(request).await?.into_inner();
     let producer = format!("{id}:{epoch}");
-    Ok(Json(json!({ "producer": producer, "next_sequence": next_sequence, "known": known })))
+    Ok(Json(json!({ "producer": producer, "next_sequence": next_sequence, "existed": existed })))
 }
 
 #[derive(Deserialize)]
@@ -372,17 +375,16 @@ async fn wait_applied(
     let request = pb::WaitAppliedRequest {
         stream: stream?.0,
         position: Some(position.0.into()),
-        timeout_ms: timeout_ms.unwrap_or(DEFAULT_WAIT_MS),
+        timeout_ms,
         key: key.unwrap_or_default(),
     };
     match api.service.wait_applied(tonic::Request::new(request)).await {
         Ok(response) => {
-            let at = response.into_inner().accepted.unwrap_or_default();
+            let at = response.into_inner().position.unwrap_or_default();
             Ok(Json(json!({ "position": token(at.stream_id, at.epoch, at.offset) })))
         }
         Err(status) if status.code() == Code::DeadlineExceeded => {
-            let refusal = Refusal::new(Reason::Unavailable, status.message());
-            Err(Problem::from(refusal).with_status(StatusCode::GATEWAY_TIMEOUT))
+            Err(Problem::from(status).with_status(StatusCode::GATEWAY_TIMEOUT))
         }
         Err(status) => Err(status.into()),
     }

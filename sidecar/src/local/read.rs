@@ -218,13 +218,12 @@ fn read_options(request: pb::ReadRequest) -> Result<read::Options, Refusal> {
         start,
         follow,
         // The application has neither a fetcher nor permissions on the object store.
-        want_locations: _,
+        chunk_versions: _,
         chunk_failed: _,
         // Applications get plain records.
         accept_compressed: _,
         max_records,
         max_bytes,
-        min_next_offset,
         // A stalled local read holds nothing that others need.
         window_bytes: _,
     } = request;
@@ -244,7 +243,6 @@ fn read_options(request: pb::ReadRequest) -> Result<read::Options, Refusal> {
         follow,
         max_records,
         max_bytes,
-        min_next_offset: min_next_offset.map(Offset::new),
         give_up_after: Some(if follow { FOLLOW_RETRY_TIMEOUT } else { READ_RETRY_TIMEOUT }),
         ..read::Options::new(stream, start)
     })

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::{DEFAULT_PUSHES_MAX, LOCAL_LISTEN, SUBSCRIPTIONS_MAX, parse_port_or_default};
+use crate::config::{DEFAULT_PUSHES_MAX, LOCAL_LISTEN, SUBSCRIPTIONS_MAX};
 use crate::health::Readiness;
 use crate::{config, graceful_stop};
 
@@ -51,10 +51,6 @@ pub struct Args {
     #[arg(long, env = "PYRAMID_APPEND_STREAMS", default_value = "")]
     append_streams: String,
 
-    /// Port of the application on 127.0.0.1. Defaults to the port in each Subscription.
-    #[arg(long, env = "PYRAMID_APP_PORT", value_parser = parse_port_or_default::<0>)]
-    app_port: Option<u16>,
-
     /// Loopback address on which the pusher serves appends and reads for the application.
     #[arg(long, env = "PYRAMID_LOCAL_LISTEN", default_value = LOCAL_LISTEN, value_name = "ADDRESS")]
     local_listen: SocketAddr,
@@ -85,8 +81,6 @@ pub struct Config {
     pub subscriptions: Vec<String>,
     /// The streams that the application intends to append to, as written in the annotation.
     pub append: Vec<String>,
-    /// The application's port, or `None` to use the port in each Subscription.
-    pub app_port: Option<u16>,
     /// The address of the `Local` service.
     pub local: SocketAddr,
     /// The address for health checks and metrics.
@@ -187,7 +181,6 @@ impl TryFrom<Args> for Config {
             pod_uid: args.pod_uid,
             subscriptions,
             append,
-            app_port: args.app_port.filter(|port| *port != 0),
             local: args.local_listen,
             ops: args.ops_listen,
             readiness: args.readiness,
@@ -258,7 +251,6 @@ mod tests {
             pod_uid: String::new(),
             subscriptions: vec![],
             append: vec![],
-            app_port: None,
             local: "127.0.0.1:7410".parse().unwrap(),
             ops: "[::]:7411".parse().unwrap(),
             readiness: Readiness::Local,
@@ -270,14 +262,11 @@ mod tests {
             pod_timing: Timing::DEFAULT,
         };
         assert_eq!(config(&[]), Ok(expected.clone()));
-        // Kubernetes sets such a value for a Service named `pyramid-app`.
-        assert_eq!(config(&["--app-port", "tcp://10.0.0.1:80"]), Ok(expected.clone()));
         let flags = ["--subscriptions", "a, b", "--append-streams", "orders,other/orders"];
-        let more = ["--app-port", "8080", "--grace-seconds", "60", "--readiness", "CaughtUp"];
+        let more = ["--grace-seconds", "60", "--readiness", "CaughtUp"];
         let given = Config {
             subscriptions: vec!["a".to_owned(), "b".to_owned()],
             append: vec!["orders".to_owned(), "other/orders".to_owned()],
-            app_port: Some(8080),
             readiness: Readiness::CaughtUp,
             timing: config::Timing {
                 graceful_stop: Duration::from_secs(55),

@@ -220,10 +220,10 @@ impl StreamWorker {
         }
         let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
         self.set_stream_next(stream.next_offset);
-        if let Some(replaced @ HaltReason::StreamReplaced { .. }) =
+        if let Some(recreated @ HaltReason::StreamRecreated { .. }) =
             check_against_leader(stored, stream)
         {
-            self.halt = Some(replaced);
+            self.halt = Some(recreated);
         }
         let requested = self.applied.skips.move_from(stored);
         let Some(to) = requested.filter(|to| stream.contains(*to)) else {

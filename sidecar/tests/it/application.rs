@@ -57,7 +57,7 @@ async fn timed_out_push_is_retried() {
     assert_retries(
         ApplicationFault::Hang,
         "; check what is blocking it, lower the Subscription's spec.delivery.maxPushRecords, or \
-         raise its ackTimeoutSeconds or the pusher's --push-timeout-ms",
+         raise its pushTimeoutSeconds or the pusher's --push-timeout",
     )
     .await;
 }
@@ -128,11 +128,12 @@ async fn poison_record_is_isolated_and_reported() {
         .await;
     let opened = CancellationToken::new();
     application.set_fault("a", Some(ApplicationFault::Gate(opened.clone())));
-    let pushes = application.inspect(|state| state.pushes["a"]);
+    let (pushes, records) = application.inspect(|state| (state.pushes["a"], state.pushed_records));
     application.wait_for("the next push", |state| state.pushes["a"] > pushes).await;
     let status = local_client(&pusher).status(pb::StatusRequest {}).await.unwrap().into_inner();
-    let report = status.streams[0].report.as_ref().unwrap();
-    assert_eq!((report.state(), report.push_records), (PushState::Retrying, 1));
+    let report = &status.streams[0];
+    let pushed = application.inspect(|state| state.pushed_records) - records;
+    assert_eq!((report.state(), pushed), (PushState::Retrying, 1));
     assert!(report.message.contains("injected"), "{report:?}");
     opened.cancel();
     application.wait_for_values("a", &writer.values("a")).await;
@@ -166,12 +167,14 @@ async fn not_ready_keeps_the_push_size() {
     let (writer, application, pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.set_fault("a", Some(ApplicationFault::NotReady(1)));
-    let pushes = application.inspect(|state| state.pushes["a"]);
+    let counts = || application.inspect(|state| (state.pushes["a"], state.pushed_records));
+    let (pushes, records) = counts();
     writer.append("a", &["1", "2", "3", "4", "5", "6", "7", "8"]);
     application.wait_for("some pushes", |state| state.pushes["a"] >= pushes + 4).await;
     let status = local_client(&pusher).status(pb::StatusRequest {}).await.unwrap().into_inner();
-    let report = status.streams[0].report.as_ref().unwrap();
-    assert_eq!((report.state(), report.push_records), (PushState::Retrying, 8));
+    assert_eq!(status.streams[0].state(), PushState::Retrying);
+    let (later_pushes, later_records) = counts();
+    assert_eq!(usize::try_from(later_records - records).unwrap(), 8 * (later_pushes - pushes));
     application.set_fault("a", None);
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();

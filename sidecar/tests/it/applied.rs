@@ -49,9 +49,10 @@ fn store(application: &FakeApplication, rows: &[(&str, pb::Position)]) {
 /// Waits for [`END`], and returns the applied offset.
 async fn wait(pusher: &TestPusher, key: &str, timeout_ms: u32) -> Result<u64, Status> {
     let (stream, key) = ("a".to_owned(), key.to_owned().into());
-    let request = pb::WaitAppliedRequest { stream, position: Some(at(END)), timeout_ms, key };
+    let (position, timeout_ms) = (Some(at(END)), Some(timeout_ms));
+    let request = pb::WaitAppliedRequest { stream, position, timeout_ms, key };
     let response = local_client(pusher).wait_applied(request).await?;
-    Ok(response.into_inner().accepted.unwrap().offset)
+    Ok(response.into_inner().position.unwrap().offset)
 }
 
 async fn assert_times_out(pusher: &TestPusher, key: &str, cause: &str) {

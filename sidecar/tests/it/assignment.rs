@@ -62,6 +62,21 @@ async fn missing_stream_is_pushed_once_it_exists() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unknown_mode_or_start_position_pushes_nothing() {
+    for (mode, start_from, setting) in [(99, 1, "delivery mode"), (1, 99, "start position")] {
+        let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+        writer.change_assignment("s", |it| (it.mode, it.start_from) = (mode, start_from));
+        let pusher = TestPusher::start(&writer, &application).await;
+        assert_eq!(
+            wait_for_state(&writer, "a", PushState::Retrying).await,
+            format!("this pusher does not support the subscription's {setting}; upgrade it")
+        );
+        assert_eq!(application.inspect(|state| state.pushes.len()), 0);
+        pusher.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn unassigned_missing_stream_loses_its_status() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.assign("s", &["a", "missing"]);
@@ -373,7 +388,7 @@ async fn only_a_fault_that_also_fails_probes_is_an_outage() {
         let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
         application.set_fault("a", Some(fault.clone()));
         set_leased(&writer, Some(LONG_LEASE_MS));
-        change_exclusive(&writer, |assignment| assignment.ack_timeout_ms = 20_000);
+        change_exclusive(&writer, |assignment| assignment.push_timeout_ms = 20_000);
         let _pusher = TestPusher::start(&writer, &application).await;
         sleep(Duration::from_secs(45)).await;
         assert_eq!(writer.inspect(|state| state.application_health), expected, "{fault:?}");

@@ -34,7 +34,7 @@ async fn replaced_stream_halts_until_a_new_position_is_stored() {
     application.wait_for_values("a", &writer.values("a")).await;
     writer.create("a");
     writer.append("a", &["from the new stream"]);
-    let message = wait_for_state(&writer, "a", PushState::HaltedStreamReplaced).await;
+    let message = wait_for_state(&writer, "a", PushState::HaltedStreamRecreated).await;
     assert!(message.contains("recreated with id 2"), "{message}");
     assert_halted(&writer, &application).await;
     store_position(&application, position(&writer, 1, 0));
@@ -51,7 +51,7 @@ async fn deleting_the_position_ends_a_halt() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     store_position(&application, pb::Position { stream_id: 99, epoch: 1, offset: 3 });
     let _pusher = TestPusher::start(&writer, &application).await;
-    wait_for_state(&writer, "a", PushState::HaltedStreamReplaced).await;
+    wait_for_state(&writer, "a", PushState::HaltedStreamRecreated).await;
     application.change(|state| state.database.positions.clear());
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
@@ -62,7 +62,7 @@ async fn stale_replica_does_not_cause_a_halt() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.change(|writer| {
         let replaced = refusal(Reason::StreamRecreated).with_detail(Detail::NewStreamId(8));
-        let beyond = refusal(Reason::BeyondNext).with_detail(Detail::NextOffset(0));
+        let beyond = refusal(Reason::AheadOfStream).with_detail(Detail::NextOffset(0));
         writer.refuse_reads.extend([replaced, beyond]);
     });
     let _pusher = TestPusher::start(&writer, &application).await;
@@ -78,7 +78,7 @@ async fn writer_of_an_older_epoch_does_not_cause_a_halt() {
     store_position(&application, stored);
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
-    assert_eq!(message, refusal(Reason::Foreign).message);
+    assert_eq!(message, refusal(Reason::EpochAhead).message);
     assert_eq!(application.inspect(|state| state.database.positions["a"]), stored);
     writer.append("a", &["40", "41"]);
     writer.simulate_data_loss("a", 42);

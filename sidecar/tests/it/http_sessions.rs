@@ -128,7 +128,8 @@ async fn many_refusals_do_not_fail_an_append_in_flight() {
     assert_eq!(append(&pusher, "second").await, 200);
     let mut in_flight = send(&pusher, &post("a", "", "slow")).await;
     sleep(TICK).await;
-    let refused = post("a", "Pyramid-Cursor: c\r\nPyramid-Base: 1\r\nPyramid-Next: 2\r\n", "x");
+    let refused =
+        post("a", "Pyramid-Cursor: c\r\nPyramid-Cursor-Base: 1\r\nPyramid-Cursor-Next: 2\r\n", "x");
     for _ in 0..1_200 {
         assert_eq!(exchange(&pusher, &refused).await.0, 409);
     }

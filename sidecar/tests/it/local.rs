@@ -16,7 +16,7 @@ use pyramid_protocol::{Batch, Offset};
 use pyramid_pusher::Error;
 use pyramid_runtime::net::channel;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
@@ -96,7 +96,7 @@ async fn producer_resumes_only_with_its_own_id() {
     let id = local.init_producer(init(None)).await.unwrap().into_inner().id;
     let refusal = Refusal::from_status(&local.init_producer(init(Some(id + 1))).await.unwrap_err());
     assert_eq!((refusal.reason(), refusal.retry), (Reason::UnknownProducer, false));
-    assert!(local.init_producer(init(Some(id))).await.unwrap().into_inner().known);
+    assert!(local.init_producer(init(Some(id))).await.unwrap().into_inner().existed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -141,8 +141,7 @@ async fn conditions_and_cursors_are_forwarded() {
 async fn get_stream_is_forwarded() {
     let (_writer, _application, pusher) = start_all().await;
     let mut local = local_client(&pusher);
-    let get =
-        |stream: &str| pb::GetStreamRequest { stream: stream.to_owned(), min_next_offset: None };
+    let get = |stream: &str| pb::GetStreamRequest { stream: stream.to_owned() };
     let stream = local.get_stream(get("a")).await.unwrap().into_inner();
     assert_eq!((stream.first_offset, stream.next_offset, stream.shipped_offset), (0, 40, 30));
     let status = local.get_stream(get("b")).await.unwrap_err();
@@ -259,7 +258,7 @@ async fn chunks_are_opened_for_a_local_reader() {
             }
             Item::CaughtUp(caught_up) => end = Some(caught_up.next_offset),
             Item::Start(start) => assert_eq!(start.position.unwrap().offset, 4),
-            Item::Chunk(_) | Item::Moved(_) | Item::Refused(_) => panic!("unexpected item"),
+            Item::Chunk(_) | Item::ContinueAt(_) | Item::Refused(_) => panic!("unexpected item"),
         }
     }
     assert_eq!((values, end), (writer.values("a")[4..].to_vec(), Some(40)));
@@ -347,7 +346,7 @@ async fn local_read_validates_its_start() {
     else {
         panic!("a read ahead of the stream was not refused");
     };
-    assert_eq!(refusal.reason(), Reason::BeyondNext);
+    assert_eq!(refusal.reason(), Reason::AheadOfStream);
     let nameless = pb::ReadRequest { stream: String::new(), ..read.clone() };
     assert_eq!(local.read(nameless).await.unwrap_err().code(), Code::InvalidArgument);
 
@@ -363,6 +362,7 @@ async fn local_read_validates_its_start() {
 
 fn wait(offset: u64, timeout_ms: u32) -> pb::WaitAppliedRequest {
     let position = Some(pb::Position { stream_id: 1, epoch: 1, offset });
+    let timeout_ms = Some(timeout_ms);
     pb::WaitAppliedRequest { stream: "a".to_owned(), position, timeout_ms, ..Default::default() }
 }
 
@@ -371,12 +371,12 @@ async fn wait_applied_returns_once_accepted() {
     let (writer, application, pusher) = start_all().await;
     let mut local = local_client(&pusher);
     let response = local.wait_applied(wait(40, 60_000)).await.unwrap().into_inner();
-    assert_eq!(response.accepted.unwrap().offset, 40);
+    assert_eq!(response.position.unwrap().offset, 40);
     let mut waiting = local.clone();
     let later = tokio::join!(waiting.wait_applied(wait(41, 60_000)), async {
         writer.append("a", &["41"]);
     });
-    assert_eq!(later.0.unwrap().into_inner().accepted.unwrap().offset, 41);
+    assert_eq!(later.0.unwrap().into_inner().position.unwrap().offset, 41);
     assert_eq!(application.inspect(|state| state.offset("a")), Some(41));
 }
 
@@ -393,8 +393,12 @@ async fn wait_applied_timeout_reports_the_position() {
     let (writer, _application, pusher) = start_all().await;
     wait_until_accepted(&writer, 40).await;
     let mut local = local_client(&pusher);
-    let status = local.wait_applied(wait(41, 50)).await.unwrap_err();
-    assert_eq!(status.code(), Code::DeadlineExceeded);
+    let (started, request) = (Instant::now(), wait(41, 0));
+    let by_default = pb::WaitAppliedRequest { timeout_ms: None, ..request };
+    let status = local.wait_applied(by_default).await.unwrap_err();
+    assert_eq!((status.code(), started.elapsed().as_secs()), (Code::DeadlineExceeded, 10));
+    let refusal = Refusal::new(Reason::Unavailable, status.message());
+    assert_eq!(Refusal::from_trailer(&status), Some(refusal));
     assert!(status.message().contains("40 (stream 1, epoch 1)"), "{}", status.message());
     let status = local.wait_applied(wait(40, 60_001)).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
@@ -408,17 +412,15 @@ async fn status_reports_each_stream() {
     wait_until_accepted(&writer, 40).await;
     let mut local = local_client(&pusher);
     let status = local.status(pb::StatusRequest {}).await.unwrap().into_inner();
-    let report = pb::StreamReport {
-        stream: "a".to_owned(),
-        accepted: Some(pb::Position { stream_id: 1, epoch: 1, offset: 40 }),
-        state: status.streams[0].report.as_ref().unwrap().state,
-        ..pb::StreamReport::default()
-    };
     let expected = pb::StatusResponse {
         connected: true,
         streams: vec![pb::StreamStatus {
             subscription: "s".to_owned(),
-            report: Some(report),
+            stream: "a".to_owned(),
+            shard: None,
+            accepted: Some(pb::Position { stream_id: 1, epoch: 1, offset: 40 }),
+            state: status.streams[0].state,
+            message: String::new(),
             stream_next_offset: 40,
         }],
     };
@@ -427,8 +429,7 @@ async fn status_reports_each_stream() {
     writer.append("a", &["poison"]);
     wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     let status = local.status(pb::StatusRequest {}).await.unwrap().into_inner();
-    let report = status.streams[0].report.clone().unwrap();
-    assert!(report.message.contains("offset 40: poison"), "{report:?}");
+    assert!(status.streams[0].message.contains("offset 40: poison"), "{status:?}");
     assert_eq!(status.streams[0].stream_next_offset, 41);
 }
 

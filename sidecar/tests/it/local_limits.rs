@@ -328,7 +328,7 @@ async fn waits_are_limited() {
     let over_grpc = pb::WaitAppliedRequest {
         stream: "a".to_owned(),
         position,
-        timeout_ms: 1,
+        timeout_ms: Some(1),
         ..Default::default()
     };
     assert_exhausted(&local_client(&pusher).wait_applied(over_grpc).await.unwrap_err());
@@ -466,7 +466,8 @@ async fn replaced_session_leaves_no_gap() {
     let (writer, _application, pusher) = start().await;
     let mut local = local_client(&pusher);
     let (sender, mut responses) = open_append(&mut local).await;
-    let wrong = pb::AppendRequest { expected_next_offset: Some(7), ..request("b", "wrong") };
+    let expected_next = Some(pb::Position { stream_id: 2, epoch: 1, offset: 7 });
+    let wrong = pb::AppendRequest { expected_next, ..request("b", "wrong") };
     for request in [request("b", &"x".repeat(100_000)), wrong] {
         sender.send(request).await.unwrap();
     }

@@ -86,7 +86,7 @@ fn config(writer: &FakeWriter, subscriptions: &[(&str, &FakeApplication)]) -> Co
         local: None,
         ops: None,
         readiness: Readiness::CaughtUp,
-        chunk_directory: None,
+        store_dir: None,
         tls: None,
         object_store_ca: None,
         object_store_http: false,
@@ -148,9 +148,7 @@ impl TestPusher {
 
 /// Waits until a stream of subscription `s` is reported in this state, and returns the message.
 async fn wait_for_state(writer: &FakeWriter, stream: &str, state: PushState) -> String {
-    wait_for_report(writer, stream, state.as_str_name(), |report| report.state() == state)
-        .await
-        .message
+    wait_for_report(writer, stream, state.name(), |report| report.state() == state).await.message
 }
 
 /// Waits until the report on a stream of subscription `s` satisfies the predicate, and returns it.
@@ -182,7 +180,7 @@ async fn set_push_timeout(writer: &FakeWriter, timeout_ms: u32) {
     wait_for_state(writer, "a", PushState::Paused).await;
     writer.change_assignment("s", |assignment| {
         assignment.paused = false;
-        assignment.ack_timeout_ms = timeout_ms;
+        assignment.push_timeout_ms = timeout_ms;
     });
 }
 

@@ -29,7 +29,7 @@ async fn wait_for_all(writer: &FakeWriter, state: PushState) {
     let is_reached = |writer: &FakeWriterState| {
         writer.reports.values().filter(|report| report.state() == state).count() == STREAMS.len()
     };
-    writer.wait_for(state.as_str_name(), is_reached).await;
+    writer.wait_for(state.name(), is_reached).await;
 }
 
 #[tokio::test(start_paused = true)]

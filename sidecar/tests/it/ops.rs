@@ -161,23 +161,23 @@ async fn pushes_and_reads_are_counted() {
     application.wait_for_values("a", &values).await;
     let lag = "stream_lag_records{subscription=\"s\",stream=\"a\"}";
     let all = wait_for_value(&pusher, lag, 0.0).await;
-    assert!(all["pushes_total{outcome=\"accepted\"}"] >= 1.0);
-    assert!(
-        all["position_checks_total{outcome=\"accepted\"}"] >= 1.0,
-        "the first push has no records"
-    );
+    assert!(all["pushes_total{result=\"accepted\"}"] >= 1.0);
+    assert!(all["empty_pushes_total{result=\"accepted\"}"] >= 1.0, "the first push has no records");
     assert_eq!(all["pushed_records_total"], values.len() as f64);
     assert!(all["pushed_bytes_total"] > 28.0);
-    assert_eq!(all["push_latency_seconds_count"], all["pushes_total{outcome=\"accepted\"}"]);
-    assert!(all["read_bytes_total{source=\"chunk\"}"] > 10.0 * 28.0, "two chunks of five batches");
+    assert_eq!(all["push_duration_seconds_count"], all["pushes_total{result=\"accepted\"}"]);
+    assert!(
+        all["read_bytes_total{source=\"object_store\"}"] > 10.0 * 28.0,
+        "two chunks of five batches"
+    );
     assert!(all["read_bytes_total{source=\"writer\"}"] > 5.0 * 28.0, "five live batches");
-    assert_eq!((all["subscriptions"], all["attached"]), (1.0, 1.0));
-    assert_eq!((all["lag_records"], all["lag_max_records"]), (0.0, 0.0));
+    assert_eq!((all["subscriptions"], all["subscriptions_attached"]), (1.0, 1.0));
+    assert_eq!(all["lag_records"], 0.0);
 
     application.set_fault("a", Some(ApplicationFault::FailAlways));
     writer.append("a", &["one", "two"]);
     let lagging = wait_for_value(&pusher, lag, 2.0).await;
-    assert_eq!(lagging["lag_max_records"], 2.0);
+    assert_eq!(lagging["lag_records"], 2.0);
     let errors = "push_failures_total{reason=\"error\"}";
     let failing = wait_for_series(&pusher, errors, |value| value > Some(&0.0)).await;
     assert_eq!(failing["push_failures_total{reason=\"unreachable\"}"], 0.0);

@@ -77,7 +77,7 @@ async fn error_or_timeout_parks_nothing() {
     let faults = [ApplicationFault::FailAt(0), ApplicationFault::Hang];
     join_all(faults.map(async |fault| {
         let writer = writer_with_parking(10).await;
-        writer.change_assignment("s", |assignment| assignment.ack_timeout_ms = 100);
+        writer.change_assignment("s", |assignment| assignment.push_timeout_ms = 100);
         let (application, _pusher) = start_with_fault(&writer, fault).await;
         let report = wait_for_message(&writer, "record at offset 0: ").await;
         let skip = "run `pyramid sub skip s --stream a --offset 0 --reason TEXT`, with --to-offset \
@@ -136,7 +136,8 @@ async fn too_many_in_a_row_halt_across_restarts() {
     let writer = writer_with_parking(3).await;
     let fault = ApplicationFault::RejectEach((17..22).collect());
     let (mut application, pusher) = start_with_fault(&writer, fault).await;
-    let limit = "limit of consecutive parked records is reached (3; see maxInARow or --park-max); \
+    let limit = "limit of consecutive parked records is reached (3; see maxInARow or \
+                 --park-max-in-a-row); \
                  a retry parks up to 3 more, and a skip parks none";
     assert_eq!(wait_for_message(&writer, limit).await.parked_in_a_row, 3);
 

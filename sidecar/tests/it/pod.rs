@@ -92,7 +92,7 @@ async fn pod_may_start_before_anything_else() {
 }
 
 fn get(stream: &str) -> pb::GetStreamRequest {
-    pb::GetStreamRequest { stream: stream.to_owned(), min_next_offset: None }
+    pb::GetStreamRequest { stream: stream.to_owned() }
 }
 
 #[tokio::test(start_paused = true)]
@@ -297,10 +297,10 @@ async fn appends_go_to_the_writer_of_their_stream() {
     let wait = pb::WaitAppliedRequest {
         stream: "orders".to_owned(),
         position,
-        timeout_ms: 60_000,
+        timeout_ms: Some(60_000),
         ..Default::default()
     };
-    assert_eq!(local.wait_applied(wait).await.unwrap().into_inner().accepted, position);
+    assert_eq!(local.wait_applied(wait).await.unwrap().into_inner().position, position);
     drop(local);
     pusher.stop().await;
 }

@@ -200,7 +200,7 @@ async fn handler_without_shards_halts_until_it_is_fixed() {
         let before = database(&application);
         writer.assign_shards("s", &["a"], 4);
         for cursor in SHARDS {
-            wait_for_halt(&writer, cursor, PushState::HaltedShards, text).await;
+            wait_for_halt(&writer, cursor, PushState::HaltedShardMismatch, text).await;
         }
         append(&writer, 1);
         sleep(Duration::from_secs(1)).await;
@@ -216,7 +216,7 @@ async fn too_few_shards_halt_and_name_the_number() {
         let (writer, application) = start(shards, 1).await;
         store_shards(&writer, &application, [0; 4]);
         let _pusher = TestPusher::start(&writer, &application).await;
-        wait_for_halt(&writer, cursor, PushState::HaltedShards, "to at least 4").await;
+        wait_for_halt(&writer, cursor, PushState::HaltedShardMismatch, "to at least 4").await;
         writer.assign_shards("s", &["a"], 4);
         wait_for_all(&writer, &application).await;
     }
@@ -228,7 +228,7 @@ async fn missing_position_halts_and_is_never_created() {
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_all(&writer, &application).await;
     let lost = application.change(|state| state.database.positions.remove("a#1/4")).unwrap();
-    wait_for_halt(&writer, "a#1/4", PushState::HaltedShards, "none for shard 1/4").await;
+    wait_for_halt(&writer, "a#1/4", PushState::HaltedShardMismatch, "none for shard 1/4").await;
     append(&writer, 1);
     sleep(Duration::from_secs(1)).await;
     assert_eq!(application.inspect(|state| state.offset("a#1/4")), None);
@@ -252,7 +252,7 @@ async fn restore_and_replay_split_again() {
         (state.database, state.mistake) = (unsplit.clone(), Some(HandlerMistake::IgnoresCursor));
     });
     for cursor in SHARDS {
-        wait_for_state(&writer, cursor, PushState::HaltedShards).await;
+        wait_for_state(&writer, cursor, PushState::HaltedShardMismatch).await;
     }
     assert_eq!(database(&application), unsplit);
     application.change(|state| state.mistake = None);
@@ -447,12 +447,12 @@ async fn halt_before_a_split_has_the_position_and_the_latest_error() {
     application.change(|state| state.mistake = Some(HandlerMistake::IgnoresCursor));
     let _pusher = TestPusher::start(&writer, &application).await;
     for cursor in SHARDS {
-        let is_halted = |it: &pb::StreamReport| it.state() == PushState::HaltedShards;
+        let is_halted = |it: &pb::StreamReport| it.state() == PushState::HaltedShardMismatch;
         let report = wait_for_report(&writer, cursor, "a halt", is_halted).await;
         assert_eq!(report.accepted, Some(stored));
     }
     application.set_fault("a", Some(ApplicationFault::FailAlways));
-    wait_for_halt(&writer, "a#3/4", PushState::HaltedShards, "injected").await;
+    wait_for_halt(&writer, "a#3/4", PushState::HaltedShardMismatch, "injected").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -511,7 +511,8 @@ async fn deleted_seal_halts_until_all_positions_are_deleted() {
     wait_for_all(&writer, &application).await;
     application.change(|state| state.database.positions.remove("a"));
     let before = database(&application);
-    wait_for_halt(&writer, "a#0/4", PushState::HaltedShards, "none of the whole stream").await;
+    wait_for_halt(&writer, "a#0/4", PushState::HaltedShardMismatch, "none of the whole stream")
+        .await;
     assert_eq!(database(&application), before);
     application.change(|state| state.database = FakeDatabase::default());
     wait_for_all(&writer, &application).await;
@@ -524,7 +525,7 @@ async fn gate_needs_all_shards_at_each_start_after_a_recovery() {
     application.change(|state| state.database.positions.remove("a#1/4"));
     let _pusher = TestPusher::start(&writer, &application).await;
     for cursor in SHARDS {
-        wait_for_halt(&writer, cursor, PushState::HaltedShards, "none for shard 1/4").await;
+        wait_for_halt(&writer, cursor, PushState::HaltedShardMismatch, "none for shard 1/4").await;
     }
     assert_eq!(application.values("a"), Vec::<String>::new());
 }
@@ -536,7 +537,8 @@ async fn partial_split_names_the_position_to_insert() {
     application.change(|state| state.mistake = Some(HandlerMistake::NeverInserts));
     let _pusher = TestPusher::start(&writer, &application).await;
     for cursor in SHARDS {
-        wait_for_halt(&writer, cursor, PushState::HaltedShards, "insert the position 3 (").await;
+        wait_for_halt(&writer, cursor, PushState::HaltedShardMismatch, "insert the position 3 (")
+            .await;
     }
     application.change(|state| state.mistake = None);
     store_shards(&writer, &application, [3; 4]);

@@ -217,7 +217,7 @@ async fn suggested_move_ends_each_halt() {
     application.wait_for_values("a", &writer.values("a")[36..]).await;
 
     writer.create("a");
-    assert_eq!(follow_advice(&writer, PushState::HaltedStreamReplaced).await, ["1:2:38", "2:1:0"]);
+    assert_eq!(follow_advice(&writer, PushState::HaltedStreamRecreated).await, ["1:2:38", "2:1:0"]);
     writer.append("a", &["new"]);
     application.wait_for("the new stream", |state| state.values("a").len() == 3).await;
     application.check_moves(&[(50, 40), (40, 38), (3, 36), (38, 0)]);

@@ -19,7 +19,7 @@ use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{self as pb, PushRequest, PushResponse};
 use pyramid_protocol::{Batch, Records};
 use pyramid_runtime::net::{self, TcpAccept};
-use pyramid_writer::config::size;
+use pyramid_runtime::size;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;

@@ -330,7 +330,12 @@ impl Cluster {
         }
         output.print(
             &format!("removed stream {full_name} (deletionPolicy {policy}): {records}"),
-            &json!({ "removed": full_name, "deletion_policy": policy }),
+            &json!({
+                "stream": full_name,
+                "stream_id": stream.status.as_ref().and_then(|status| status.stream_id),
+                "remaining_objects": null,
+                "deletion_policy": policy,
+            }),
         )
     }
 }
@@ -389,7 +394,8 @@ fn retention(settings: &pb::StreamSettings) -> Option<Retention> {
     if retention_ms == 0 && retention_bytes == 0 {
         return None;
     }
-    let seconds = i64::try_from(retention_ms / 1_000).expect("u64::MAX / 1000 fits into i64");
+    let seconds =
+        i64::try_from(retention_ms.div_ceil(1_000)).expect("u64::MAX / 1000 fits into i64");
     Some(Retention {
         max_age_seconds: (retention_ms > 0).then_some(seconds),
         max_bytes: (retention_bytes > 0).then(|| format_quantity(retention_bytes)),
@@ -415,7 +421,7 @@ fn to_json(stream: &Stream) -> Value {
     let name = [&meta.namespace, &meta.name].map(|part| part.as_deref().unwrap_or_default());
     json!({
         "name": name.join("/"),
-        "stream_id": status.stream_id.and_then(|id| id.parse::<u64>().ok()),
+        "stream_id": status.stream_id,
     })
 }
 
@@ -445,11 +451,11 @@ mod tests {
 
     fn stream(conditions: &Value) -> Stream {
         serde_json::from_value(json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": "Stream",
             "metadata": {"namespace": "shop", "name": "orders", "generation": 2},
             "spec": {},
-            "status": {"streamID": "7", "conditions": conditions},
+            "status": {"streamID": 7, "conditions": conditions},
         }))
         .unwrap()
     }
@@ -484,7 +490,7 @@ mod tests {
         assert_eq!(spec(0, 0), None);
         assert_eq!(spec(90_000, 0), object(Some(90), None));
         assert_eq!(spec(0, 1), object(None, Some("1")));
-        assert_eq!(spec(u64::MAX, 10 << 30), object(Some(18_446_744_073_709_551), Some("10Gi")));
+        assert_eq!(spec(u64::MAX, 10 << 30), object(Some(18_446_744_073_709_552), Some("10Gi")));
         for (bytes, text) in [(5_000_000_000, "5G"), (1_024_000, "1000Ki"), (3_000, "3k"), (7, "7")]
         {
             assert_eq!(format_quantity(bytes), text);

@@ -9,6 +9,7 @@ use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_storage::Fetcher;
+use pyramid_storage::chunk::READABLE_VERSIONS;
 use tokio::time::Instant;
 
 use crate::connection::{AccessMethod, ChunkArgs, WriterTarget};
@@ -71,7 +72,7 @@ impl StreamAccess {
         let request = pb::ReadRequest {
             stream: self.name.to_string(),
             start: Some(pb::read_request::Start::Offset(info.shipped_offset.saturating_sub(1))),
-            want_locations: true,
+            chunk_versions: READABLE_VERSIONS.to_vec(),
             max_records: 1,
             ..Default::default()
         };
@@ -83,6 +84,6 @@ impl StreamAccess {
                 return Ok(ratio);
             }
         }
-        bail!("the Writer returned no chunk")
+        bail!("the newest chunk is lost, or has a format that needs a newer version of `pyramid`")
     }
 }

@@ -30,7 +30,6 @@ const POOL_ADVICE = {
 };
 const CALLS_ADVICE = "Its new connections and calls are refused. Have it close unneeded ones, or raise its share or the Writer's memory.";
 
-const fullName = (it) => (it.namespace ? `${it.namespace}/${it.name}` : it.name);
 const isFailing = (row) => /^(HALTED|RETRYING)/.test(row.state);
 const hasBadRecord = (row) => row.state === "HALTED_REJECTED" || row.record_fails;
 const parked = (it) => it.parked_time_ms && `has parked ${count(it.parked_records, "record")}, the last ${ago(it.parked_time_ms)}`;
@@ -60,7 +59,7 @@ const worstFirst = (all) =>
 
 /** Explains a failing stream. The commands are built here, because a message can quote a record. */
 function failure(subscription, row, record) {
-  const [name, offset] = [[fullName(subscription)], row.accepted_offset];
+  const [name, offset] = [[subscription.name], row.accepted_offset];
   if (!hasBadRecord(row)) return h("p", h("strong", row.cursor, row.retrying_seconds != null && `, for ${duration(row.retrying_seconds)}`, ": "), row.message);
   const reason = row.message.replace(/^[a-z ]*record at offset \d+: /, "").replace(/; [^;]*`pyramid sub [^]*$/, "");
   const isRejected = row.state === "HALTED_REJECTED";
@@ -81,7 +80,7 @@ function failure(subscription, row, record) {
 }
 
 function advice(it) {
-  const [name, failing] = [[fullName(it)], it.streams.find(isFailing)];
+  const [name, failing] = [[it.name], it.streams.find(isFailing)];
   const loss = expiring(it) > 0 && h("p", h("strong", `Retention has removed or will soon remove ${count(expiring(it), "unread record")}.`), " Raise it first.");
   if (failing) return [loss, failure(it, failing), !hasBadRecord(failing) && command("sub status", name)];
   if (it.state === "PAUSED") return [loss, command("sub resume", name)];
@@ -90,7 +89,7 @@ function advice(it) {
       it.park_to && command("stream read", [it.park_to], { output: "json" })];
   }
   const texts = {
-    NO_PUSHER: `No pusher is attached. ${it.namespace ? "Start the application." : "Start one, or pass --subscribe to `pyramid dev` again."}`,
+    NO_PUSHER: "No pusher is attached. On Kubernetes, start the application. Elsewhere, start a pusher, or pass --subscribe to `pyramid dev` again.",
     DELIVERING: isLagging(it) && "The application is replaying, or is slower than the producers. To speed it up, add shards, or see docs/guides/scale-a-consumer.md#a-slow-handler.",
   };
   return [loss, h("p", texts[it.state] || it.message), command("sub status", name)];
@@ -153,7 +152,7 @@ function overview(_, signal) {
         tile("Recovery point", known(duration(archiveSeconds)), known(archiveSeconds ? "of appends are not archived yet" : "everything is archived")),
         healthTile("Object store", writer.store_error, writer.store)),
       writer.replicas && h("section.card", h("h2", "Replicas"), table(["Replica", "Role", "Address", ">Log entries behind"],
-        writer.replicas.map((it) => [it.id, badge(it.role), it.address ?? it.pod, number(it.lag)]))),
+        writer.replicas.map((it) => [it.id, badge(it.role), it.address ?? it.pod, number(it.lag_entries)]))),
       shares.length > 0 && h("section.card", h("h2", "Tenants"), table(["Tenant", "Pool", ">Share used"],
         shares.map((it) => [it.tenant, it.pool, `${it.used_percent}%`]))),
       all.length > 0 && h("section.card", h("h2", "Subscriptions"), subscriptionTable(all.slice(0, 10)),
@@ -256,7 +255,7 @@ function skipLine({ stream, stream_id, epoch, offset, to_offset, key, resume_at:
   const from = `${stream_id}:${epoch}:${offset}`;
   const records = (to_offset ?? offset + 1) - offset;
   const [action, where] = to
-    ? ["Moves", `from ${from}${to_offset ? ` through ${to_offset - 1}` : ""} to ${to.stream_id}:${to.epoch}:${to.offset}`]
+    ? ["Moves", `from ${from}${to_offset ? ` through ${to_offset - 1}` : ""} to ${to}`]
     : [`Skips ${key ? `the key ${key} in` : `${count(records, "record")} of`}`, records > 1 ? `at offsets ${offset} to ${to_offset - 1}` : `at offset ${offset}`];
   return h("p", `${action} ${stream} `, link(where, "stream", { name: stream, record: from }), `: ${reason}`);
 }

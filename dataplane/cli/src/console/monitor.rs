@@ -292,7 +292,7 @@ async fn latest<T: Clone>(samples: &watch::Sender<Option<T>>) -> Option<T> {
 
 /// Returns the size of the chunks plus that of the records that are not shipped yet.
 fn stream_bytes(info: &pb::StreamInfo) -> u64 {
-    info.chunk_bytes.saturating_add(info.live_bytes)
+    info.shipped_bytes.saturating_add(info.unshipped_bytes)
 }
 
 /// Extends the history of each subscription, and adds it to its status. If there is no list, all

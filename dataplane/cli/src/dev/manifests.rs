@@ -331,8 +331,8 @@ impl Objects {
         });
         let parking = parking.transpose()?;
         let mut streams: Vec<_> = spec.streams.iter().flatten().map(resolve).collect();
-        if let Some(selector) = spec.selector.clone() {
-            let selector = Selector::try_from(selector).context("selector")?;
+        if let Some(selector) = spec.stream_selector.clone() {
+            let selector = Selector::try_from(selector).context("streamSelector")?;
             let is_selected =
                 |it: &&Stream| namespace_of(*it, local) == own && selector.matches(it.labels());
             let selected = self.streams.iter().filter(is_selected);
@@ -348,8 +348,8 @@ impl Objects {
             streams.len() * shards.shards().count() <= SUBSCRIPTION_STREAMS_MAX,
             "the number of streams times delivery.shards must be at most {SUBSCRIPTION_STREAMS_MAX}"
         );
-        let ack_timeout_seconds: u32 =
-            positive("delivery.ackTimeoutSeconds", spec.delivery.ack_timeout_seconds)?;
+        let push_timeout_seconds: u32 =
+            positive("delivery.pushTimeoutSeconds", spec.delivery.push_timeout_seconds)?;
         let subscription = pb::PutSubscription {
             name: local_name(local, &own, &object.name_any()),
             streams,
@@ -362,7 +362,7 @@ impl Objects {
                 DeliveryMode::Exclusive => pb::DeliveryMode::Exclusive.into(),
             },
             paused: spec.state == State::Paused,
-            ack_timeout_ms: ack_timeout_seconds.saturating_mul(1_000),
+            push_timeout_ms: push_timeout_seconds.saturating_mul(1_000),
             parking,
             shards: shards.get(),
             ..pb::PutSubscription::default()
@@ -439,7 +439,8 @@ mod tests {
 
     #[test]
     fn objects_become_streams_and_deliveries() {
-        let spec = "spec: {streams: [{name: rates, namespace: bank}], selector: {matchLabels: {a: b}}, \
+        let spec = "spec: {streams: [{name: rates, namespace: bank}], \
+                    streamSelector: {matchLabels: {a: b}}, \
                     onReject: {parkTo: {name: parked}}, delivery: {maxPushRecords: 5}, skips: [], \
                     target: {protocol: HTTP, port: 8081, path: /push}}";
         let plan = plan(&[

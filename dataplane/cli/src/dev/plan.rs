@@ -85,7 +85,9 @@ fn parse_target(text: &str) -> Result<(String, Target), String> {
 fn parse_subscribe(text: &str) -> Result<(StreamName, Target), String> {
     let (stream, target) = parse_target(text)?;
     if stream.contains('*') {
-        return Err("there are no wildcards; use -f with a Subscription that has a selector".into());
+        return Err(
+            "there are no wildcards; use -f with a Subscription that has a streamSelector".into()
+        );
     }
     Ok((stream.parse().map_err(|error| format!("{error}"))?, target))
 }

@@ -18,7 +18,7 @@ use crate::admin::{AdminConnection, PutOutcome, create_request, grant_to_creator
 use crate::output::{print_notice, shell_quote};
 use crate::sub::writer;
 
-/// The start of the uid that distinguishes these subscriptions from those of `pyramid sub create`.
+/// The start of the uid that distinguishes these subscriptions from those of `pyramid sub apply`.
 const UID_PREFIX: &str = "dev:";
 
 /// Applies `plan` for the identity `pusher`, and returns the streams that it created. A reload

@@ -270,8 +270,8 @@ fn load_or_create_ca(
 pub(crate) fn load_ca(data_dir: &Path) -> anyhow::Result<Authority> {
     match Authority::load(&CertificateDirs::in_dir(&tls(data_dir)).authority) {
         Err(authority::Error::Missing { .. }) => bail!(
-            "no CA found in {name}; check --data-dir, or create one with `pyramid certificate \
-             init --data-dir {name}`",
+            "no CA found in {name}; check --ca-dir, or create one with `pyramid certificate \
+             init --ca-dir {name}`",
             name = data_dir.display()
         ),
         loaded => Ok(loaded?),

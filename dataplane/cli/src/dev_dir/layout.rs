@@ -28,7 +28,7 @@ const REPLICAS_MAX: u8 = 5;
 const PORT_RANGE: Range<u16> = 10_000..32_000;
 const PICK_ATTEMPTS_MAX: usize = 100;
 
-/// One replica, as listed in `dev.json`.
+/// One replica, as listed in `dev.json` and in the JSON output, on whose fields scripts depend.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicaInfo {
     /// The node id, starting at 1.
@@ -65,6 +65,7 @@ pub(crate) struct ListenAddresses {
 
 /// The contents of `replicas.json`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Membership {
     replicas: u8,
     writer_port: u16,

@@ -73,14 +73,14 @@ pub(crate) fn record(
     object_store: Option<&str>,
     objects: &ObjectArgs,
 ) -> anyhow::Result<()> {
-    write(data_dir, &name(object_store, &objects.object_prefix)?, objects)
+    write(data_dir, &name(object_store, &objects.store_prefix)?, objects)
 }
 
 fn write(data_dir: &Path, name: &str, objects: &ObjectArgs) -> anyhow::Result<()> {
     let absolute = |path: &PathBuf| std::path::absolute(path).map(|it| it.display().to_string());
     let flags = [
         ("--store-endpoint", objects.store_endpoint.clone()),
-        ("--s3-region", objects.s3_region.clone()),
+        ("--store-region", objects.store_region.clone()),
         ("--store-ca", objects.store_ca.as_ref().map(absolute).transpose()?),
         ("--store-credentials", objects.store_credentials.as_ref().map(absolute).transpose()?),
     ];
@@ -106,12 +106,12 @@ pub(crate) fn merge_recorded_flags(
     let value = |flag: &str| {
         lines.iter().find_map(|line| line.strip_prefix(flag)?.strip_prefix('=')).map(str::to_owned)
     };
-    let ObjectArgs { object_prefix, store_endpoint, s3_region, store_ca, store_credentials } =
+    let ObjectArgs { store_prefix, store_endpoint, store_region, store_ca, store_credentials } =
         given;
     let objects = ObjectArgs {
-        object_prefix: if object_prefix.is_empty() { prefix.to_owned() } else { object_prefix },
+        store_prefix: if store_prefix.is_empty() { prefix.to_owned() } else { store_prefix },
         store_endpoint: store_endpoint.or_else(|| value("--store-endpoint")),
-        s3_region: s3_region.or_else(|| value("--s3-region")),
+        store_region: store_region.or_else(|| value("--store-region")),
         store_ca: store_ca.or_else(|| value("--store-ca").map(PathBuf::from)),
         store_credentials: store_credentials
             .or_else(|| value("--store-credentials").map(PathBuf::from)),
@@ -151,7 +151,7 @@ impl SelectedStore {
     /// Selects the store and fails if it differs from the recorded one.
     pub(crate) fn choose(args: Args, dir: &DevDir) -> anyhow::Result<Self> {
         let Args { object_store, objects } = args;
-        let recorded = name(object_store.as_deref(), &objects.object_prefix)?;
+        let recorded = name(object_store.as_deref(), &objects.store_prefix)?;
         let url = object_store.unwrap_or_else(|| format!("file:{}", dir.objects.display()));
         let url = absolute_url(&url)?;
         let directory = url.strip_prefix("file:").map(PathBuf::from);
@@ -164,16 +164,13 @@ impl SelectedStore {
 
     fn ensure_unchanged(&self, data_dir: &Path) -> anyhow::Result<()> {
         let Some(previous) = read_store_file(data_dir)?.into_iter().next() else { return Ok(()) };
-        // An earlier version recorded relative paths unchanged.
-        if previous == self.recorded_name
-            || (!is_default(&previous) && absolute_url(&previous)? == self.recorded_name)
-        {
+        if previous == self.recorded_name {
             return Ok(());
         }
         let flag = if previous == DEFAULT_STORE {
             "omit --object-store"
         } else if is_default(&previous) {
-            "omit --object-store and pass --object-prefix"
+            "omit --object-store and pass --store-prefix"
         } else {
             "pass --object-store"
         };
@@ -206,8 +203,7 @@ impl SelectedStore {
         let outage = self.find_outage(&**store, probe).await;
         let outage = outage.with_context(|| format!("--object-store {label}"))?;
         if is_first_start {
-            let checked =
-                Box::pin(check_prefix_is_unused(store, &self.objects.object_prefix)).await;
+            let checked = Box::pin(check_prefix_is_unused(store, &self.objects.store_prefix)).await;
             checked.map_err(|refusal| anyhow!("--object-store {label}: {}", refusal.message))?;
         } else if let Some(reason) = outage {
             print_notice(&format!(
@@ -230,7 +226,7 @@ impl SelectedStore {
         let checking = async {
             match probe {
                 Some(probe) => probe.run(Occasion::FirstStart).await,
-                None => check_access(store, &self.objects.object_prefix).await.map(drop),
+                None => check_access(store, &self.objects.store_prefix).await.map(drop),
             }
         };
         match timeout(PROBE_TIMEOUT, Box::pin(checking)).await {
@@ -251,7 +247,7 @@ mod tests {
     use crate::dev_dir::IDENTITY_FILE;
 
     fn choose(dir: &DevDir, url: Option<&str>, prefix: &str) -> anyhow::Result<SelectedStore> {
-        let objects = ObjectArgs { object_prefix: prefix.to_owned(), ..ObjectArgs::default() };
+        let objects = ObjectArgs { store_prefix: prefix.to_owned(), ..ObjectArgs::default() };
         SelectedStore::choose(Args { object_store: url.map(str::to_owned), objects }, dir)
     }
 
@@ -286,23 +282,22 @@ mod tests {
         let expected = Some(format!("file:{}", here.display()));
         let (recorded, _) = merge_recorded_flags(&dir.path, None, ObjectArgs::default()).unwrap();
         assert_eq!((Some(store.url), recorded), (expected.clone(), expected));
-        fs::write(temporary.path().join(STORE_FILE), "file:chunks\n").unwrap();
         choose(&dir, Some("file:chunks"), "").unwrap();
         choose(&dir, Some("file:other"), "").unwrap_err();
         // This refers to the default store, not to `objects` in the working directory.
         fs::write(temporary.path().join(STORE_FILE), "file:objects below eu\n").unwrap();
         choose(&dir, None, "eu").unwrap();
         let error = choose(&dir, Some("file:objects"), "eu").unwrap_err().to_string();
-        assert!(error.contains("and pass --object-prefix as before"), "{error}");
+        assert!(error.contains("and pass --store-prefix as before"), "{error}");
     }
 
     #[test]
     fn recorded_flags_complete_the_given_ones() {
         let dir = tempfile::tempdir().unwrap();
         let all = |name: &str| ObjectArgs {
-            object_prefix: name.to_owned(),
+            store_prefix: name.to_owned(),
             store_endpoint: Some(format!("https://{name}.example")),
-            s3_region: Some(name.to_owned()),
+            store_region: Some(name.to_owned()),
             store_ca: Some(dir.path().join(name).join("ca.pem")),
             store_credentials: Some(dir.path().join(name)),
         };
@@ -317,7 +312,7 @@ mod tests {
         check(None, none(), (Some("s3://orders"), all("eu")));
         check(None, all("us"), (Some("s3://orders"), all("us")));
         check(Some("s3://backup"), none(), (Some("s3://backup"), none()));
-        let only_prefix = ObjectArgs { object_prefix: "eu".to_owned(), ..none() };
+        let only_prefix = ObjectArgs { store_prefix: "eu".to_owned(), ..none() };
         record(dir.path(), None, &only_prefix).unwrap();
         check(None, none(), (None, only_prefix));
     }

@@ -109,7 +109,7 @@ mod tests {
         let [kind, status, reason] = condition;
         let writer: Writer = serde_json::from_value(json!({
             "metadata": {"namespace": "sys", "name": "default", "generation": 2},
-            "spec": {"objectStorage": {"bucket": "abc"}},
+            "spec": {"objectStore": {"bucket": "abc"}},
             "status": {"observedGeneration": generation, "observedSettings": settings, "conditions": [{
                 "type": kind, "status": status, "reason": reason, "message": "",
                 "lastTransitionTime": "2030-01-01T00:00:00Z",

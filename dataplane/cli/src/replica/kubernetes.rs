@@ -10,10 +10,10 @@ use pyramid_crds::condition::{find, reasons, types};
 use pyramid_crds::writer::{DEFAULT_NAME, KeyStatus, Member, Role, WriterStatus};
 use pyramid_crds::{Writer, annotation};
 use pyramid_protocol::pb::v1 as pb;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::list::{WriterReport, share_json};
+use super::list::{ReplicaStatus, WriterReport, share_json};
 use super::print_transfer;
 use crate::cluster::streams::format_condition;
 use crate::cluster::{ChartRole, Cluster, SYSTEM_NAMESPACE, explain_api_error};
@@ -53,20 +53,20 @@ impl Cluster {
             notes.join("; ")
         );
         let rows = status.members.iter().map(|member| {
-            let Member { name, id, node, image, lag, .. } = member.clone();
+            let Member { name, id, node_name, image, lag_entries, .. } = member.clone();
             let cells = [
                 Some(id),
                 Some(name),
                 Some(role(member).to_owned()),
-                lag.map(|it| it.to_string()),
-                node,
+                lag_entries.map(|it| it.to_string()),
+                node_name,
                 image,
             ];
             cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())).to_vec()
         });
         let heading = ["ID", "POD", "ROLE", "LAG", "NODE", "IMAGE"];
         let table = format_table(heading.len(), &heading, &rows.collect::<Vec<_>>());
-        output.print_all(table.into_iter().chain(notes), status.members.iter().map(member_json))
+        output.print_all(table.into_iter().chain(notes), status.members.iter().map(replica_status))
     }
 
     pub(crate) async fn replica_report(&self, name: Option<&str>) -> anyhow::Result<WriterReport> {
@@ -76,12 +76,12 @@ impl Cluster {
         let drained = find(&status.conditions, types::DRAINED).filter(|it| it.status == "True");
         notes.extend(drained.map(format_condition));
         Ok(WriterReport {
-            replicas: status.members.iter().map(member_json).collect(),
+            replicas: json!(status.members.iter().map(replica_status).collect::<Vec<_>>()),
             notes,
             append_error: condition_error(&status, types::READY),
             warnings: warnings(&status),
-            store: Some(format!("bucket {}", writer.spec.object_storage.bucket)),
-            store_error: condition_error(&status, types::OBJECT_STORAGE_READY),
+            store: Some(format!("bucket {}", writer.spec.object_store.bucket)),
+            store_error: condition_error(&status, types::OBJECT_STORE_READY),
             tenants: status
                 .tenants
                 .iter()
@@ -161,8 +161,8 @@ impl Cluster {
     pub(crate) async fn end_window(&self, name: Option<&str>) -> anyhow::Result<()> {
         let writer = self.select_writer(name).await?;
         let before = writer.status.clone().unwrap_or_default();
-        let token = before.window_token.context(NO_LEADER)?;
-        self.annotate(&writer, annotation::END_WINDOW, Some(&token)).await?;
+        let token = before.recovery_window_token.context(NO_LEADER)?;
+        self.annotate(&writer, annotation::END_RECOVERY_WINDOW, Some(&token)).await?;
         let (namespace, mut notices) =
             (writer.namespace().unwrap_or_default(), DelayNotices::new());
         loop {
@@ -173,7 +173,7 @@ impl Cluster {
                 is_same_object && status.epoch == before.epoch,
                 "the Writer was recovered or replaced, which cancels the request"
             );
-            if status.window_token.is_some_and(|it| it != token) {
+            if status.recovery_window_token.is_some_and(|it| it != token) {
                 return Ok(());
             }
             notices.print("the operator has not reacted yet; Ctrl-C does not cancel the request");
@@ -247,7 +247,7 @@ fn problems(status: &WriterStatus) -> Vec<String> {
     let mut notes: Vec<_> = status
         .members
         .iter()
-        .filter_map(|member| Some(format!("replica {}: {}", member.id, member.problem.as_ref()?)))
+        .filter_map(|member| Some(format!("replica {}: {}", member.id, member.message.as_ref()?)))
         .collect();
     let ready = find(&status.conditions, types::READY).filter(|it| it.status != "True");
     notes.extend(ready.map(|it| format!("the Writer is not ready: {}", format_condition(it))));
@@ -272,18 +272,31 @@ fn kek_info(key: KeyStatus) -> pb::KekInfo {
         stream_count: u64::try_from(key.stream_count).unwrap_or_default(),
         unused: key.unused,
         active: key.active,
-        waiting: key.waiting.unwrap_or_default(),
-        needed_until_ms: key.needed_until.and_then(|it| u64::try_from(it.0.as_millisecond()).ok()),
+        waiting: key.message.unwrap_or_default(),
+        needed_until_ms: key
+            .needed_until_time
+            .and_then(|it| u64::try_from(it.0.as_millisecond()).ok()),
         ..pb::KekInfo::default()
     }
 }
 
-fn member_json(member: &Member) -> Value {
-    json!({
-        "id": node_id(member), "pod": member.name, "role": role(member), "lag": member.lag,
-        "node": member.node, "image": member.image, "voter": member.role != Role::Learner,
-        "problems": member.problem.as_slice(),
-    })
+fn replica_status(member: &Member) -> ReplicaStatus {
+    let voter = match member.role {
+        Role::Leader | Role::Follower => Some(true),
+        Role::Learner => Some(false),
+        Role::Unknown => None,
+    };
+    ReplicaStatus {
+        id: node_id(member),
+        role: role(member),
+        lag_entries: member.lag_entries.and_then(|lag| u64::try_from(lag).ok()),
+        voter,
+        problems: member.message.iter().cloned().collect(),
+        pod: Some(member.name.clone()),
+        node: member.node_name.clone(),
+        image: member.image.clone(),
+        ..ReplicaStatus::default()
+    }
 }
 
 fn full_name(writer: &Writer) -> String {
@@ -298,8 +311,9 @@ fn role(member: &Member) -> &'static str {
     match member.role {
         Role::Leader => "leader",
         Role::Learner => "learner",
-        Role::Follower if member.problem.is_some() => "unhealthy",
+        Role::Follower if member.message.is_some() => "unhealthy",
         Role::Follower => "follower",
+        Role::Unknown => "unknown",
     }
 }
 
@@ -310,7 +324,7 @@ fn choose_successor(members: &[Member], to: Option<u64>) -> anyhow::Result<(&Mem
     ensure!(members.len() > 1, "this Writer has a single replica");
     let Some(id) = to else {
         let followers = members.iter().filter(|member| role(member) == "follower");
-        let successor = followers.min_by_key(|member| member.lag.unwrap_or(i64::MAX));
+        let successor = followers.min_by_key(|member| member.lag_entries.unwrap_or(i64::MAX));
         return Ok((
             leader,
             successor.context("no follower is healthy; see `pyramid replica list`")?,
@@ -319,7 +333,7 @@ fn choose_successor(members: &[Member], to: Option<u64>) -> anyhow::Result<(&Mem
     let successor = members.iter().find(|member| node_id(member) == id);
     let successor = successor
         .with_context(|| format!("there is no replica {id}; see `pyramid replica list`"))?;
-    if let Some(problem) = &successor.problem {
+    if let Some(problem) = &successor.message {
         bail!("replica {id} cannot lead: {problem}");
     }
     Ok((leader, successor))
@@ -376,9 +390,10 @@ mod tests {
     #[test]
     fn successor_is_a_healthy_voter() {
         let members: Vec<Member> = serde_json::from_value(json!([
-            {"name": "w-0", "id": "1", "role": "Follower", "lag": 0, "problem": "it is starting"},
-            {"name": "w-1", "id": "2", "role": "Leader", "lag": 0},
-            {"name": "w-2", "id": "7", "role": "Follower", "lag": 20},
+            {"name": "w-0", "id": "1", "role": "Follower", "lagEntries": 0,
+                "message": "it is starting"},
+            {"name": "w-1", "id": "2", "role": "Leader", "lagEntries": 0},
+            {"name": "w-2", "id": "7", "role": "Follower", "lagEntries": 20},
         ]))
         .unwrap();
         let choose = |members: &[Member], to| match choose_successor(members, to) {

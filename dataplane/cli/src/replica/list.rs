@@ -149,31 +149,37 @@ async fn fetch(
     Ok((replicas, notes, leader))
 }
 
-/// One line of `pyramid replica list`. Scripts depend on the field names.
+/// One line of `pyramid replica list`. Scripts depend on the field names, which are the same for
+/// every target. `None` means that a value is unknown there.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-struct ReplicaStatus {
-    id: u64,
+pub(super) struct ReplicaStatus {
+    pub(super) id: u64,
     /// The address of its Writer service.
-    address: Option<String>,
-    role: &'static str,
-    term: Option<u64>,
-    matched_index: Option<u64>,
+    pub(super) address: Option<String>,
+    pub(super) role: &'static str,
+    pub(super) term: Option<u64>,
+    pub(super) matched_index: Option<u64>,
     /// The number of committed entries after the matched index. It is 0 only for a replica that can
     /// acknowledge.
-    lag: Option<u64>,
-    last_contact_ms: Option<u64>,
+    pub(super) lag_entries: Option<u64>,
+    /// The age of its last message to the leader.
+    pub(super) contact_age_ms: Option<u64>,
     /// Whether it votes, if that is known.
-    voter: Option<bool>,
+    pub(super) voter: Option<bool>,
     /// The WAL budget of the whole Writer, if this replica limits it.
-    smallest_wal_budget_bytes: Option<u64>,
+    pub(super) smallest_wal_budget_bytes: Option<u64>,
     /// What keeps it from acknowledging or leading, and how it differs from the leader.
-    problems: Vec<String>,
-    pid: Option<u32>,
+    pub(super) problems: Vec<String>,
+    pub(super) pid: Option<u32>,
+    /// Its Pod on Kubernetes, and the node and image of that Pod.
+    pub(super) pod: Option<String>,
+    pub(super) node: Option<String>,
+    pub(super) image: Option<String>,
 }
 
 impl ReplicaStatus {
     fn cells(&self) -> Vec<String> {
-        let contact = self.last_contact_ms.map(|ms| match ms {
+        let contact = self.contact_age_ms.map(|ms| match ms {
             0..10_000 => format!("{ms} ms"),
             10_000.. => format!("{} s", ms / 1000),
         });
@@ -184,7 +190,7 @@ impl ReplicaStatus {
             Some(self.role.to_owned()),
             number(self.term),
             number(self.matched_index),
-            number(self.lag),
+            number(self.lag_entries),
             contact,
             number(self.pid.map(u64::from)),
         ];
@@ -242,12 +248,12 @@ fn statuses(members: &[pb::GetInfoResponse], has_failures: bool) -> Vec<ReplicaS
             role,
             term: own.map(|info| info.term),
             matched_index,
-            lag: lag.filter(|lag| *lag > 0 || !(is_lost || is_silent)),
-            last_contact_ms: progress.and_then(|peer| peer.last_contact_ms),
+            lag_entries: lag.filter(|lag| *lag > 0 || !(is_lost || is_silent)),
+            contact_age_ms: progress.and_then(|peer| peer.last_contact_ms),
             voter: is_voter,
             smallest_wal_budget_bytes: budget.map(|it| it.bytes),
             problems,
-            pid: None,
+            ..ReplicaStatus::default()
         }
     };
     ids.collect::<BTreeSet<u64>>().into_iter().map(status).collect()
@@ -368,7 +374,7 @@ mod tests {
                 ..leader.peers[1].clone()
             };
             let status = statuses(&[leader], has_failures).remove(2);
-            (status.lag, status.problems)
+            (status.lag_entries, status.problems)
         };
         assert_eq!(third(true, false), (Some(0), vec![]), "it is only not listed");
         assert_eq!(third(true, true), (None, vec![SILENT.to_owned()]));

@@ -139,7 +139,7 @@ fn print_survivors(
     if let Some((_, leader)) = survivors.iter().find(|(_, info)| info.leader) {
         let advice = leader.smallest_wal_budget.map_or_else(String::new, |budget| {
             let node_id = budget.node_id;
-            format!("; if the log of replica {node_id} is full, first raise its --wal-bytes-max")
+            format!("; if the log of replica {node_id} is full, first raise its --max-wal-bytes")
         });
         bail!(
             "replica {} leads a majority; replace the lost replicas with `pyramid replica \
@@ -200,7 +200,7 @@ fn print_result(
     if let Some(more) = stream_count.checked_sub(streams.len() as u64).filter(|more| *more > 0) {
         lines.push(format!("the log of replica {id} lists the other {more} streams"));
     }
-    let to_json = |it: &pb::RecoveredStream| json!({ "name": it.name, "next_offset": it.next_offset, "newest_ms": it.newest_ms, "loss": it.loss });
+    let to_json = |it: &pb::RecoveredStream| json!({ "name": it.name, "next_offset": it.next_offset, "newest_time_ms": it.newest_ms, "loss": it.loss });
     let streams: Vec<_> = streams.iter().map(to_json).collect();
     output.print_all(
         lines,

@@ -225,9 +225,9 @@ fn report(
     }
     let json = json!({
         "stream": name.as_str(),
-        "records": records,
+        "record_count": records,
         "bytes": len,
-        "skipped": skipped,
+        "duplicate_count": skipped,
         "unfinished_line": unfinished,
         "first_offset": first_offset,
         "next_offset": next_offset,
@@ -461,8 +461,8 @@ pub(super) struct InputBatch {
 #[derive(Debug, Default)]
 pub(super) struct PriorProgress {
     pub(super) records: u64,
-    /// The CRC-32C of the concatenated encoded records, if the Writer knows it.
-    pub(super) crc32c: Option<u32>,
+    /// The CRC-32C of the concatenated encoded records.
+    pub(super) crc32c: u32,
 }
 
 /// Groups input lines into batches.
@@ -590,9 +590,8 @@ impl LineBatcher {
         self.skipped_crc32c = checksum::combine(self.skipped_crc32c, record.crc32c(), len);
         self.skipped += 1;
         let PriorProgress { records, crc32c } = self.prior_progress;
-        let differs = crc32c.is_some_and(|written| written != self.skipped_crc32c);
         ensure!(
-            self.skipped < records || !differs,
+            self.skipped < records || crc32c == self.skipped_crc32c,
             "this producer has already written {}, but the input starts with different records; \
              use a new producer name for a different input, or for other keys or headers",
             pluralize(records, "record")
@@ -708,9 +707,10 @@ mod tests {
         let template = RecordTemplate::default();
         let len_max = template.value_len_max();
         let rules = LineRules::new(LineFormat::Text, len_max);
+        let written = lines.iter().take(usize::try_from(records).unwrap());
+        let crc32c = Records::from_values(written).map_or(0, |written| written.crc32c());
         let input = LineStream::open(InputSource::Lines(lines), rules).await.unwrap();
-        let mut batches =
-            LineBatcher::new(input, template, PriorProgress { records, crc32c: None });
+        let mut batches = LineBatcher::new(input, template, PriorProgress { records, crc32c });
         let mut all = Vec::new();
         loop {
             match batches.next().await {

@@ -1,4 +1,4 @@
-//! Implements `pyramid stream create`, `ls`, `info`, `set-retention`, `seal`, `trim` and `rm`.
+//! Implements `pyramid stream create`, `list`, `info`, `set-retention`, `seal`, `trim` and `remove`.
 
 use std::time::Duration;
 
@@ -6,8 +6,7 @@ use anyhow::{Context, bail};
 use pyramid_client::Client;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
-use pyramid_runtime::{Entropy, SystemEntropy};
-use pyramid_writer::config::size;
+use pyramid_runtime::{Entropy, SystemEntropy, duration, millis, size};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -18,6 +17,7 @@ use crate::admin::{PutOutcome, create_request, grant_to_creator};
 use crate::backend::{Backend, BackendArgs};
 use crate::cluster;
 use crate::connection::{AccessMethod, explain, explain_missing};
+use crate::exit::UsageError;
 use crate::output::{
     Output, confirm, format_bytes, format_table, format_time, ignore_closed, pluralize,
     truncate_with_ellipsis, undo_hint,
@@ -35,7 +35,7 @@ const SHIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 Examples:
   pyramid stream create orders
   pyramid stream create invoices payments      # Create two streams
-  pyramid stream create clicks --chunk-bytes 1MiB --chunk-age-ms 60000
+  pyramid stream create clicks --chunk-bytes 1MiB --chunk-age 1m
   pyramid stream create audit --append reports --no-default-permissions
   pyramid stream create visits --max-age 7d --max-bytes 10GiB
 
@@ -51,10 +51,11 @@ pub(super) struct CreateArgs {
     #[arg(long, value_name = "SIZE", value_parser = size::within(1..=64 << 20))]
     chunk_bytes: Option<u64>,
 
-    /// Seal a chunk when its oldest record reaches this age in milliseconds. Default: the Writer's
-    /// setting. A longer age delays the deletion of trimmed records in all streams.
-    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..))]
-    chunk_age_ms: Option<u64>,
+    /// Seal a chunk when its oldest record reaches this age. Default: the Writer's setting. A
+    /// longer age delays the deletion of trimmed records in all streams.
+    #[arg(long, value_name = "DURATION",
+        value_parser = duration::within(Duration::from_millis(1)..=Duration::MAX))]
+    chunk_age: Option<Duration>,
 
     #[command(flatten)]
     retention: RetentionArgs,
@@ -79,7 +80,7 @@ pub(super) async fn create(
     let CreateArgs {
         names,
         chunk_bytes,
-        chunk_age_ms,
+        chunk_age,
         retention,
         permissions,
         no_default_permissions,
@@ -87,7 +88,7 @@ pub(super) async fn create(
     } = args;
     let settings = pb::StreamSettings {
         chunk_bytes: chunk_bytes.unwrap_or(0),
-        chunk_age_ms: chunk_age_ms.unwrap_or(0),
+        chunk_age_ms: chunk_age.map_or(0, millis),
         retention_ms: retention.age_ms(),
         retention_bytes: retention.bytes(),
     };
@@ -95,7 +96,7 @@ pub(super) async fn create(
         Backend::Writer(target) => target,
         Backend::Cluster(cluster) => {
             let has_settings =
-                chunk_bytes.is_some() || chunk_age_ms.is_some() || no_default_permissions;
+                chunk_bytes.is_some() || chunk_age.is_some() || no_default_permissions;
             if has_settings || !permissions.is_empty() {
                 let all = names.iter().map(StreamName::as_str).collect::<Vec<_>>().join(" ");
                 bail!(
@@ -123,7 +124,7 @@ pub(super) async fn create(
             let refusal = match put {
                 PutOutcome::Applied { info, created: _ } => {
                     let created = format!("created stream {name}");
-                    ignore_closed(output.print(&created, &to_json(&info)))?;
+                    ignore_closed(output.print(&created, &created_json(&info)))?;
                     continue;
                 }
                 PutOutcome::Refused(refusal) => refusal,
@@ -139,11 +140,16 @@ pub(super) async fn create(
                 let found = admin.stream_config(name).await?.and_then(|found| found.stream);
                 let info = found.ok_or_else(|| explain_missing(name))?;
                 let exists = format!("stream {name} already exists");
-                ignore_closed(output.print(&exists, &to_json(&info)))?;
+                ignore_closed(output.print(&exists, &created_json(&info)))?;
             }
         }
     }
     ErrorList::check(refusals)
+}
+
+/// Returns the fields that are also known on a cluster.
+fn created_json(info: &pb::StreamInfo) -> Value {
+    json!({ "name": info.name, "stream_id": info.stream_id })
 }
 
 /// Creates the streams as Stream objects on a cluster.
@@ -182,7 +188,7 @@ pub(crate) async fn get_stream(
     name: &StreamName,
     access: AccessMethod,
 ) -> anyhow::Result<pb::StreamInfo> {
-    let request = pb::GetStreamRequest { stream: name.to_string(), min_next_offset: None };
+    let request = pb::GetStreamRequest { stream: name.to_string() };
     client.get_stream(request).await.map_err(|error| explain(name, access, error))
 }
 
@@ -311,7 +317,7 @@ fn trim_question(info: &pb::StreamInfo, first_offset: u64) -> String {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream rm orders --yes
+  pyramid stream remove orders --yes
 
 Only a recovery within the Writer's recovery window, an hour by default, gets the records back. They
 leave the object store after one to three such windows. The Writer's volume holds a copy until that
@@ -348,8 +354,12 @@ pub(super) async fn remove(
         confirm(&format!("Remove {name}, which discards {records}?")).await?;
     }
     let remaining = admin.delete_stream(&name, stream_id).await?;
-    let json =
-        json!({ "removed": name.as_str(), "stream_id": stream_id, "objects_left": remaining });
+    let json = json!({
+        "stream": name.as_str(),
+        "stream_id": stream_id,
+        "remaining_objects": remaining,
+        "deletion_policy": null,
+    });
     let objects = match remaining {
         0 => "the stream has no objects in the object store".to_owned(),
         _ => format!(
@@ -376,9 +386,9 @@ const NAME_CHARS_MAX: usize = 60;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream ls                            # Long names are truncated, except in JSON
-  pyramid stream ls -A                         # On a cluster, list the streams of all namespaces
-  pyramid stream ls --prefix orders --output json | jq .next_offset")]
+  pyramid stream list                          # Long names are truncated, except in JSON
+  pyramid stream list -A                       # On a cluster, list the streams of all namespaces
+  pyramid stream list --prefix orders --output json | jq .next_offset")]
 pub(super) struct ListArgs {
     /// List only streams whose names start with this prefix.
     #[arg(long, default_value = "", value_name = "TEXT")]
@@ -417,8 +427,8 @@ fn table_row(info: &pb::StreamInfo) -> Vec<String> {
         info.first_offset.to_string(),
         info.next_offset.to_string(),
         info.chunk_count.to_string(),
-        format_bytes(info.chunk_bytes),
-        format_bytes(info.live_bytes),
+        format_bytes(info.shipped_bytes),
+        format_bytes(info.unshipped_bytes),
     ]
 }
 
@@ -469,8 +479,8 @@ fn to_text(info: &pb::StreamInfo) -> Vec<String> {
         ("producers", info.producer_count.to_string()),
         ("cursors", cursors),
         ("shipped", format!("up to offset {}", info.shipped_offset)),
-        ("chunks", format!("{}, {}", info.chunk_count, format_bytes(info.chunk_bytes))),
-        ("unshipped", format_bytes(info.live_bytes)),
+        ("chunks", format!("{}, {}", info.chunk_count, format_bytes(info.shipped_bytes))),
+        ("unshipped", format_bytes(info.unshipped_bytes)),
         ("chunk size", or_default(settings.chunk_bytes, format_bytes(settings.chunk_bytes))),
         ("chunk age", or_default(settings.chunk_age_ms, format!("{} ms", settings.chunk_age_ms))),
         ("retention", retention_text(&settings)),
@@ -500,8 +510,8 @@ pub(crate) fn to_json(info: &pb::StreamInfo) -> Value {
         "cursor_count": info.cursor_count,
         "has_lost_cursors": info.has_lost_cursors,
         "chunk_count": info.chunk_count,
-        "chunk_bytes": info.chunk_bytes,
-        "live_bytes": info.live_bytes,
+        "shipped_bytes": info.shipped_bytes,
+        "unshipped_bytes": info.unshipped_bytes,
         "lost_records": info.lost_records,
         "accepted_lost_records": info.accepted_lost_records,
         "settings": {
@@ -513,18 +523,15 @@ pub(crate) fn to_json(info: &pb::StreamInfo) -> Value {
     })
 }
 
-/// The duration suffixes and their lengths in milliseconds.
-const AGE_UNITS: [(&str, u64); 5] =
-    [("w", 604_800_000), ("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
-
 /// The flags that limit retention.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 #[group(skip)]
 pub(super) struct RetentionArgs {
-    /// Maximum age of records, such as 7d or 12h (units: w, d, h, m, s). Older records are trimmed.
+    /// Maximum age of records, such as 7d or 12h (at least 1s). Older records are trimmed.
     /// Time during which the Writer is stopped does not count. Default: unlimited.
-    #[arg(long, value_name = "AGE", value_parser = parse_age)]
-    max_age: Option<u64>,
+    #[arg(long, value_name = "DURATION",
+        value_parser = duration::within(Duration::from_secs(1)..=Duration::MAX))]
+    max_age: Option<Duration>,
 
     /// Maximum size of the stream in the object store, such as 10GiB or 500MB. The oldest records
     /// are trimmed first. Default: unlimited.
@@ -535,7 +542,7 @@ pub(super) struct RetentionArgs {
 impl RetentionArgs {
     /// Returns the age limit in milliseconds, or 0 for unlimited.
     pub(super) fn age_ms(&self) -> u64 {
-        self.max_age.unwrap_or(0)
+        self.max_age.map_or(0, millis)
     }
 
     /// Returns the size limit, or 0 for unlimited.
@@ -575,7 +582,8 @@ pub(super) async fn set_retention(
     let SetRetentionArgs { name, retention, forever } = args;
     let is_limited = retention.max_age.is_some() || retention.max_bytes.is_some();
     if !is_limited && !forever {
-        bail!("no retention limit was given; specify --max-age, --max-bytes or both, or --forever");
+        let advice = "specify --max-age, --max-bytes or both, or --forever";
+        bail!(UsageError(format!("no retention limit was given; {advice}")));
     }
     let change = |settings: &mut pb::StreamSettings| {
         settings.retention_ms = retention.age_ms();
@@ -613,25 +621,14 @@ pub(crate) fn retention_text(settings: &pb::StreamSettings) -> String {
     }
 }
 
-/// Formats an age in the largest unit that divides it.
 fn age_text(age_ms: u64) -> String {
-    let whole = AGE_UNITS.iter().find(|(_, ms)| age_ms.is_multiple_of(*ms));
-    whole.map_or_else(|| format!("{age_ms} ms"), |(unit, ms)| format!("{}{unit}", age_ms / ms))
-}
-
-fn parse_age(text: &str) -> Result<u64, String> {
-    let age_ms = AGE_UNITS.iter().find_map(|(unit, unit_ms)| {
-        text.strip_suffix(unit)?.trim_end().parse::<u64>().ok()?.checked_mul(*unit_ms)
-    });
-    age_ms
-        .filter(|age_ms| *age_ms > 0)
-        .ok_or_else(|| "expected a positive number with a unit, such as 7d or 12h".to_owned())
+    duration::format(Duration::from_millis(age_ms))
 }
 
 /// Requires a unit, because a forgotten one would trim almost the whole stream.
 fn parse_size(text: &str) -> Result<u64, String> {
     size::parse(text)
-        .filter(|bytes| *bytes > 0 && text.ends_with('B'))
+        .filter(|bytes| *bytes > 0 && text.ends_with(char::is_alphabetic))
         .ok_or_else(|| "expected a positive number with a unit, such as 10GiB or 500MB".to_owned())
 }
 
@@ -640,12 +637,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages_and_sizes_are_numbers_with_a_unit() {
-        let ages = ["90s", "5m", "12h", "7d", "2 w"].map(|text| parse_age(text).unwrap());
-        assert_eq!(ages, [90_000, 300_000, 43_200_000, 604_800_000, 1_209_600_000]);
-        assert_eq!(parse_size("3MiB"), Ok(3 << 20));
-        for bad in ["", "7", "d", "0d", "0MB", "-1d", "1.5h", "7days", "99999999999999999999d"] {
-            assert!(parse_age(bad).is_err() && parse_size(bad).is_err(), "{bad}");
+    fn retention_size_is_positive_and_has_a_unit() {
+        assert_eq!(["3MiB", "3Mi"].map(parse_size), [Ok(3 << 20), Ok(3 << 20)]);
+        for bad in ["7", "0MB", "7d"] {
+            assert!(parse_size(bad).is_err(), "{bad}");
         }
     }
 
@@ -674,6 +669,6 @@ mod tests {
         assert_eq!(text(604_800_000, 0), "1w");
         assert_eq!(text(90_000, 10 << 30), "90s, at most 10.0 GiB");
         assert_eq!(text(0, 1), "at most 1 B");
-        assert_eq!(text(1, 0), "1 ms");
+        assert_eq!(text(1, 0), "1ms");
     }
 }

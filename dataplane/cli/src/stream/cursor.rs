@@ -1,4 +1,4 @@
-//! Implements `pyramid stream cursor ls`, `set`, `rm` and `allow-new`.
+//! Implements `pyramid stream cursor list`, `set`, `remove` and `allow-new`.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -35,12 +35,13 @@ Outside Kubernetes, a change needs the operator's certificate. On Kubernetes, it
 account in the Stream's `managers`, which is empty by default.")]
 pub(super) enum Command {
     /// List the cursors of a stream.
-    #[command(visible_alias = "list")]
-    Ls(ListArgs),
+    #[command(visible_alias = "ls")]
+    List(ListArgs),
     /// Create a cursor, or change its value or its owner.
     Set(SetArgs),
     /// Remove a cursor and those of its shards, so that its producer starts again.
-    Rm(RemoveArgs),
+    #[command(visible_alias = "rm")]
+    Remove(RemoveArgs),
     /// Let a stream that has lost its cursors create new ones.
     AllowNew(AllowArgs),
 }
@@ -48,8 +49,8 @@ pub(super) enum Command {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream cursor ls orders
-  pyramid stream cursor ls orders --output json | jq .value")]
+  pyramid stream cursor list orders
+  pyramid stream cursor list orders --output json | jq .value")]
 pub(super) struct ListArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -62,7 +63,7 @@ Examples:
   pyramid stream cursor set orders import 1200  # Create a cursor
   pyramid stream cursor set orders import 900 --yes  # Have its producer append again from 900
   pyramid stream cursor set orders import --owner spiffe://example.org/ns/shop/sa/import
-  pyramid stream cursor ls orders --output json > cursors.jsonl
+  pyramid stream cursor list orders --output json > cursors.jsonl
   pyramid stream cursor set copy --file cursors.jsonl  # Copy all cursors to another stream
 
 The producer continues from the new value, so it repeats or leaves out the input in between. Stop it
@@ -98,7 +99,7 @@ pub(super) struct SetArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream cursor rm orders import --yes
+  pyramid stream cursor remove orders import --yes
 
 The records stay. A producer that still runs finds no cursor, and appends all of its input again.
 The cursors of shards, such as NAME#5/32, are removed with NAME.")]
@@ -141,9 +142,9 @@ pub(super) async fn run(
 ) -> anyhow::Result<()> {
     let backend = backend.resolve()?;
     match command {
-        Command::Ls(args) => list(args, backend, output).await,
+        Command::List(args) => list(args, backend, output).await,
         Command::Set(args) => set(args, backend, output).await,
-        Command::Rm(args) => remove(args, backend, output).await,
+        Command::Remove(args) => remove(args, backend, output).await,
         Command::AllowNew(args) => allow_new(args, backend, output).await,
     }
 }
@@ -198,7 +199,7 @@ async fn set(args: SetArgs, backend: Backend, output: &mut Output) -> anyhow::Re
         changed += 1;
     }
     let text = format!("set {} of {}", pluralize(changed, "cursor"), stream.name);
-    output.print(&text, &json!({ "stream": stream.name.as_str(), "changed": changed }))
+    output.print(&text, &json!({ "stream": stream.name.as_str(), "changed_cursors": changed }))
 }
 
 /// Checks the changes before any is made, and describes those that replace a value.
@@ -257,7 +258,7 @@ async fn remove(args: RemoveArgs, backend: Backend, output: &mut Output) -> anyh
     }
     let removed = stream.change(Change::Remove(name)).await?;
     let text = format!("removed {} from {}", pluralize(removed, "cursor"), stream.name);
-    output.print(&text, &json!({ "stream": stream.name.as_str(), "removed": removed }))
+    output.print(&text, &json!({ "stream": stream.name.as_str(), "removed_cursors": removed }))
 }
 
 async fn allow_new(args: AllowArgs, backend: Backend, output: &mut Output) -> anyhow::Result<()> {

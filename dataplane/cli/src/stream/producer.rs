@@ -1,4 +1,4 @@
-//! Implements `pyramid stream rm-producer`.
+//! Implements `pyramid stream remove-producer`.
 
 use anyhow::bail;
 use clap::builder::NonEmptyStringValueParser;
@@ -13,8 +13,8 @@ use crate::output::{Output, confirm, pluralize};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream rm-producer orders day-7 --yes
-  pyramid stream rm-producer orders --all --yes
+  pyramid stream remove-producer orders day-7 --yes
+  pyramid stream remove-producer orders --all --yes
 
 The records stay. A removed producer that appends or resumes is refused with UNKNOWN_PRODUCER. The
 Writer itself evicts producers that have been idle for a day, once it needs their memory.
@@ -50,7 +50,7 @@ pub(super) async fn remove(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let RemoveArgs { stream, producer, all, owner, yes } = args;
+    let RemoveArgs { mut stream, producer, all, owner, yes } = args;
     let backend = backend.resolve()?;
     let name = producer.clone().unwrap_or_default();
     let identity = owner.clone().unwrap_or_default();
@@ -67,6 +67,7 @@ pub(super) async fn remove(
             let (access, client) = (target.access(), target.client().await?);
             let request = pb::RemoveProducersRequest { stream: full_name.to_string(), ..request };
             let response = client.remove_producers(request).await;
+            stream.clone_from(&full_name);
             response.map_err(|error| explain(&full_name, access, error))?.removed
         }
     };
@@ -76,5 +77,5 @@ pub(super) async fn remove(
         bail!("{stream} has no producer{name}{owner}; nothing was removed");
     }
     let text = format!("removed {} from {stream}", pluralize(removed, "producer"));
-    output.print(&text, &json!({ "stream": stream.as_str(), "removed": removed }))
+    output.print(&text, &json!({ "stream": stream.as_str(), "removed_producers": removed }))
 }

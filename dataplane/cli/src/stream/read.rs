@@ -16,17 +16,13 @@ use super::scan::Scanner;
 use super::selection::{HeaderFilter, RecordFilter, Selection};
 use crate::backend::BackendArgs;
 use crate::connection::ChunkArgs;
+use crate::exit::UsageError;
 use crate::output::{Output, OutputClosed, parse_time};
 use crate::signals::{InterruptedError, ShutdownSignal};
 
 /// How long `--follow` continues after `--to-time`, for appends that are still in flight and for a
 /// Writer whose clock is behind.
 const END_TIME_GRACE: Duration = Duration::from_secs(2);
-
-/// The flags are valid one by one, but are probably a mistake.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct UsageError(String);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -258,7 +258,7 @@ fn read_error(name: &StreamName, access: AccessMethod, error: Error) -> anyhow::
         (Reason::Trimmed, Some(refusal::Detail::FirstOffset(first))) => {
             anyhow!("{}; resume with --from-offset {first}", refusal.message)
         }
-        (Reason::BeyondNext, Some(refusal::Detail::NextOffset(next))) => {
+        (Reason::AheadOfStream, Some(refusal::Detail::NextOffset(next))) => {
             anyhow!(
                 "the offset is beyond the end of stream {name}, whose next offset is {next}; use \
                  --from-offset {next} to start there"

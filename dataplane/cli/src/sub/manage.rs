@@ -1,4 +1,4 @@
-//! `pyramid sub create`, `scale`, `remove`, `pause`, `resume` and `retry`.
+//! `pyramid sub apply`, `scale`, `remove`, `pause`, `resume` and `retry`.
 
 use anyhow::ensure;
 use pyramid_protocol::limits::{PARKED_IN_A_ROW_MAX, SHARDS_MAX, SUBSCRIPTION_STREAMS_MAX};
@@ -19,16 +19,16 @@ use crate::output::{Output, confirm, format_time, pluralize, print_notice};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid sub create billing --stream orders --allow spiffe://example.org/ns/shop/sa/billing
-  pyramid sub create billing --stream orders --allow billing --park-to orders-parked
-  pyramid sub create billing --stream orders --allow billing --exclusive --shards 8
+  pyramid sub apply billing --stream orders --attach spiffe://example.org/ns/shop/sa/billing
+  pyramid sub apply billing --stream orders --attach billing --park-to orders-parked
+  pyramid sub apply billing --stream orders --attach billing --mode Exclusive --shards 8
 
 With that identity, `pyramid-pusher --subscriptions billing` can then push the streams. Repeating
 the command replaces these settings, and keeps the skips, a pause and the applications' positions.
 
 The stream for --park-to must exist in the namespace of the pushed streams, allow the pusher to
 append, and have no readers that they lack. Otherwise a rejected record halts its stream.")]
-pub(super) struct CreateArgs {
+pub(super) struct ApplyArgs {
     /// Name of the subscription.
     name: String,
 
@@ -39,23 +39,43 @@ pub(super) struct CreateArgs {
     /// Identity in the certificate of a pusher that may attach. Repeat the flag for several
     /// identities. Required with TLS.
     #[arg(long, value_name = "IDENTITY")]
-    allow: Vec<IdentityArg>,
+    attach: Vec<IdentityArg>,
 
-    /// Push each stream or shard to one pusher at a time, instead of to all of them.
-    #[arg(long)]
-    exclusive: bool,
+    /// Which of the attached pushers receive a record.
+    #[arg(long, value_enum, default_value_t = DeliveryMode::Broadcast, value_name = "MODE")]
+    mode: DeliveryMode,
 
     /// Divide each stream by key into 1, 2, 4, ... 64 shards, which are pushed in parallel. The
     /// number is never lowered. Default: 1, or the current number.
     #[arg(long, value_name = "N", value_parser = parse_shards)]
     shards: Option<ShardCount>,
 
-    /// Start an application that has no position at the end of each stream, instead of at its start.
-    #[arg(long)]
-    from_latest: bool,
+    /// Where an application starts that has no position.
+    #[arg(long, value_enum, default_value_t = StartFrom::Earliest, value_name = "START")]
+    start_from: StartFrom,
 
     #[command(flatten)]
     parking: ParkingArgs,
+}
+
+/// The values of `--mode`, which are spelled as in a Subscription object.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+#[value(rename_all = "PascalCase")]
+enum DeliveryMode {
+    /// Every pusher receives every record.
+    Broadcast,
+    /// Each stream or shard goes to one pusher at a time.
+    Exclusive,
+}
+
+/// The values of `--start-from`, which are spelled as in a Subscription object.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+#[value(rename_all = "PascalCase")]
+enum StartFrom {
+    /// At the oldest record of each stream.
+    Earliest,
+    /// At the end of each stream.
+    Latest,
 }
 
 #[derive(Debug, clap::Args)]
@@ -99,13 +119,13 @@ pub(crate) struct ParkingArgs {
     /// Halt instead of parking more than this many records in a row, up to 1000.
     #[arg(long, value_name = "N", default_value_t = 10, requires = "park_to",
         value_parser = clap::value_parser!(u32).range(1..=i64::from(PARKED_IN_A_ROW_MAX)))]
-    park_max: u32,
+    park_max_in_a_row: u32,
 }
 
 impl ParkingArgs {
     pub(crate) fn to_request(&self) -> Option<pb::Parking> {
         let stream = self.park_to.as_ref()?.to_string();
-        Some(pb::Parking { stream, in_a_row_max: self.park_max })
+        Some(pb::Parking { stream, in_a_row_max: self.park_max_in_a_row })
     }
 }
 
@@ -161,20 +181,26 @@ pub(super) struct RetryArgs {
     name: String,
 }
 
-pub(super) async fn create(
-    args: CreateArgs,
+pub(super) async fn apply(
+    args: ApplyArgs,
     mut admin: AdminConnection,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let CreateArgs { name, streams, allow, exclusive, shards, from_latest, parking } = args;
+    let ApplyArgs { name, streams, attach, mode, shards, start_from, parking } = args;
     ensure!(
-        !allow.is_empty() || *admin.caller() == CallerIdentity::Anonymous,
-        "no pusher could attach; pass --allow with the identity in its certificate"
+        !attach.is_empty() || *admin.caller() == CallerIdentity::Anonymous,
+        "no pusher could attach; pass --attach with the identity in its certificate"
     );
     let resolve = |it| Ok(admin.resolve_identity(it)?.as_str().to_owned());
-    let service_accounts = allow.iter().map(resolve).collect::<anyhow::Result<_>>()?;
-    let mode = if exclusive { pb::DeliveryMode::Exclusive } else { pb::DeliveryMode::Broadcast };
-    let start_from = if from_latest { pb::StartFrom::Latest } else { pb::StartFrom::Earliest };
+    let service_accounts = attach.iter().map(resolve).collect::<anyhow::Result<_>>()?;
+    let mode = match mode {
+        DeliveryMode::Broadcast => pb::DeliveryMode::Broadcast,
+        DeliveryMode::Exclusive => pb::DeliveryMode::Exclusive,
+    };
+    let start_from = match start_from {
+        StartFrom::Earliest => pb::StartFrom::Earliest,
+        StartFrom::Latest => pb::StartFrom::Latest,
+    };
     let wanted = pb::PutSubscription {
         object: Some(pb::ObjectRef { uid: name.clone(), ..Default::default() }),
         name: name.clone(),
@@ -250,7 +276,7 @@ pub(super) async fn remove(
         0 => String::new(),
         _ => format!(" and its {}", pluralize(skips as u64, "skip")),
     };
-    let json = name.to_json(&json!({ "skips_removed": skips }));
+    let json = name.to_json(&json!({ "removed_skips": skips }));
     output.print(&format!("removed subscription {name}{more}"), &json)
 }
 

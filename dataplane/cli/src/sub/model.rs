@@ -13,24 +13,28 @@ use crate::output::{escape_for_terminal, shell_quote};
 pub(super) const UPDATE_ATTEMPTS_MAX: usize = 10;
 
 /// The name of a subscription. It is displayed as an argument that can be pasted into a shell.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SubscriptionName {
     pub(super) name: String,
     /// The namespace of the Subscription object. On a Writer, a namespace is part of `name`.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) namespace: Option<String>,
 }
 
 impl std::fmt::Display for SubscriptionName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.namespace {
-            Some(namespace) => f.write_str(&argument(&format!("{namespace}/{}", self.name))),
-            None => f.write_str(&argument(&self.name)),
-        }
+        f.write_str(&argument(&self.full_name()))
     }
 }
 
 impl SubscriptionName {
+    /// Returns the name that the subscription has on its Writer.
+    fn full_name(&self) -> String {
+        match &self.namespace {
+            Some(namespace) => format!("{namespace}/{}", self.name),
+            None => self.name.clone(),
+        }
+    }
+
     /// Returns the full name of a stream. On a cluster, it defaults to this namespace.
     pub(super) fn qualify(&self, stream: &str) -> String {
         match &self.namespace {
@@ -41,7 +45,7 @@ impl SubscriptionName {
 
     /// Returns the JSON output of a command: this name, followed by the fields of `result`.
     pub(super) fn to_json(&self, result: &Value) -> Value {
-        let mut object = json!(self);
+        let mut object = json!({ "name": self.full_name() });
         if let (Some(object), Some(result)) = (object.as_object_mut(), result.as_object()) {
             object.extend(result.clone());
         }
@@ -196,7 +200,7 @@ impl StreamProgress {
     }
 
     pub(super) fn is(&self, state: PushState) -> bool {
-        self.state.as_deref() == Some(state.as_str_name())
+        self.state.as_deref() == Some(state.name())
     }
 
     pub(super) fn is_halted(&self) -> bool {
@@ -205,7 +209,9 @@ impl StreamProgress {
 
     /// Returns whether delivery is halted because the stream lacks the application's position.
     pub(super) fn needs_move(&self) -> bool {
-        self.is_halted() && !self.is(PushState::HaltedRejected) && !self.is(PushState::HaltedShards)
+        self.is_halted()
+            && !self.is(PushState::HaltedRejected)
+            && !self.is(PushState::HaltedShardMismatch)
     }
 }
 
@@ -294,9 +300,7 @@ impl Skip {
 
     pub(super) fn to_json(&self) -> Value {
         let Self { stream, at, to_offset, resume_at, reason, .. } = self;
-        let resume_at = resume_at.map(|pb::Position { stream_id, epoch, offset }| {
-            json!({ "stream_id": stream_id, "epoch": epoch, "offset": offset })
-        });
+        let resume_at = resume_at.map(token);
         json!({
             "stream": stream, "stream_id": at.stream_id, "epoch": at.epoch, "offset": at.offset,
             "to_offset": to_offset, "key": self.key_text(), "resume_at": resume_at, "reason": reason,
@@ -409,7 +413,7 @@ pub(super) mod tests {
             stream: "orders".to_owned(),
             cursor: "orders".to_owned(),
             pod: Some("web-0".to_owned()),
-            state: Some(state.as_str_name().to_owned()),
+            state: Some(state.name().to_owned()),
             stream_id: Some(7),
             epoch: Some(1),
             accepted_offset: Some(accepted),
@@ -567,7 +571,8 @@ pub(super) mod tests {
 
     #[test]
     fn only_a_missing_position_needs_a_move() {
-        let states = [PushState::HaltedTrimmed, PushState::HaltedRejected, PushState::HaltedShards];
+        let states =
+            [PushState::HaltedTrimmed, PushState::HaltedRejected, PushState::HaltedShardMismatch];
         assert_eq!(states.map(|state| progress(state, 0).needs_move()), [true, false, false]);
     }
 

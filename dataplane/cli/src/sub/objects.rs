@@ -4,7 +4,7 @@
 //! progress is what the operator last wrote to the status.
 
 use anyhow::{Context, anyhow};
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
+use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, Preconditions};
 use kube::core::Selector;
 use kube::{Api, ResourceExt};
 use pyramid_crds::condition::{find, types};
@@ -105,8 +105,10 @@ pub(super) async fn has_stream(
         return Ok(true);
     }
     let local_name = stream.strip_prefix(&format!("{own}/"));
-    let (Some(selector), Some(local_name)) = (spec.selector, local_name) else { return Ok(false) };
-    let selector = Selector::try_from(selector).context("parse spec.selector")?;
+    let (Some(selector), Some(local_name)) = (spec.stream_selector, local_name) else {
+        return Ok(false);
+    };
+    let selector = Selector::try_from(selector).context("parse spec.streamSelector")?;
     let params =
         ListParams::default().labels_from(&selector).fields(&format!("metadata.name={local_name}"));
     match Api::<Stream>::namespaced(cluster.client.clone(), own).list(&params).await {
@@ -122,9 +124,14 @@ pub(super) async fn update(
 ) -> anyhow::Result<bool> {
     let params =
         PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
+    let untyped = cluster.untyped_api::<Object>(namespace(name));
     for _ in 0..UPDATE_ATTEMPTS_MAX {
-        let object = fetch(cluster, name).await?;
-        let old = to_settings(&object)?;
+        let object = match untyped.get(&name.name).await {
+            Ok(object) => object,
+            Err(error) => return Err(explain(cluster, name, &error, &ChartRole::VIEW).await),
+        };
+        let typed: Object = object.clone().try_parse().context("parse the Subscription")?;
+        let old = to_settings(&typed)?;
         let Some(new) = change.apply(name, &old)? else { return Ok(false) };
         let patch = Patch::Merge(settings_patch(&object, &old, &new));
         match api(cluster, name).patch(&name.name, &params, &patch).await {
@@ -148,7 +155,7 @@ pub(super) async fn remove(cluster: &Cluster, name: &SubscriptionName) -> anyhow
 
 /// Builds a merge patch with only the fields that differ. It replaces the whole list of skips, so
 /// it must fail if the object has changed since it was read.
-fn settings_patch(object: &Object, old: &Settings, new: &Settings) -> Value {
+fn settings_patch(object: &DynamicObject, old: &Settings, new: &Settings) -> Value {
     let (mut metadata, mut spec) = (Map::new(), Map::new());
     metadata.insert("resourceVersion".to_owned(), json!(object.resource_version()));
     if new.retry_token != old.retry_token {
@@ -162,13 +169,13 @@ fn settings_patch(object: &Object, old: &Settings, new: &Settings) -> Value {
         spec.insert("delivery".to_owned(), json!({ "shards": new.shards }));
     }
     if new.skips != old.skips {
-        // Existing entries stay as they were written, so that they still match their manifest.
-        let entry = |skip: &Skip| {
-            let mut existing = old.skips.iter().zip(&object.spec.skips);
-            match existing.find(|(old, _)| *old == skip) {
-                Some((_, entry)) => json!(entry),
-                None => new_entry(skip, &object.namespace().unwrap_or_default()),
-            }
+        // Existing entries stay as they were written, so that they still match their manifest, and
+        // keep the fields of later versions. Without those, a skip could cover more records.
+        let written = object.data.pointer("/spec/skips").and_then(Value::as_array);
+        let mut existing: Vec<_> = old.skips.iter().zip(written.into_iter().flatten()).collect();
+        let entry = |skip: &Skip| match existing.iter().position(|(old, _)| *old == skip) {
+            Some(index) => existing.remove(index).1.clone(),
+            None => new_entry(skip, &object.namespace().unwrap_or_default()),
         };
         let entries: Vec<_> = new.skips.iter().map(entry).collect();
         spec.insert("skips".to_owned(), json!((!entries.is_empty()).then_some(entries)));
@@ -180,11 +187,11 @@ fn new_entry(skip: &Skip, own_namespace: &str) -> Value {
     let Skip { stream, at, to_offset, resume_at, reason, .. } = skip;
     let (namespace, stream) = stream.split_once('/').unwrap_or((own_namespace, stream));
     let resume_at = resume_at.map(|pb::Position { stream_id, epoch, offset }| {
-        json!({ "streamId": stream_id, "epoch": epoch, "offset": offset })
+        json!({ "streamID": stream_id, "epoch": epoch, "offset": offset })
     });
     let mut entry = json!({
         "stream": stream, "namespace": (namespace != own_namespace).then_some(namespace),
-        "streamId": at.stream_id, "epoch": at.epoch, "offset": at.offset,
+        "streamID": at.stream_id, "epoch": at.epoch, "offset": at.offset,
         "toOffset": to_offset, "key": skip.key_text(), "reason": reason, "resumeAt": resume_at,
     });
     if let Some(fields) = entry.as_object_mut() {
@@ -241,7 +248,7 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
         has_stale_stream: !matches!(condition(types::CAUGHT_UP), Some("True" | "False")),
         stream_count: to_count(status.stream_count),
         shards,
-        pushers: to_count(status.connected_pushers),
+        pushers: to_count(status.pusher_count),
         lag_records: to_count(status.lag_records),
         lag_seconds: to_count(status.lag_seconds),
         // The operator leaves both out if the Writer has not responded.
@@ -269,7 +276,7 @@ fn to_progress(stream: &StreamLag) -> StreamProgress {
     let mut progress = StreamProgress {
         cursor: stream.shard.as_ref().map_or_else(|| name.clone(), |it| format!("{name}#{it}")),
         stream: name,
-        pod: stream.active_pod.clone(),
+        pod: stream.pod.clone(),
         state: stream.state.clone(),
         stream_id: to_count(stream.stream_id),
         epoch: stream.epoch.and_then(|epoch| epoch.try_into().ok()),
@@ -316,8 +323,12 @@ mod tests {
     use crate::sub::model::tests::{at, skip};
 
     fn object(spec: &Value, status: &Value) -> Object {
+        untyped_object(spec, status).try_parse().unwrap()
+    }
+
+    fn untyped_object(spec: &Value, status: &Value) -> DynamicObject {
         serde_json::from_value(json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": "Subscription",
             "metadata": {"namespace": "shop", "name": "billing", "resourceVersion": "41"},
             "spec": spec,
@@ -335,7 +346,7 @@ mod tests {
             })
         });
         let status = json!({
-            "connectedPushers": 1, "lagRecords": 0, "streams": streams,
+            "pusherCount": 1, "lagRecords": 0, "streams": streams,
             "conditions": conditions.collect::<Vec<_>>(),
         });
         let summary = to_subscription(&object(&json!({}), &status), 0).unwrap().summary;
@@ -402,8 +413,25 @@ mod tests {
     }
 
     #[test]
+    fn patch_keeps_unknown_fields_of_existing_skips() {
+        let entry = |later: &str| {
+            json!({
+                "stream": "orders", "streamID": 7, "epoch": 1, "offset": 3, "reason": "bad",
+                "later": later,
+            })
+        };
+        let spec = json!({"skips": [entry("a"), entry("b")]});
+        let old = to_settings(&object(&spec, &Value::Null)).unwrap();
+        let mut new = old.clone();
+        new.skips.push(skip(4));
+        let patch = settings_patch(&untyped_object(&spec, &Value::Null), &old, &new);
+        let expected = json!([entry("a"), entry("b"), new_entry(&skip(4), "shop")]);
+        assert_eq!(patch["spec"]["skips"], expected);
+    }
+
+    #[test]
     fn patch_has_a_precondition_and_only_the_changes() {
-        let object = object(&json!({}), &Value::Null);
+        let object = untyped_object(&json!({}), &Value::Null);
         let patch = |old: &Settings, new: Settings| settings_patch(&object, old, &new);
         let (none, metadata) = (Settings::default(), json!({"resourceVersion": "41"}));
         assert_eq!(
@@ -418,8 +446,8 @@ mod tests {
         let skips = vec![Skip { stream, resume_at: Some(at(9)), ..skip(3) }];
         let moved = Settings { skips, ..Settings::default() };
         let entry = json!({
-            "stream": "orders", "namespace": "bank", "streamId": 7, "epoch": 1, "offset": 3,
-            "reason": "bad", "resumeAt": {"streamId": 7, "epoch": 1, "offset": 9},
+            "stream": "orders", "namespace": "bank", "streamID": 7, "epoch": 1, "offset": 3,
+            "reason": "bad", "resumeAt": {"streamID": 7, "epoch": 1, "offset": 9},
         });
         assert_eq!(
             patch(&none, moved.clone()),

@@ -139,7 +139,7 @@ fn missing_record(error: &Error) -> Option<RecordLookup> {
         (Reason::Trimmed, &Detail::FirstOffset(first_offset)) => {
             Some(RecordLookup::Trimmed { first_offset })
         }
-        (Reason::BeyondNext, &Detail::NextOffset(next_offset)) => {
+        (Reason::AheadOfStream, &Detail::NextOffset(next_offset)) => {
             Some(RecordLookup::NotAppended { next_offset })
         }
         _ => None,

@@ -74,7 +74,7 @@ pub(super) struct SkipArgs {
     target: StreamArgs,
 
     /// Offset or position of the first record.
-    #[arg(long, visible_alias = "from-offset", value_name = "OFFSET")]
+    #[arg(long, value_name = "OFFSET")]
     offset: OffsetArg,
 
     /// Offset or position at which the range ends (exclusive). Default: skip only one record.

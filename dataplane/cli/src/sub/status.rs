@@ -427,7 +427,7 @@ mod tests {
     fn halt_of_several_shards_is_explained_once() {
         let halted = |message: &str| StreamProgress {
             message: message.to_owned(),
-            ..progress(PushState::HaltedShards, 7)
+            ..progress(PushState::HaltedShardMismatch, 7)
         };
         let lines = stream_table(&["a", "a", "a", "b"].map(halted));
         let notes: Vec<_> = lines.iter().filter_map(|line| line.strip_prefix("  ")).collect();

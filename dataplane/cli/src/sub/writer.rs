@@ -201,7 +201,7 @@ fn to_progress(progress: pb::StreamProgress) -> StreamProgress {
         cursor: cursor_name(&report.stream, report.shard),
         stream: report.stream,
         pod: non_empty(progress.pod),
-        state: (state != PushState::Unspecified).then(|| state.as_str_name().to_owned()),
+        state: (state != PushState::Unspecified).then(|| state.name().to_owned()),
         stream_id: report.accepted.map(|position| position.stream_id),
         epoch: report.accepted.map(|position| position.epoch),
         accepted_offset: report.accepted.map(|position| position.offset),

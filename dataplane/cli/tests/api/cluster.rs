@@ -115,7 +115,7 @@ impl TestCluster {
         let streams: Api<Stream> = Api::namespaced(self.client.clone(), self.namespace);
         let exists = async || Ok(streams.get_opt(name).await?.is_some());
         wait_until("the Stream exists", TIMEOUT, exists).await.unwrap();
-        let change = json!({"status": {"streamID": "7", "conditions": [{
+        let change = json!({"status": {"streamID": 7, "conditions": [{
             "type": "Ready", "status": status, "reason": reason, "message": message,
             "observedGeneration": 1, "lastTransitionTime": "2030-01-01T00:00:00Z",
         }]}});
@@ -143,7 +143,7 @@ async fn streams_are_managed_as_kubernetes_objects() {
     let checked = cluster.run(&["install-check", "--output", "json"]);
     assert_eq!(
         (checked.code, &*checked.stderr),
-        (Some(1), "error: 1 of the checks failed; see above\n")
+        (Some(3), "error: 1 of the checks failed; see above\n")
     );
     let finding: Value = serde_json::from_str(&checked.stdout).unwrap();
     assert_eq!((&finding["check"], &finding["state"]), (&json!("crds"), &json!("failed")));
@@ -238,7 +238,7 @@ fn install_check(cluster: &TestCluster) {
     let checked = cluster.run(&["install-check", "--output", "json"]);
     assert_eq!(
         (checked.code, &*checked.stderr),
-        (Some(1), "error: 3 of the checks failed; see above\n")
+        (Some(3), "error: 3 of the checks failed; see above\n")
     );
     let findings: Vec<Value> =
         checked.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -250,7 +250,7 @@ fn install_check(cluster: &TestCluster) {
                     streams failed";
     assert_eq!(states.join(", "), expected, "{findings:#?}");
     let fix = findings.last().unwrap()["fix"].as_str().unwrap();
-    assert!(fix.ends_with("--set defaultWriter.spec.objectStorage.bucket=BUCKET"), "{fix}");
+    assert!(fix.ends_with("--set defaultWriter.spec.objectStore.bucket=BUCKET"), "{fix}");
 }
 
 fn remove_stream(cluster: &TestCluster) {
@@ -264,7 +264,7 @@ fn remove_stream(cluster: &TestCluster) {
 
 /// The keys come from the Writer's status, and the window is ended through an annotation.
 async fn check_keys(cluster: &TestCluster) {
-    let object = json!({"metadata": {"name": "own"}, "spec": {"objectStorage": {"bucket": "abc"}}});
+    let object = json!({"metadata": {"name": "own"}, "spec": {"objectStore": {"bucket": "abc"}}});
     data_path::create::<Writer>(cluster, cluster.namespace, object).await;
     let error = cluster.run(&["keys", "status"]).expect_failure(1);
     assert_eq!(error, "error: the Writer has no leader; see `pyramid replica list`\n");
@@ -272,10 +272,11 @@ async fn check_keys(cluster: &TestCluster) {
     let writers: Api<Writer> = Api::namespaced(cluster.client.clone(), cluster.namespace);
     let report = async |token: &str, epoch: u32, until: Option<&str>| {
         let keys = json!([
-            {"id": "1", "active": false, "unused": until.is_none(), "streamCount": 0, "neededUntil": until},
+            {"id": "1", "active": false, "unused": until.is_none(), "streamCount": 0, "neededUntilTime": until},
             {"id": "2", "active": true, "unused": false, "streamCount": 3},
         ]);
-        let status = json!({"status": {"epoch": epoch, "windowToken": token, "keys": keys}});
+        let status =
+            json!({"status": {"epoch": epoch, "recoveryWindowToken": token, "keys": keys}});
         writers.patch_status("own", &PatchParams::default(), &Patch::Merge(status)).await.unwrap();
     };
     report("first", 0, Some("2030-01-01T00:00:00Z")).await;
@@ -289,7 +290,10 @@ async fn check_keys(cluster: &TestCluster) {
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let is_requested = async || {
             let writer = writers.get("own").await?;
-            Ok(writer.annotations().get(annotation::END_WINDOW).is_some_and(|it| it == token))
+            Ok(writer
+                .annotations()
+                .get(annotation::END_RECOVERY_WINDOW)
+                .is_some_and(|it| it == token))
         };
         wait_until("the end is requested", TIMEOUT, is_requested).await.unwrap();
         report(next_token, epoch, None).await;

@@ -87,7 +87,8 @@ fn cursors_are_set_handed_over_and_removed() {
     assert!(stream(&dev, "info orders").ok().contains("\ncursors       3\n"));
     assert_fails(&dev, "cursor rm orders c", "pass --yes");
     assert_eq!(cursors(&dev, "orders"), ["c=5", "c#0/2=6", "d=7"]);
-    assert_eq!(stream(&dev, "cursor rm orders c --yes --output json").json()[0]["removed"], 2);
+    let removed = stream(&dev, "cursor rm orders c --yes --output json").json().remove(0);
+    assert_eq!(removed["removed_cursors"], 2);
     assert_fails(&dev, "cursor rm orders c --yes", "nothing was removed");
     assert_eq!(cursors(&dev, "orders"), ["d=7"]);
 }

@@ -178,7 +178,7 @@ async fn load_stays_within_the_smallest_memory_limit() {
     let mut small = command();
     small.arg("dev").arg("--data-dir").arg(dir.path().join("data"));
     let less = (MEMORY_BYTES - 1).to_string();
-    let error = run(small.args(["--memory-bytes-max", &less])).expect_failure(1);
+    let error = run(small.args(["--max-memory-bytes", &less])).expect_failure(1);
     assert!(error.contains(&format!("{less}: must be at least {MEMORY_BYTES}")), "{error}");
 
     let mut text_bytes = vec![0; LINES * LINE_BYTES];
@@ -191,7 +191,7 @@ async fn load_stays_within_the_smallest_memory_limit() {
     let file = dir.path().join("lines");
     std::fs::write(&file, text_bytes).unwrap();
 
-    let dev = DevProcess::start_with(&["--memory-bytes-max", &MEMORY_BYTES.to_string()]);
+    let dev = DevProcess::start_with(&["--max-memory-bytes", &MEMORY_BYTES.to_string()]);
     let streams = ["a", "b", "c", "d", "e"];
     for stream in streams {
         dev.run(["stream", "create", stream]).ok();
@@ -266,7 +266,7 @@ async fn grpc_handler_without_a_position_fails_test_app() {
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(net::server().add_service(service).serve_with_incoming(net::incoming(accept)));
     let report = run(command().args(["test-app", &port, "--record", "tea"]));
-    assert_eq!(report.code, Some(1), "{report:?}");
+    assert_eq!(report.code, Some(3), "{report:?}");
     assert!(report.stdout.contains("FAIL      A repeated push has no effect\n"), "{report:?}");
     assert!(!report.stdout.contains("web page"), "{report:?}");
 }
@@ -372,7 +372,7 @@ fn new_directory_needs_to_see_an_unused_prefix() {
         assert!(!dir.path().join("data/object-store").exists(), "another prefix can be chosen");
         assert!(!dir.path().join("data/kek").exists(), "a recovery can install its key");
     }
-    DevProcess::start_with(&["--object-store", &objects, "--object-prefix", "afresh"])
+    DevProcess::start_with(&["--object-store", &objects, "--store-prefix", "afresh"])
         .with_orders(&[]);
 
     let dir = tempfile::tempdir().unwrap();
@@ -445,7 +445,7 @@ fn invalid_store_flags_are_rejected() {
             "--store-endpoint orders",
         ),
         (&["--object-store", "ftp://orders"], "az://ACCOUNT/CONTAINER or file:DIR"),
-        (&["--s3-region", "eu-west-1"], "--s3-region applies only to s3://BUCKET"),
+        (&["--store-region", "eu-west-1"], "--store-region applies only to s3://BUCKET"),
     ] {
         let mut dev = command();
         dev.args(["dev", "--data-dir"]).arg(dir.path().join("data")).args(flags);

@@ -32,7 +32,7 @@ const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscr
 const EXPECTED_ERRORS: [(&str, &str); 17] = [
     ("--unchanged-since 4711", "recreated"),
     ("keys end-window --yes", "no key is retiring"),
-    ("recover --until 15m", "before the recovery window"),
+    ("export orders --until 15m", "before the recovery window"),
     ("dev --object-store s3://", "a new cluster is founded only once the object store has shown"),
     ("test-app", "cannot be reached"),
     ("sub status billing -n", "no kubeconfig found: "),
@@ -131,17 +131,17 @@ impl ExampleSandbox {
             "sub skip" => {
                 self.shell("seq 50 | pyramid stream append orders --key a").ok();
             }
-            "stream rm-producer" => {
+            "stream remove-producer" => {
                 self.shell("pyramid stream append orders tea --producer day-7").ok();
             }
-            "stream cursor ls" | "stream cursor rm" => {
+            "stream cursor list" | "stream cursor remove" => {
                 self.shell("pyramid stream cursor set orders import 1").ok();
             }
             "stream cursor set" => {
                 self.shell("pyramid stream create copy").ok();
             }
             "sub remove" => {
-                self.shell("pyramid sub create billing --stream orders --allow billing").ok();
+                self.shell("pyramid sub apply billing --stream orders --attach billing").ok();
             }
             "sub unskip" => {
                 let skip = "pyramid sub skip dev-orders --stream orders --offset 9 --reason test";
@@ -152,7 +152,7 @@ impl ExampleSandbox {
                 self.store_orders();
                 symlink(&self.dev.objects("pyc")[0], self.path("CHUNK.pyc")).unwrap();
             }
-            "recover" => self.store_orders(),
+            "recover" | "export" => self.store_orders(),
             "verify" => {
                 self.store_orders();
                 // `cp` fails if a temporary file of a running Writer disappears.
@@ -196,7 +196,7 @@ impl ExampleSandbox {
 
     fn try_example(&self, line: &str) {
         if line.starts_with("pyramid console") {
-            let line = line.replace("--no-open --console-port 7420", "") + " --no-open";
+            let line = line.replace("--no-open --port 7420", "") + " --no-open";
             assert_eq!(self.run_and_interrupt(&line), Some(0), "{line}");
             return;
         }
@@ -233,7 +233,7 @@ fn shorten(line: &str) -> String {
     let read = "pyramid bench read";
     // No application can listen on port 1.
     if line.starts_with("pyramid test-app") {
-        return line.replace("50051", "1").replace("8081", "1") + " --timeout-seconds 1";
+        return line.replace("50051", "1").replace("8081", "1") + " --timeout 1s";
     }
     let line =
         line.replace("--seconds 2", "--seconds 1").replace("--megabytes 10", "--megabytes 1");
@@ -276,15 +276,15 @@ fn every_help_example_runs() {
 fn dev_help_groups_its_flags() {
     let expected = [
         "Options: --data-dir --replicas --output --help --version",
-        "Subscription options: --subscribe --park-to --park-max --filename --namespace --target",
+        "Subscription options: --subscribe --park-to --park-max-in-a-row --filename \
+         --namespace --target",
         "Network options: --listen --admin-listen --local-listen --ops-listen --pusher-ops-listen \
          --console-port --allow-host --expose",
-        "Object store options: --object-store --object-prefix --store-endpoint --s3-region \
+        "Object store options: --object-store --store-prefix --store-endpoint --store-region \
          --store-ca --store-credentials",
-        "Chunk, disk and memory options: --chunk-bytes --chunk-age-ms --archive-interval-ms \
-         --wal-bytes-max --segment-bytes --memory-bytes-max --quota",
-        "Deletion options: --url-lifetime-seconds --recovery-window-seconds --orphan-age-seconds",
-        "Recovery options: --restore-cluster-file --read-only",
+        "Chunk, disk and memory options: --chunk-bytes --chunk-age --archive-interval \
+         --max-wal-bytes --segment-bytes --max-memory-bytes --quota",
+        "Deletion options: --recovery-window",
         "Log options: --log --log-format",
     ];
     for help_flag in ["-h", "--help"] {

@@ -53,8 +53,10 @@ fn permissions_are_granted_and_revoked() {
     dev.run(["stream", "revoke", "orders", "--append", spiffe_id, "--manage", "a"]).ok();
     assert_eq!(permissions(&dev, "orders"), json!([["b"], [], []]));
     // The settings are unchanged.
-    let info =
+    let created =
         dev.run(["stream", "create", "orders", "--if-not-exists", "--output", "json"]).json();
+    let info = dev.run(["stream", "info", "orders", "--output", "json"]).json();
+    assert_eq!(created, [json!({"name": "orders", "stream_id": info[0]["stream_id"]})]);
     assert_eq!(info[0]["settings"]["chunk_bytes"], json!(4096));
 
     let error = dev.run(["stream", "grant", "orders"]).expect_failure(1);
@@ -94,7 +96,7 @@ fn pending_grants_are_applied_once() {
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     dev.restart();
     assert_eq!(permissions(&dev, "orders"), json!(NO_PERMISSIONS));
-    // Simulate a directory that predates permissions: it has data but no trust domain.
+    // A directory that has lost its trust domain gets new identities.
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     std::fs::remove_file(dev.data_dir().join("trust-domain")).unwrap();
     std::fs::remove_dir_all(dev.data_dir().join("tls")).unwrap();
@@ -120,7 +122,8 @@ fn pending_grants_are_applied_once() {
 fn dev_with_reports() -> (DevProcess, String) {
     let dev = DevProcess::start().with_orders(&["tea"]);
     let reports = path_str(&dev.dir.path().join("reports")).to_owned();
-    dev.run(["certificate", "issue", "--identity", "reports", "--out", &reports]).ok();
+    let issue = ["certificate", "issue", "--identity", "reports", "--out", &reports];
+    run(dev.command(issue).arg("--ca-dir").arg(dev.data_dir())).ok();
     (dev, reports)
 }
 

@@ -13,17 +13,17 @@ fn appends_and_reads_go_through_the_pusher() {
     let via_pusher = |arguments: &[&str]| -> CommandOutput {
         let mut command = command();
         command.args(["--output", "json"]).args(arguments).current_dir(elsewhere.path());
-        run(command.env("PYRAMID_APPEND_ENDPOINT", &endpoint))
+        run(command.env("PYRAMID_PUSHER", &endpoint))
     };
     let appended = via_pusher(&["stream", "append", "orders", "tea", "coffee"]).json();
     let written = |n: usize| {
         let part = &appended[n];
-        json!([part["records"], part["first_offset"], part["next_offset"]])
+        json!([part["record_count"], part["first_offset"], part["next_offset"]])
     };
     assert_eq!(written(0), json!([2, 0, 2]));
     let once = ["stream", "append", "orders", "milk", "--producer", "p"];
     for skipped in [0, 1] {
-        assert_eq!(via_pusher(&once).json()[0]["skipped"], json!(skipped));
+        assert_eq!(via_pusher(&once).json()[0]["duplicate_count"], json!(skipped));
     }
     let values = |read: CommandOutput| -> Vec<String> {
         let value = |record: &Value| record["value"].as_str().unwrap().to_owned();

@@ -43,12 +43,10 @@ fn lost_log_is_rebuilt_from_the_objects() {
 
     let planned = dev.run(["recover", "--dry-run", "--output", "json"]).json().remove(0);
     assert_eq!(planned["recovered"], false);
-    let mut recovered = dev.run(["recover", "--output", "json"]).json().remove(0);
+    let recovered = dev.run(["recover", "--output", "json"]).json().remove(0);
     for (name, expected) in [("recovered", true), ("complete", true)] {
         assert_eq!(recovered[name], expected, "{recovered}");
     }
-    let next = recovered["next_command"].take();
-    assert!(next.as_str().unwrap().starts_with("pyramid dev --data-dir "), "{next}");
     assert_eq!(recovered["streams"], planned["streams"]);
     let stream = &recovered["streams"][0];
     assert_eq!((&stream["name"], &stream["next_offset"]), (&"orders".into(), &2.into()));
@@ -86,7 +84,7 @@ fn recovery_into_a_new_directory_copies_the_key() {
     let wrong = other.dir.path().join("wrong");
     std::fs::write(&wrong, format!("dev-1 = {}\n", "7".repeat(64))).unwrap();
     let recover = |key: &Path| {
-        let mut recover = other.command(["recover", "--object-store", &objects, "--kek"]);
+        let mut recover = other.command(["recover", "--object-store", &objects, "--kek-file"]);
         run(recover.arg(key))
     };
     let error = recover(&wrong).expect_failure(1);
@@ -111,7 +109,7 @@ fn recovery_into_a_new_directory_copies_the_key() {
 fn restore_drill_names_a_damaged_chunk() {
     let args = CRON_JOB.lines().find_map(|line| line.trim().strip_prefix("args: ")).unwrap();
     let args: [&str; 3] = serde_json::from_str(args).unwrap();
-    assert_eq!(args, ["verify", "--max-age", "30m"]);
+    assert_eq!(args, ["verify", "--max-staleness", "30m"]);
     let dev = stopped_dev();
     dev.run(args).ok();
 
@@ -122,7 +120,7 @@ fn restore_drill_names_a_damaged_chunk() {
     // The head is intact, so only the drill finds the damage.
     dev.run(["recover", "--dry-run"]).ok();
     let outcome = dev.run(args);
-    assert_eq!(outcome.code, Some(1), "{outcome:?}");
+    assert_eq!(outcome.code, Some(3), "{outcome:?}");
     let object = chunk.strip_prefix(dev.data_dir().join("objects")).unwrap();
     let is_finding = |line: &str| {
         line.starts_with(&format!("finding: {} is missing or damaged", object.display()))
@@ -182,15 +180,15 @@ fn documented_commands_undo_a_removal_and_a_trim() {
         archive();
         let owner = || std::fs::read(dev.objects("json").remove(0)).unwrap();
         let before = owner();
-        dev.run(["recover", "--until=-5m", "--export", "orders"]).expect_failure(2);
-        let error = dev.run(["recover", "--until", "1d", "--export", "orders"]).expect_failure(1);
+        dev.run(["export", "orders", "--until=-5m"]).expect_failure(2);
+        let error = dev.run(["export", "orders", "--until", "1d"]).expect_failure(1);
         assert!(error.contains("; the earliest time that --until reaches is 2"), "{error}");
         let outcome = run_script(&dir, &format!("TIME={time}\n{undo}"));
         assert_eq!(outcome.code, Some(0), "{outcome:?}");
         assert!(outcome.stderr.contains("exported offsets 0 to 2 (exclusive)"), "{outcome:?}");
         assert_eq!(dev.run(["stream", "read", "orders-restored"]).ok(), "tea\ncoffee\n");
         assert_eq!(cursors(&dev, "orders-restored"), ["outbox=7"]);
-        let outcome = dev.run(["recover", "--until", &time, "--export", "orders"]);
+        let outcome = dev.run(["export", "orders", "--until", &time]);
         assert!(outcome.stderr.contains("orders has 1 cursor, without which"), "{outcome:?}");
         assert_eq!(owner(), before);
     }
@@ -198,7 +196,7 @@ fn documented_commands_undo_a_removal_and_a_trim() {
 
 #[test]
 fn drained_writer_is_moved_without_loss() {
-    let flags = ["--archive-interval-ms", "600000"];
+    let flags = ["--archive-interval", "10m"];
     let mut dev = DevProcess::start_with(&flags).with_orders(&["tea"]);
     dev.run(["drain"]).ok();
     dev.run(["drain", "--undo"]).ok();
@@ -215,7 +213,7 @@ fn drained_writer_is_moved_without_loss() {
 #[test]
 fn missing_chunk_leaves_no_hole() {
     // No archive object is uploaded between the append and the commit of its chunk.
-    let mut dev = DevProcess::start_with(&["--archive-interval-ms", "600000"]).with_orders(&[]);
+    let mut dev = DevProcess::start_with(&["--archive-interval", "10m"]).with_orders(&[]);
     dev.run(["drain"]).ok();
     dev.run(["drain", "--undo"]).ok();
     dev.run(["stream", "append", "orders", "tea"]).ok();
@@ -247,7 +245,7 @@ fn damaged_archive_fails_the_dry_run_and_the_recovery() {
     let owner = || std::fs::read(dev.objects("json").remove(0)).unwrap();
     let before = owner();
     for outcome in [dev.run(["recover", "--dry-run"]), dev.run(["recover"])] {
-        assert_eq!(outcome.code, Some(1), "{outcome:?}");
+        assert_eq!(outcome.code, Some(3), "{outcome:?}");
         assert!(outcome.stdout.contains("may hold later records, but cannot be used"));
         assert!(outcome.stderr.contains("--allow-loss"), "{outcome:?}");
     }

@@ -18,7 +18,8 @@ pub(crate) fn wait_until_caught_up(dev: &DevProcess, count: usize) -> Vec<Value>
     wait_until("the replicas to catch up", || {
         let listed = dev.run(["replica", "list", "--output", "json"]);
         let mut replicas = Some(listed).filter(|listed| listed.code == Some(0))?.json();
-        replicas.retain(|it| it["lag"] == 0 && it["pid"].is_u64() && it["role"] != "unknown");
+        replicas
+            .retain(|it| it["lag_entries"] == 0 && it["pid"].is_u64() && it["role"] != "unknown");
         replicas.sort_by_key(|replica| replica["role"] != "leader");
         (replicas.len() == count && replicas[0]["role"] == "leader").then_some(replicas)
     })

@@ -309,14 +309,14 @@ fn repeated_append_with_a_producer_is_idempotent() {
     let append = ["stream", "append", "orders", "--producer", "day-1", "--output", "json"];
     let counts = |input: &[u8]| {
         let output = dev.run_with_input(append, input).json().remove(0);
-        (output["records"].as_u64().unwrap(), output["skipped"].as_u64().unwrap())
+        (output["record_count"].as_u64().unwrap(), output["duplicate_count"].as_u64().unwrap())
     };
     assert_eq!(counts(b"a\nb\n"), (2, 0));
     assert_eq!(counts(b"a\nb\n"), (0, 2));
     assert_eq!(counts(b"a\nb\nc\n"), (1, 2));
     // The last line is still being written by another program.
     let output = dev.run_with_input(append, b"a\nb\nc\nhal").json().remove(0);
-    assert_eq!((&output["records"], &output["unfinished_line"]), (&json!(0), &json!(4)));
+    assert_eq!((&output["record_count"], &output["unfinished_line"]), (&json!(0), &json!(4)));
     let error = dev.run_with_input(append, b"a\nb\n").expect_failure(1);
     assert!(error.contains("has already written 3 records"), "{error}");
     // A different input is rejected, even if it differs only in the middle.
@@ -334,14 +334,15 @@ fn repeated_append_with_a_producer_is_idempotent() {
 fn repeated_append_with_a_removed_producer_fails() {
     let dev = DevProcess::start().with_orders(&[]);
     let append = |name| dev.run(["stream", "append", "orders", "tea", "--producer", name]);
-    let remove = |which| dev.run(["stream", "rm-producer", "orders", which, "--yes"]).ok();
+    let remove = |which| dev.run(["stream", "remove-producer", "orders", which, "--yes"]).ok();
     for name in ["day-1", "day-2", "day-3"] {
         append(name).ok();
     }
     assert_eq!(remove("day-1"), "removed 1 producer from orders\n");
-    let error = dev.run(["stream", "rm-producer", "orders", "day-1", "--yes"]).expect_failure(1);
+    let error =
+        dev.run(["stream", "remove-producer", "orders", "day-1", "--yes"]).expect_failure(1);
     assert!(error.contains("orders has no producer \"day-1\"; nothing was removed"), "{error}");
-    let of_other = ["stream", "rm-producer", "orders", "--all", "--owner", "app", "--yes"];
+    let of_other = ["stream", "remove-producer", "orders", "--all", "--owner", "app", "--yes"];
     let error = dev.run(of_other).expect_failure(1);
     assert!(error.contains("orders has no producer of app; nothing was removed"), "{error}");
     let info = dev.run(["stream", "info", "orders"]).ok();
@@ -356,7 +357,7 @@ fn repeated_append_with_a_removed_producer_fails() {
 #[test]
 fn ls_and_info_show_offsets_and_settings() {
     let dev = DevProcess::start().with_orders(&["tea"]);
-    let create = ["stream", "create", "clicks", "--chunk-bytes", "65536", "--chunk-age-ms", "9000"];
+    let create = ["stream", "create", "clicks", "--chunk-bytes", "65536", "--chunk-age", "9s"];
     dev.run(create).ok();
     let listed = dev.run(["stream", "ls"]).ok();
     let rows: Vec<Vec<&str>> =
@@ -381,7 +382,7 @@ fn ls_and_info_show_offsets_and_settings() {
 #[test]
 fn retention_is_set_and_cleared() {
     let dev = DevProcess::start().with_orders(&["a"]);
-    let error = dev.run(["stream", "set-retention", "orders"]).expect_failure(1);
+    let error = dev.run(["stream", "set-retention", "orders"]).expect_failure(2);
     assert!(error.contains("specify --max-age, --max-bytes or both, or --forever"), "{error}");
     let printed = dev.run(["stream", "set-retention", "orders", "--max-age", "7d"]).ok();
     assert_eq!(printed, "set retention of orders to 1w\n");
@@ -406,7 +407,7 @@ fn stream_is_trimmed_and_removed() {
     let trimmed = dev.run(["stream", "trim", "orders", "2", "--yes"]).ok();
     assert!(trimmed.starts_with("trimmed orders to offset 2; older "), "{trimmed}");
     let undo = "will be deleted after the recovery window. Within the recovery window, `pyramid \
-                recover --until TIME --export orders` gets the records back\n";
+                export --until TIME orders` gets the records back\n";
     assert!(trimmed.ends_with(undo), "{trimmed}");
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "c\n");
     let error = dev.run(["stream", "read", "orders", "--from-offset", "1"]).expect_failure(1);
@@ -424,7 +425,7 @@ fn stream_is_trimmed_and_removed() {
     assert!(error.starts_with("Remove orders, which discards 1 record? [y/N] "), "{error}");
     let removed = remove("y").stdout;
     assert!(removed.contains("from the object store after the recovery window"), "{removed}");
-    assert!(removed.ends_with("--export orders` gets the records back\n"), "{removed}");
+    assert!(removed.ends_with("--until TIME orders` gets the records back\n"), "{removed}");
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
     dev.run(["stream", "create", "orders"]).ok();
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "");

@@ -208,10 +208,7 @@ fn one_skip_ends_a_run_of_bad_records() {
     let stream = wait_for(&dev, "HALTED_REJECTED", Some(1))["streams"][0].clone();
     let first = format!("{}:{}:1", stream["stream_id"], stream["epoch"]);
     let skip = |rest: &str| {
-        sub(
-            &dev,
-            &format!("skip dev-orders --stream orders --from-offset {first} --to-offset {rest}"),
-        )
+        sub(&dev, &format!("skip dev-orders --stream orders --offset {first} --to-offset {rest}"))
     };
     for (rest, code, expected) in [
         ("1 --reason test --yes", 1, "it must be above 1"),
@@ -289,7 +286,8 @@ fn pause_survives_a_restart_and_a_trim_needs_a_move() {
 #[test]
 fn dev_parks_rejected_records_up_to_the_limit() {
     let application = Application::start();
-    let dev = DevProcess::start_with(&[&application.flag, "--park-to=parked", "--park-max=1"]);
+    let dev =
+        DevProcess::start_with(&[&application.flag, "--park-to=parked", "--park-max-in-a-row=1"]);
     dev.run(["stream", "append", "orders", "tea", "bad-1", "milk", "bad-3", "bad-4"]).ok();
     let halted = wait_for(&dev, "HALTED_REJECTED", Some(4));
     assert_eq!((&halted["park_to"], &halted["parked_records"]), (&json!("parked"), &json!(2)));
@@ -315,7 +313,7 @@ fn parked_count_survives_a_graceful_stop_of_dev() {
 fn dev_removes_only_its_own_earlier_subscriptions() {
     let flags = ["--subscribe=orders=1", "--subscribe=a=1", "--subscribe=b=1"];
     let dev = DevProcess::start_with(&flags);
-    sub(&dev, "create dev-c --stream c --allow billing").ok();
+    sub(&dev, "apply dev-c --stream c --attach billing").ok();
     sub(&dev, "pause dev-b").ok();
     let dev = restart(dev, &flags[..1]);
     assert_eq!(names(&dev), ["dev-b", "dev-c", "dev-orders"]);
@@ -328,10 +326,10 @@ fn dev_removes_only_its_own_earlier_subscriptions() {
 }
 
 #[test]
-fn concurrent_changes_and_create_keep_every_skip() {
+fn concurrent_changes_and_apply_keep_every_skip() {
     let dev = DevProcess::start().with_orders(&["a", "b", "c", "d"]);
-    let create = "create billing --stream orders --stream missing --allow billing";
-    assert_eq!(sub(&dev, create).ok(), "created subscription billing\n");
+    let apply = "apply billing --stream orders --stream missing --attach billing";
+    assert_eq!(sub(&dev, apply).ok(), "created subscription billing\n");
     std::thread::scope(|scope| {
         for offset in 0..4 {
             let skip =
@@ -341,7 +339,7 @@ fn concurrent_changes_and_create_keep_every_skip() {
         }
         sub(&dev, "pause billing").ok();
     });
-    let park = format!("{create} --park-to parked");
+    let park = format!("{apply} --park-to parked");
     assert_eq!(sub(&dev, &park).ok(), "updated subscription billing\n");
     let status = sub(&dev, "status billing --max-rows 1 --output json").json().remove(0);
     let fields = ["paused", "park_to", "pushers", "lag_records", "streams_omitted"];
@@ -367,9 +365,9 @@ fn concurrent_changes_and_create_keep_every_skip() {
 #[test]
 fn shards_are_raised_kept_and_never_lowered() {
     let dev = DevProcess::start().with_orders(&["a", "b", "c"]);
-    let create = "create billing --stream orders --allow billing";
+    let apply = "apply billing --stream orders --attach billing";
     let status = || sub(&dev, "status billing --output json").json().remove(0);
-    sub(&dev, &format!("{create} --shards 2")).ok();
+    sub(&dev, &format!("{apply} --shards 2")).ok();
     assert_eq!(status()["streams"][1]["cursor"], "orders#1/2");
     let asked = sub(&dev, "scale billing --shards 4").expect_failure(1);
     assert!(asked.contains("pass --yes") && asked.contains("`pyramid test-app`"), "{asked}");
@@ -377,8 +375,8 @@ fn shards_are_raised_kept_and_never_lowered() {
     assert!(error.contains("use orders"), "{error}");
     let raised = sub(&dev, "scale billing --shards 4 --yes").ok();
     assert!(raised.starts_with("raised subscription billing to 4 shards\n"), "{raised}");
-    sub(&dev, create).ok();
-    for lower in [format!("{create} --shards 1"), "scale billing --shards 2 --yes".to_owned()] {
+    sub(&dev, apply).ok();
+    for lower in [format!("{apply} --shards 1"), "scale billing --shards 2 --yes".to_owned()] {
         let error = sub(&dev, &lower).expect_failure(1);
         assert!(error.contains("has 4 shards, and the number of shards cannot be"), "{error}");
     }

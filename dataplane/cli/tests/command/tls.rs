@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener};
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use nix::sys::signal::Signal;
 
@@ -122,34 +123,36 @@ fn remote_address_requires_tls() {
 #[test]
 fn certificate_issue_validates_identity_and_directory() {
     let dev = DevProcess::start().with_orders(&["tea"]);
+    let issue_command = |ca_dir: &Path, identity: &str, out: &Path| {
+        let mut issue = command();
+        issue.args(["certificate", "issue", "--identity", identity, "--out", path_str(out)]);
+        issue.arg("--ca-dir").arg(ca_dir);
+        issue
+    };
+    let ca_dir = dev.data_dir();
+    let issue = |identity: &str, out: &Path| run(&mut issue_command(&ca_dir, identity, out));
     let out = dev.dir.path().join("reports");
-    let issue = ["certificate", "issue", "--identity", "reports", "--out", path_str(&out)];
-    let issued = run(dev.command(issue).args(["--output", "json"])).json().remove(0);
+    let issued = run(issue_command(&ca_dir, "reports", &out).args(["--output", "json"]));
+    let issued = issued.json().remove(0);
     let identity = issued["identity"].as_str().unwrap();
     assert!(identity.starts_with("spiffe://dev-"), "{identity}");
     assert!(identity.ends_with(".pyramid/ns/dev/sa/reports"), "{identity}");
     // Issuing again renews the certificate.
-    run(&mut dev.command(issue)).ok();
+    issue("reports", &out).ok();
 
-    for taken in [&out, &dev.data_dir().join("tls/user")] {
-        let other = ["certificate", "issue", "--identity", "audit", "--out", path_str(taken)];
-        let error = run(&mut dev.command(other)).expect_failure(1);
+    for taken in [&out, &ca_dir.join("tls/user")] {
+        let error = issue("audit", taken).expect_failure(1);
         assert!(error.contains("choose a new directory for"), "{error}");
     }
     std::fs::remove_file(out.join("ca.crt")).unwrap();
     std::os::unix::fs::symlink("../shared.crt", out.join("ca.crt")).unwrap();
-    let error = run(&mut dev.command(issue)).expect_failure(1);
+    let error = issue("reports", &out).expect_failure(1);
     assert!(error.contains("is a link to ../shared.crt, which would not be updated"), "{error}");
-    let new = dev.dir.path().join("new");
-    let other_domain =
-        ["certificate", "issue", "--identity", "spiffe://td/a", "--out", path_str(&new)];
-    let error = run(&mut dev.command(other_domain)).expect_failure(1);
+    let error = issue("spiffe://td/a", &dev.dir.path().join("new")).expect_failure(1);
     assert!(error.contains("does not belong to trust domain dev-"), "{error}");
     let full = dev.dir.path();
-    let into = ["certificate", "issue", "--identity", "reports", "--out", path_str(full)];
-    let error = run(&mut dev.command(into)).expect_failure(1);
+    let error = issue("reports", full).expect_failure(1);
     assert!(error.contains("is not empty and has no tls.crt"), "{error}");
-    let nowhere = full.join("nowhere");
-    let error = run(command().args(issue).arg("--data-dir").arg(&nowhere)).expect_failure(1);
-    assert!(error.contains("`pyramid certificate init --data-dir"), "{error}");
+    let error = run(&mut issue_command(&full.join("nowhere"), "reports", &out)).expect_failure(1);
+    assert!(error.contains("`pyramid certificate init --ca-dir"), "{error}");
 }

@@ -60,11 +60,11 @@ fn flipped_bit_is_reported_with_object_and_offsets() {
     let mut bad = fs::read(&chunks[1]).unwrap();
     *bad.last_mut().unwrap() ^= 1;
     fs::write(&chunks[1], bad).unwrap();
-    let found = report(&verify(&dev), 1);
+    let found = report(&verify(&dev), 3);
     let object = found["findings"][0]["object"].as_str().unwrap();
     assert_eq!(dev.data_dir().join("objects").join(object), chunks[1]);
     let outcome = dev.run(["verify"]);
-    assert_eq!((outcome.code, outcome.stderr.as_str()), (Some(1), ""));
+    assert_eq!((outcome.code, outcome.stderr.as_str()), (Some(3), ""));
     let named =
         format!("finding: {object} is missing or damaged, so offsets 2 to 4 (exclusive) of");
     assert!(outcome.stdout.contains(&named), "{}", outcome.stdout);
@@ -79,22 +79,22 @@ fn damage_sets_the_exit_code_with_closed_stdout() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let mut verify = dev.command(["verify"]);
-    assert_eq!(verify.stdout(writer).status().unwrap().code(), Some(1));
+    assert_eq!(verify.stdout(writer).status().unwrap().code(), Some(3));
 }
 
 #[test]
 fn stale_copy_or_lost_chunk_or_lost_log_is_not_clean() {
     let (mut dev, chunks) = dev_with_three_chunks();
     dev.signal(Signal::SIGTERM);
-    dev.run(["verify", "--max-age", "1d"]).ok();
-    let stale = report(&dev.run(["verify", "--max-age", "0s", "--output", "json"]), 1);
-    assert!(stale["findings"][0]["message"].to_string().contains("older than --max-age"));
+    dev.run(["verify", "--max-staleness", "1d"]).ok();
+    let stale = report(&dev.run(["verify", "--max-staleness", "0s", "--output", "json"]), 3);
+    assert!(stale["findings"][0]["message"].to_string().contains("older than --max-staleness"));
     fs::remove_file(&chunks[2]).unwrap();
-    assert_eq!(report(&verify(&dev), 1)["clean"], false);
+    assert_eq!(report(&verify(&dev), 3)["clean"], false);
     for object in [dev.objects("pys"), dev.objects("pya")].concat() {
         fs::remove_file(object).unwrap();
     }
-    let error = verify(&dev).expect_failure(1);
+    let error = verify(&dev).expect_failure(3);
     assert!(error.contains("the log cannot be restored"), "{error}");
 }
 
@@ -137,16 +137,16 @@ fn backup_is_verified_without_the_data_directory() {
     assert_eq!(report(&on_copy(&[]), 0)["streams"][0]["next_offset"], json!(6));
     assert!(!store_dir.exists());
     let cluster = dev.startup_info["cluster_id"].as_str().unwrap();
-    assert_eq!(report(&on_copy(&["--cluster", cluster, "--all"]), 0)["chunks_read"], 3);
-    let error = on_copy(&["--cluster", &cluster.replace(|_: char| true, "0")]).expect_failure(1);
+    assert_eq!(report(&on_copy(&["--cluster-id", cluster, "--all"]), 0)["chunks_read"], 3);
+    let error = on_copy(&["--cluster-id", &cluster.replace(|_: char| true, "0")]).expect_failure(1);
     assert!(error.contains("there is nothing to recover below"), "{error}");
-    let error = on_copy(&["--object-prefix", "eu"]).expect_failure(1);
+    let error = on_copy(&["--store-prefix", "eu"]).expect_failure(1);
     assert!(error.contains("under eu/ contains no Pyramid objects"), "{error}");
     let dir = copy.join("0".repeat(32));
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("cluster.json"), "{}").unwrap();
     let error = on_copy(&[]).expect_failure(1);
-    assert!(error.contains("several clusters; pass --cluster with one of 0000"), "{error}");
+    assert!(error.contains("several clusters; pass --cluster-id with one of 0000"), "{error}");
     assert!(error.contains(cluster), "{error}");
 }
 
@@ -154,7 +154,7 @@ fn backup_is_verified_without_the_data_directory() {
 fn object_store_is_taken_from_the_data_directory() {
     let elsewhere = tempfile::tempdir().unwrap();
     let url = format!("file:{}", path_str(elsewhere.path()));
-    let flags = ["--object-store", &url, "--object-prefix", "eu"];
+    let flags = ["--object-store", &url, "--store-prefix", "eu"];
     let mut dev = DevProcess::start_with(&flags).with_orders(&["tea"]);
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     dev.signal(Signal::SIGTERM);
@@ -177,7 +177,7 @@ fn unreadable_store_is_not_reported_as_damage() {
 
 #[test]
 fn invalid_arguments_are_rejected() {
-    for arguments in [&["--cluster", "abc"][..], &["--max-age", "soon"][..]] {
+    for arguments in [&["--cluster-id", "abc"][..], &["--max-staleness", "soon"][..]] {
         run(command().arg("verify").args(arguments)).expect_failure(2);
     }
     let dir = tempfile::tempdir().unwrap();
@@ -188,8 +188,8 @@ fn invalid_arguments_are_rejected() {
         (&["--object-store", "ftp://x"][..], "az://ACCOUNT/CONTAINER or file:DIR"),
         (&["--object-store", &missing], "check --object-store"),
         (
-            &["--object-store", &missing, "--s3-region", "eu"],
-            "--s3-region applies only to s3://BUCKET",
+            &["--object-store", &missing, "--store-region", "eu"],
+            "--store-region applies only to s3://BUCKET",
         ),
     ] {
         let mut command = command();
@@ -217,7 +217,12 @@ fn sealed_records_are_uploaded_and_readable() {
     let info = dev.run(["stream", "info", "orders", "--output", "json"]).json().remove(0);
     let length = fs::metadata(&chunk).unwrap().len();
     assert_eq!(
-        [&info["chunk_count"], &info["chunk_bytes"], &info["live_bytes"], &info["shipped_offset"]],
+        [
+            &info["chunk_count"],
+            &info["shipped_bytes"],
+            &info["unshipped_bytes"],
+            &info["shipped_offset"]
+        ],
         [&json!(1), &json!(length), &json!(0), &json!(2)]
     );
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "jasmine tea\ncoffee\n");
@@ -325,7 +330,7 @@ fn old_key_decrypts_nothing_after_a_rotation() {
     let ended = dev.run(["keys", "end-window", "--yes"]);
     assert_eq!(ended.code, Some(0), "{ended:?}");
     let status = dev.run(["keys", "status", "--output", "json"]).json();
-    let active = status[1]["key"].as_str().unwrap();
+    let active = status[1]["id"].as_str().unwrap();
     let expected = format!(" is unused; key {active} stays in use\n");
     assert!(ended.stdout.ends_with(&expected), "{ended:?}");
     assert_eq!(status.len(), 2);

@@ -180,6 +180,10 @@ impl AppendQueue {
         if refusal.reason() == Reason::SessionBroken {
             return self.retrying_streams.contains(&entry.request.stream);
         }
+        // Only a newer Writer knows this reason.
+        if refusal.reason() == Reason::Unspecified {
+            return refusal.retry;
+        }
         // This includes a stale revision, because a new connection is a new session for the Writer.
         may_succeed_later(refusal.reason())
     }
@@ -334,6 +338,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn unknown_reason_is_retried_if_the_refusal_allows_it() {
+        for (retry, failure) in
+            [(true, None), (false, Some((Reason::Unspecified, Effect::NoEffect)))]
+        {
+            let (mut queue, mut callers) = queue_of(&["a"]);
+            send_all(&mut queue);
+            assert!(queue.handle_response(Err(Refusal { reason: 999, retry, ..wal_full() })));
+            assert_eq!(failures(&mut callers), [failure]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn lost_append_breaks_its_stream() {
         let (mut queue, mut callers) = queue_of(&["a", "a", "A", "b"]);
         queue.mark_sent();
@@ -349,12 +365,12 @@ mod tests {
         send_all(&mut queue);
         queue.handle_disconnect(2, Instant::now(), &wal_full());
         send_all(&mut queue);
-        refuse(&mut queue, Reason::Fenced);
+        refuse(&mut queue, Reason::ProducerFenced);
         refuse(&mut queue, Reason::SessionBroken);
         assert_eq!(
             failures(&mut callers),
             [
-                Some((Reason::Fenced, Effect::Unknown)),
+                Some((Reason::ProducerFenced, Effect::Unknown)),
                 Some((Reason::SessionBroken, Effect::Unknown))
             ]
         );

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt, stream};
+use pyramid_protocol::checksum::crc32c_append;
 use pyramid_protocol::compression::Frame;
 use pyramid_protocol::limits::{LOCATIONS_PER_READ_MAX, PRODUCER_BATCHES_MAX};
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
@@ -208,9 +209,9 @@ impl Writer for FakeWriterService {
                 id,
                 epoch: producer.epoch,
                 next_sequence: producer.next_sequence,
-                known: known.is_some(),
+                existed: known.is_some(),
                 in_flight_max: u32::try_from(PRODUCER_BATCHES_MAX).unwrap(),
-                written_crc32c: None,
+                written_crc32c: producer.written_crc32c,
             }))
         })
     }
@@ -405,20 +406,21 @@ fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::
             return Ok(appended(*first, true));
         }
         if epoch < producer.epoch {
-            return Err(refusal(Reason::Fenced));
+            return Err(refusal(Reason::ProducerFenced));
         }
         if sequence != producer.next_sequence {
             let expected = Detail::ExpectedSequence(producer.next_sequence);
             return Err(refusal(Reason::OutOfOrder).with_detail(expected));
         }
     }
-    if request.expected_next_offset.is_some_and(|expected| expected != stream.next()) {
+    if request.expected_next.is_some_and(|expected| expected.offset != stream.next()) {
         return Err(refusal(Reason::WrongOffset).with_detail(Detail::NextOffset(stream.next())));
     }
     let first = stream.append(&records);
     if let Some(pb::Producer { id, sequence, .. }) = request.producer {
         let producer: &mut FakeProducer = stream.producers.entry(id).or_default();
         producer.next_sequence = sequence + u64::from(records.count());
+        producer.written_crc32c = crc32c_append(producer.written_crc32c, records.bytes());
         producer.batches.push_back((sequence, records.count(), first));
         if producer.batches.len() > PRODUCER_BATCHES_MAX {
             producer.batches.pop_front();
@@ -448,8 +450,8 @@ enum ReadStep {
     Ended,
 }
 
-fn moved(offset: u64, next_batch_bytes: u64) -> ReadStep {
-    ReadStep::End(Item::Moved(pb::Moved { offset, next_batch_bytes }))
+fn continue_at(offset: u64, next_batch_bytes: u64) -> ReadStep {
+    ReadStep::End(Item::ContinueAt(pb::ContinueAt { offset, next_batch_bytes }))
 }
 
 impl ReadCall {
@@ -471,9 +473,21 @@ impl ReadCall {
         }
     }
 
-    /// Returns the next live batches, as far as their plain size fits in the window.
+    /// Returns the first chunk from `cursor` on that the reader fetches itself.
+    fn next_located<'a>(
+        &self,
+        stream: &'a FakeStream,
+        cursor: u64,
+    ) -> Option<&'a pb::ChunkLocation> {
+        let versions = &self.request.chunk_versions;
+        stream.chunks.iter().find(|it| cursor < it.next_offset && versions.contains(&it.version))
+    }
+
+    /// Returns the batches before the next location, as far as their plain size fits in the window.
     fn send_batches(&mut self, stream: &FakeStream, cursor: u64, may_compress: bool) -> ReadStep {
         let unsent = stream.batches.iter().filter(|batch| cursor < batch.next_offset().get());
+        let end = self.next_located(stream, cursor).map_or(u64::MAX, |chunk| chunk.base_offset);
+        let unsent = unsent.take_while(|batch| batch.base_offset.get() < end);
         let mut batches = Vec::new();
         for batch in unsent.take(BATCHES_PER_MESSAGE) {
             let is_whole = cursor <= batch.base_offset.get();
@@ -481,11 +495,11 @@ impl ReadCall {
             let (bytes, window_bytes) = (batch.encoded_len() as u64, self.request.window_bytes);
             if window_bytes > 0 && self.sent_bytes + bytes > window_bytes {
                 if batches.is_empty() {
-                    return moved(cursor, bytes);
+                    return continue_at(cursor, bytes);
                 }
                 break;
             }
-            self.live = true;
+            self.live |= stream.shipped_offset() <= cursor;
             self.sent_bytes += bytes;
             self.records += u64::from(batch.record_count);
             self.cursor = Some((stream.id, batch.next_offset().get()));
@@ -537,11 +551,11 @@ impl ReadCall {
         if self.request.max_records > 0 && self.records >= self.request.max_records {
             return Ok(ReadStep::Ended);
         }
-        if self.request.want_locations && cursor < stream.shipped_offset() {
+        if let Some(chunk) = self.next_located(stream, cursor).filter(|it| it.base_offset <= cursor)
+        {
             if self.live || self.locations == LOCATIONS_PER_READ_MAX {
-                return Ok(moved(cursor, 0));
+                return Ok(continue_at(cursor, 0));
             }
-            let chunk = stream.chunks.iter().find(|chunk| cursor < chunk.next_offset).unwrap();
             let chunk = chunk.clone();
             self.locations += 1;
             self.sent_bytes = self.request.window_bytes;
@@ -588,7 +602,7 @@ fn start_offset(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, R
     };
     if let Some(epoch) = request.epoch {
         if epoch > stream.epoch {
-            return Err(refusal(Reason::Foreign));
+            return Err(refusal(Reason::EpochAhead));
         }
         let newer = stream.safe_offsets.iter().filter(|(recorded, _)| *recorded > epoch);
         if let Some(safe) = newer.map(|(_, safe)| *safe).min().filter(|safe| *safe < cursor) {
@@ -599,7 +613,7 @@ fn start_offset(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, R
         return Err(refusal(Reason::Trimmed).with_detail(Detail::FirstOffset(stream.first)));
     }
     if cursor > stream.next() {
-        return Err(refusal(Reason::BeyondNext).with_detail(Detail::NextOffset(stream.next())));
+        return Err(refusal(Reason::AheadOfStream).with_detail(Detail::NextOffset(stream.next())));
     }
     Ok(cursor)
 }

@@ -36,9 +36,8 @@ pub struct Options {
     pub max_records: u64,
     /// The limit on the encoded size of the batches, or 0 for none. It applies like `max_records`.
     pub max_bytes: u64,
-    /// Waits until the replica has applied the stream up to this offset.
-    pub min_next_offset: Option<Offset>,
-    /// Fetches chunks from the object store. Without one, the Writer reads them for this reader.
+    /// Fetches chunks from the object store. The Writer reads them for this reader if there is none,
+    /// or if this build cannot decode their version.
     pub fetcher: Option<Fetcher>,
     /// Whether to let the Writer read the chunks if the fetcher cannot.
     pub falls_back: bool,
@@ -62,7 +61,6 @@ impl Options {
             follow: false,
             max_records: 0,
             max_bytes: 0,
-            min_next_offset: None,
             fetcher: None,
             falls_back: false,
             budget: ByteBudget::unlimited(),

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, ReadRequest, read_request};
 use pyramid_protocol::{Batch, Offset, Position, StoredBatch};
+use pyramid_storage::chunk::READABLE_VERSIONS;
 
 use crate::read::options::{Options, Start};
 
@@ -115,10 +116,12 @@ impl ReadProgress {
             epoch: self.position.map(|reached| reached.epoch).or(options.epoch),
             start: Some(start),
             follow: options.follow,
-            want_locations: options.fetcher.is_some(),
+            chunk_versions: match options.fetcher {
+                Some(_) => READABLE_VERSIONS.to_vec(),
+                None => Vec::new(),
+            },
             max_records: self.records_left.unwrap_or(0),
             max_bytes: self.bytes_left.unwrap_or(0),
-            min_next_offset: options.min_next_offset.map(Offset::get),
             window_bytes: 0,
             chunk_failed: false,
             accept_compressed: true,

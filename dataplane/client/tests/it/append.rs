@@ -115,7 +115,7 @@ async fn unsent_append_times_out_without_effect() {
 #[tokio::test(start_paused = true)]
 async fn transient_refusals_are_retried_in_order() {
     let writer = FakeWriter::with_streams(&["a"]).await;
-    for reason in [Reason::ResourceExhausted, Reason::Dropped, Reason::StaleRevision] {
+    for reason in [Reason::ResourceExhausted, Reason::Dropped] {
         writer.change(|state| state.refuse_appends.push_back(refusal(reason)));
     }
     let session = session(&writer);

@@ -14,7 +14,7 @@ use crate::{client, client_of, client_options, stream};
 use pyramid_client::fake_writer::{FakeWriter, refusal};
 
 fn get(name: &str) -> pb::GetStreamRequest {
-    pb::GetStreamRequest { stream: name.to_owned(), min_next_offset: None }
+    pb::GetStreamRequest { stream: name.to_owned() }
 }
 
 #[tokio::test(start_paused = true)]

@@ -55,7 +55,7 @@ fn form_cluster(members: &[&FakeWriter]) {
 }
 
 fn get() -> pb::GetStreamRequest {
-    pb::GetStreamRequest { stream: "a".to_owned(), min_next_offset: None }
+    pb::GetStreamRequest { stream: "a".to_owned() }
 }
 
 fn gone(count: usize, group: usize) -> Vec<String> {

@@ -47,7 +47,7 @@ async fn producer_that_was_taken_over_is_fenced() {
     assert_eq!(new.next_sequence(), 1);
     new.append(&records(&["2"])).await.await.unwrap();
     let refused = old.append(&records(&["3", "4"])).await.await.unwrap_err();
-    assert_eq!((refused.reason(), refused.effect()), (Reason::Fenced, Effect::NoEffect));
+    assert_eq!((refused.reason(), refused.effect()), (Reason::ProducerFenced, Effect::NoEffect));
     assert_eq!(writer.values("a"), ["1", "2"]);
 }
 

@@ -132,6 +132,22 @@ async fn writer_reads_chunks_for_a_reader_without_a_fetcher() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn chunks_of_a_newer_version_arrive_through_the_writer() {
+    for budget in [ByteBudget::unlimited(), ByteBudget::new(1 << 20)] {
+        let writer = writer_with_chunks(5).await;
+        writer.change(|state| {
+            for number in [1, 3] {
+                state.streams.get_mut("a").unwrap().chunks[number].version = u32::MAX;
+            }
+        });
+        let mut reader = reader(&writer, Options { budget, ..options(&writer) });
+        assert_reads_from(&mut reader, &writer, 0).await;
+        assert_eq!(read_to_end(&mut reader).await, None);
+        assert_eq!(writer.inspect(|state| state.locations), 3);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn reader_falls_back_to_the_writer_for_chunks() {
     let writer = writer_with_chunks(2).await;
     let opens_nothing = Options { fetcher: Some(Fetcher::new()), ..options(&writer) };
@@ -230,7 +246,7 @@ async fn refused_read_ends_with_the_reason() {
     };
     for (options, reason) in [
         (at(id, 1, 4), Reason::Trimmed),
-        (at(id, 1, 16), Reason::BeyondNext),
+        (at(id, 1, 16), Reason::AheadOfStream),
         (at(other, 1, 5), Reason::StreamRecreated),
         (Options::new(stream("b"), Start::Offset(Offset::START)), Reason::NotFound),
     ] {
@@ -455,7 +471,7 @@ async fn newer_epoch_fails_and_the_next_read_goes_elsewhere() {
     let client = client_of([replaced.addresses(), recovered.addresses()].concat());
     let options = Options { epoch: Some(2), ..options(&recovered) };
     let error = read_to_end(&mut Reader::new(client.clone(), options.clone())).await;
-    assert_eq!(error, Some(Error::Refused(Box::new(refusal(Reason::Foreign)))));
+    assert_eq!(error, Some(Error::Refused(Box::new(refusal(Reason::EpochAhead)))));
     assert_reads_from(&mut Reader::new(client, options), &recovered, 0).await;
 }
 

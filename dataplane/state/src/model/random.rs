@@ -7,7 +7,7 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::v1::StreamSettings;
+use pyramid_protocol::pb::stored::v1::StreamSettings;
 use pyramid_protocol::{LogId, Offset, StreamId};
 use pyramid_runtime::{Entropy, SeededEntropy};
 use stored::command::Command;
@@ -27,7 +27,7 @@ const CURSOR_ENTRIES_PER_CASE: u64 = 16;
 const PRODUCER_LIMIT_PERIOD: u64 = 100;
 
 /// The outcomes that a run must cover.
-const OUTCOME_KINDS: [&str; 70] = [
+const OUTCOME_KINDS: [&str; 69] = [
     "Appended",
     "Duplicate(None",
     "Duplicate(Some",
@@ -53,7 +53,6 @@ const OUTCOME_KINDS: [&str; 70] = [
     "control Trimmed",
     "control Sealed",
     "control Committed",
-    "control Abandoned",
     "control KeyStored",
     "control ObjectsDeleted",
     "control KekActivated",
@@ -477,10 +476,9 @@ impl EntryGenerator {
             // Set an incarnation, then one that does not follow it.
             incarnation(1, None, false),
             incarnation(2, Some(3), false),
-            // Upload for a stream that has since been deleted.
+            // Delete a stream.
             create("b", 2, 1),
             Command::DeleteStream(stored::DeleteStream { stream_id: 2 }),
-            Command::SealAbandoned(stored::SealAbandoned { stream_id: 2, intent: 1 }),
             // Create a stream whose key is wrapped by an older KEK.
             Command::UseKek(stored::UseKek { kek_id: "k0".into(), ..Default::default() }),
             create("c", 3, 1),
@@ -667,11 +665,7 @@ impl EntryGenerator {
             57..=78 => Command::ChunkCommitted(self.commit(stream, stream_id)),
             79 | 80 => {
                 let stream_id = self.pick(&model.streams).map_or(stream_id, |stream| stream.id);
-                if self.one_in(2) {
-                    Command::StreamObjectsDeleted(stored::StreamObjectsDeleted { stream_id })
-                } else {
-                    Command::SealAbandoned(stored::SealAbandoned { stream_id, intent: 1 })
-                }
+                Command::StreamObjectsDeleted(stored::StreamObjectsDeleted { stream_id })
             }
             81..=83 => self.key_command(stream, stream_id),
             84..=86 => {
@@ -828,7 +822,7 @@ impl EntryGenerator {
             next_offset = stream.next() + 1;
         }
         let base_offset = if self.one_in(8) { self.random_near(sealed) } else { sealed };
-        stored::Seal { stream_id, base_offset, next_offset, uploader: 1 }
+        stored::Seal { stream_id, base_offset, next_offset }
     }
 
     fn commit(&self, stream: &ModelStream, stream_id: u64) -> stored::ChunkCommitted {
@@ -858,6 +852,7 @@ impl EntryGenerator {
                 head_sha256: vec![1; 32].into(),
                 wrapped_key: vec![2; 40].into(),
                 key_generation: self.key_generation(stream),
+                version: 1,
                 ..stored::ChunkRef::default()
             }),
             digest_before: digest_before.into(),

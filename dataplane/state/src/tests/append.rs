@@ -351,7 +351,7 @@ fn out_of_order(expected: u64) -> AppendOutcome {
 
 /// Returns the state of a new producer. All records in these tests have the checksum 0.
 fn producer_session(id: u64, epoch: u32, next_sequence: u64) -> ProducerSession {
-    ProducerSession { id, epoch, next_sequence, known: false, written_crc32c: Some(0) }
+    ProducerSession { id, epoch, next_sequence, known: false, written_crc32c: 0 }
 }
 
 #[test]

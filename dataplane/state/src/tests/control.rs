@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::v1::{StreamPermissions, StreamSettings};
+use pyramid_protocol::pb::stored::v1::{StreamPermissions, StreamSettings};
 use pyramid_protocol::{Offset, StreamName};
 use stored::command::Command;
 
@@ -340,8 +340,8 @@ fn subscription(name: &str, generation: u64) -> stored::Subscription {
         object: object(generation),
         name: name.into(),
         streams: vec!["a".into(), "b".into()],
-        start_from: stored::StoredStartFrom::Earliest.into(),
-        mode: stored::StoredDeliveryMode::Broadcast.into(),
+        start_from: stored::StartFrom::Earliest.into(),
+        mode: stored::DeliveryMode::Broadcast.into(),
         service_accounts: vec!["x".into(), "y".into()],
         ..stored::Subscription::default()
     }

@@ -1,12 +1,12 @@
 use bytes::Bytes;
+use prost::Message as _;
 use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::v1 as pb;
 use stored::command::Command;
 
 use crate::entry::Entry;
 use crate::fixture::*;
-use crate::{ControlOutcome, State};
+use crate::{ControlOutcome, ImageError, State};
 
 /// Returns a log whose State has every part populated.
 fn populated_log() -> TestLog {
@@ -32,10 +32,10 @@ fn populated_log() -> TestLog {
     }
     log.command(delete(105));
     log.command(delete(101));
-    let skip = |offset| pb::Skip {
+    let skip = |offset| stored::Skip {
         stream: "a".into(),
-        at: Some(pb::Position { stream_id: ORDERS, epoch: 0, offset }),
-        ..pb::Skip::default()
+        at: Some(stored::Position { stream_id: ORDERS, epoch: 0, offset }),
+        ..stored::Skip::default()
     };
     for name in ["t", "s"] {
         let subscription = stored::Subscription {
@@ -46,7 +46,7 @@ fn populated_log() -> TestLog {
             mode: 1,
             skips: vec![skip(0), skip(1)],
             retry_token: "1".into(),
-            parking: Some(pb::Parking { stream: "p".into(), in_a_row_max: 1 }),
+            parking: Some(stored::Parking { stream: "p".into(), in_a_row_max: 1 }),
             ..stored::Subscription::default()
         };
         let put = stored::PutSubscription { subscription: Some(subscription), expected: None };
@@ -103,14 +103,33 @@ fn encoding_is_independent_of_insertion_order() {
 }
 
 #[test]
-fn image_from_newer_version_is_refused() {
-    let mut bytes = populated_log().state.encode().to_vec();
-    // Append field 31, which State does not have.
-    bytes.extend([0xf8, 0x01, 0x01]);
-    assert!(State::decode(&bytes).is_err());
+fn feature_level_is_checked_before_the_other_fields() {
     let mut image = populated_log().state.to_image();
     image.feature_level = 2;
+    // Append field 1,000, which State does not have.
+    let bytes = [image.encode_to_vec(), vec![0xc0, 0x3e, 0x01]].concat();
+    let what = "feature level 2 is not in the supported range of 1 to 1".to_owned();
+    assert_eq!(State::decode(&bytes), Err(ImageError::Unsupported { what }));
     assert!(State::from_image(image).is_err());
+}
+
+#[test]
+fn value_that_would_be_dropped_or_defaulted_is_refused() {
+    let changes: &[fn(&mut stored::State)] = &[
+        |image| image.applied_index = u64::MAX,
+        |image| (image.membership, image.membership_index) = (None, u64::MAX),
+        |image| image.recovery_window = Some(stored::RecoveryWindow::default()),
+        |image| image.retired_kek_ids = vec!["a".into(), "a".into()],
+        |image| image.positions = vec![stored::SubscriptionPositions::default()],
+        |image| image.streams[0].settings = None,
+        |image| image.streams[0].permissions = None,
+    ];
+    for (number, change) in changes.iter().enumerate() {
+        let mut image = populated_log().state.to_image();
+        change(&mut image);
+        let decoded = State::decode(&image.encode_to_vec());
+        assert!(matches!(decoded, Err(ImageError::Invalid { .. })), "change {number}");
+    }
 }
 
 #[test]

@@ -131,7 +131,7 @@ fn stream_remembers_a_limited_number_of_removed_names() {
     let mut image = log.state.to_image();
     assert!(State::from_image(image.clone()).is_ok());
     image.streams[0].producer_tombstones.push(1);
-    assert!(State::from_image(image).unwrap_err().what.ends_with("too many tombstones"));
+    assert!(State::from_image(image).unwrap_err().to_string().ends_with("too many tombstones"));
 
     // A restart makes room among the tombstones, but the forgotten name does not come back.
     start(&mut log, init("local", 9_001, None, false));

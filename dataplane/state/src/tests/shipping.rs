@@ -1,6 +1,6 @@
 use pyramid_protocol::Offset;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::v1::StreamSettings;
+use pyramid_protocol::pb::stored::v1::StreamSettings;
 use stored::command::Command;
 
 use crate::fixture::*;
@@ -156,13 +156,14 @@ fn chunk_commit_requires_the_key_object() {
 #[test]
 fn invalid_chunk_is_refused() {
     let (mut log, [first, _]) = log_with_two_seals();
-    let bad: [fn(&mut stored::ChunkCommitted); 6] = [
+    let bad: [fn(&mut stored::ChunkCommitted); 7] = [
         |commit| commit.chunk = None,
         |commit| commit.digest_before = vec![0; 31].into(),
         |commit| commit.digest_after = vec![0; 33].into(),
         |commit| commit.chunk.as_mut().unwrap().head_sha256 = vec![0; 31].into(),
         |commit| commit.chunk.as_mut().unwrap().wrapped_key = vec![0; 39].into(),
         |commit| commit.chunk.as_mut().unwrap().wrapped_key = vec![0; 41].into(),
+        |commit| commit.chunk.as_mut().unwrap().version = 0,
     ];
     for bad in bad {
         let mut commit = commit(first, 0, 2, (0, 1));
@@ -173,17 +174,10 @@ fn invalid_chunk_is_refused() {
 }
 
 #[test]
-fn only_seals_of_deleted_streams_are_abandoned() {
-    let (mut log, [first, _]) = log_with_two_seals();
-    let abandon =
-        |stream_id| Command::SealAbandoned(stored::SealAbandoned { stream_id, intent: first });
-    assert_eq!(log.apply_refused(abandon(ORDERS)), ControlRefusal::StreamExists);
-    for never in [0, 99] {
-        assert_eq!(log.apply_refused(abandon(never)), ControlRefusal::NotFound);
-    }
+fn deleted_stream_has_no_open_seals() {
+    let (mut log, _) = log_with_two_seals();
     log.command(delete(ORDERS));
     assert_eq!(log.state.open_seal_count(), 0);
-    assert_eq!(log.command(abandon(ORDERS)), ControlOutcome::Abandoned);
 }
 
 const HOUR_MS: u64 = 3_600_000;

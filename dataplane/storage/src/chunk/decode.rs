@@ -28,6 +28,7 @@ pub struct Chunk {
 
 /// The values from a location or reference that the chunk's head must match.
 struct ExpectedHead<'a> {
+    version: u32,
     cluster_id: ClusterId,
     stream_id: u64,
     base_offset: u64,
@@ -56,6 +57,7 @@ impl Chunk {
         head: &[u8],
     ) -> Result<Self, CorruptError> {
         let expected = ExpectedHead {
+            version: location.version,
             cluster_id: ClusterId::from_slice(&location.cluster_id).ok_or(CorruptError)?,
             stream_id: location.stream_id,
             base_offset: location.base_offset,
@@ -88,6 +90,7 @@ impl Chunk {
         let object = names.chunk_of(stream_id, chunk);
         let open = || {
             let expected = ExpectedHead {
+                version: chunk.version,
                 cluster_id: names.cluster_id(),
                 stream_id: stream_id.get(),
                 base_offset: chunk.base_offset,
@@ -298,7 +301,8 @@ impl ExpectedHead<'_> {
     }
 
     fn check_header(&self, header: ChunkHeader) -> Result<ChunkHeader, CorruptError> {
-        let matches_name = header.cluster_id == self.cluster_id
+        let matches_name = u32::from(header.version) == self.version
+            && header.cluster_id == self.cluster_id
             && header.stream_id.get() == self.stream_id
             && header.base_offset.get() == self.base_offset
             && header.next_offset.get() == self.next_offset

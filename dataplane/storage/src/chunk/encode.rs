@@ -12,7 +12,7 @@ use super::{
     decode::Chunk,
     format::{
         BATCH_LEN_MAX, ChunkHeader, DIGEST_LEN, DamagedError, DigestChain, Digests, FRAMES_MAX,
-        HEADER_LEN, KIND, PLAIN_BYTES_MAX, encode_batch_start, field_len,
+        HEADER_LEN, KIND, PLAIN_BYTES_MAX, VERSION, encode_batch_start, field_len,
     },
 };
 use crate::{
@@ -235,6 +235,7 @@ fn partial_header(
         }
     }
     Ok(ChunkHeader {
+        version: VERSION,
         cluster_id: identity.names.cluster_id(),
         epoch: identity.epoch,
         key_generation: identity.stream_key.generation(),
@@ -319,6 +320,7 @@ pub(super) fn chunk_ref(
         epoch: header.epoch,
         key_generation: header.key_generation,
         sealed_running_ms: 0,
+        version: header.version.into(),
     })
 }
 
@@ -426,6 +428,7 @@ pub fn lost(
         epoch,
         key_generation: stream_key.generation(),
         sealed_running_ms: 0,
+        version: 0,
     }
 }
 

@@ -26,8 +26,17 @@ pub(super) const KIND: &str = "chunk";
 /// The length of a chunk header in bytes.
 pub const HEADER_LEN: usize = 256;
 
+/// The length in bytes of the longest head (header, table and MAC), which has [`FRAMES_MAX`] rows.
+pub const HEAD_LEN_MAX: usize = HEADER_LEN + FRAMES_MAX as usize * frame::ROW_LEN + TAG_LEN;
+
+/// The chunk versions that this build decodes. A reader sends them as `chunk_versions`, and gets all
+/// other chunks through the Writer. Another codec or cipher therefore needs another version too.
+pub const READABLE_VERSIONS: &[u32] = &[1];
+
+/// The version of the chunks that this build seals.
+pub(super) const VERSION: u16 = 1;
+
 const MAGIC: &[u8; 8] = b"PYRCHNK1";
-const VERSION: u16 = 1;
 const CODEC_ZSTD: u8 = 1;
 const CIPHER_AES_256_CBC_BLAKE3: u8 = 1;
 
@@ -46,6 +55,8 @@ const CIPHER_AES_256_CBC_BLAKE3: u8 = 1;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkHeader {
+    /// The version of the format, which is one of [`READABLE_VERSIONS`].
+    pub version: u16,
     pub cluster_id: ClusterId,
     /// The epoch in which the chunk is sealed.
     pub epoch: u32,
@@ -61,8 +72,7 @@ pub struct ChunkHeader {
     pub frame_count: u32,
     /// The log index of the `Seal` command.
     pub intent: u64,
-    /// The generation of the chunk, which is always 0. Higher generations are reserved for merged
-    /// chunks.
+    /// The generation of the chunk: 0 for a sealed range, and higher for a merged chunk.
     pub generation: u32,
     /// The log time of the first batch, in milliseconds since the Unix epoch.
     pub first_time_ms: u64,
@@ -104,7 +114,7 @@ impl ChunkHeader {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_LEN);
         bytes.put_slice(MAGIC);
-        bytes.put_u16_le(VERSION);
+        bytes.put_u16_le(self.version);
         bytes.put_u16_le(u16::try_from(HEADER_LEN).expect("256 fits 16 bits"));
         bytes.put_u32_le(0);
         bytes.put_slice(self.cluster_id.as_bytes());
@@ -134,8 +144,9 @@ impl ChunkHeader {
     /// Decodes the first 256 bytes. The result is range-checked, but not yet authenticated.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CorruptError> {
         let mut rest = bytes.get(..HEADER_LEN).ok_or(CorruptError)?;
-        let known = take::<8>(&mut rest)? == *MAGIC
-            && rest.get_u16_le() == VERSION
+        let (magic, version) = (take::<8>(&mut rest)?, rest.get_u16_le());
+        let known = magic == *MAGIC
+            && READABLE_VERSIONS.contains(&u32::from(version))
             && usize::from(rest.get_u16_le()) == HEADER_LEN
             && rest.get_u32_le() == 0;
         if !known {
@@ -155,6 +166,7 @@ impl ChunkHeader {
         let cipher = rest.get_u8();
         let zero = rest.get_u16_le();
         let header = Self {
+            version,
             cluster_id,
             epoch,
             key_generation,
@@ -254,6 +266,27 @@ impl ChunkHeader {
         context.put_u32_le(self.generation);
         context
     }
+}
+
+/// Returns the version of the chunk that starts with `bytes`, if it is newer than all that this build
+/// decodes. The result is unauthenticated. A damaged version is recognized only if `bytes` has the
+/// whole head; see [`HEAD_LEN_MAX`].
+#[must_use]
+pub fn newer_version(bytes: &[u8], stream_key: &StreamKey) -> Option<u16> {
+    let (version, rest) = bytes.strip_prefix(MAGIC.as_slice())?.split_first_chunk::<2>()?;
+    let version = u16::from_le_bytes(*version);
+    if READABLE_VERSIONS.iter().any(|known| u32::from(version) <= *known) {
+        return None;
+    }
+    // If the head is authentic with a known version, only the version is damaged.
+    let unlock_as = |known: u32| -> Option<FrameKeys> {
+        let known = u16::try_from(known).ok()?.to_le_bytes();
+        let restored = [MAGIC.as_slice(), known.as_slice(), rest].concat();
+        let header = ChunkHeader::decode(&restored).ok()?;
+        let head = restored.get(..frame::head_len(HEADER_LEN, header.frame_count)?)?;
+        header.unlock(head, stream_key).ok()
+    };
+    READABLE_VERSIONS.iter().all(|known| unlock_as(*known).is_none()).then_some(version)
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], CorruptError> {

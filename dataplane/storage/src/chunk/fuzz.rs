@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 
 use super::{
     decode::Chunk,
-    format::{ChunkHeader, Digests, HEADER_LEN, KIND, outline},
+    format::{ChunkHeader, Digests, HEADER_LEN, KIND, VERSION, outline},
 };
 use crate::{
     cluster_id::ClusterId,
@@ -74,6 +74,7 @@ fn assert_consistent(chunk: &Chunk, batches: &[Batch]) {
 fn read(mut rest: &[u8]) -> Option<(ChunkHeader, Vec<ForgedFrame>)> {
     let rest = &mut rest;
     let header = ChunkHeader {
+        version: VERSION,
         cluster_id: ClusterId::new([0xc1; 16]),
         epoch: 3,
         key_generation: 1,

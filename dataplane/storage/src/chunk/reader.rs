@@ -354,6 +354,7 @@ pub async fn location(
         stream_id: stream_id.get(),
         generation: chunk.generation,
         plain_bytes: chunk.plain_bytes,
+        version: chunk.version,
     })
 }
 

@@ -12,7 +12,7 @@ use super::{
     fixture::{TestStream, batch, encode_plaintext, run, stored},
     format::{BATCH_LEN_MAX, DamagedError, FRAME_LEN_MAX, PLAIN_BYTES_MAX},
     fuzz::forge_chunk,
-    location, seal,
+    location, newer_version, seal,
 };
 use crate::{
     cluster_id::ClusterId,
@@ -235,6 +235,34 @@ async fn old_generation_is_rejected() {
     assert!(Chunk::open_ref(names, stream_id, &expected, key, &old).is_err());
     let expected = pb::ChunkLocation { generation: 1, ..readers.location.clone() };
     assert!(Chunk::open_location(&expected, &old).is_err());
+}
+
+#[tokio::test]
+async fn version_must_match_the_header() {
+    let (readers, bytes) = small_chunk().await;
+    let stream_id = readers.stream.identity().stream_id;
+    let TestStream { names, key, .. } = &readers.stream;
+    assert_eq!((readers.chunk_ref.version, readers.location.version), (1, 1));
+    for version in [0, 2] {
+        let expected = stored::ChunkRef { version, ..readers.chunk_ref.clone() };
+        assert!(Chunk::open_ref(names, stream_id, &expected, key, &bytes).is_err());
+        let expected = pb::ChunkLocation { version, ..readers.location.clone() };
+        assert!(Chunk::open_location(&expected, &bytes).is_err());
+    }
+}
+
+#[test]
+fn newer_version_is_not_mistaken_for_damage() {
+    let stream = TestStream::new(1);
+    let mut bytes = stream.seal(&run(100, 2, 50)).bytes().to_vec();
+    assert_eq!(newer_version(&bytes, &stream.key), None);
+    bytes[8] = 2;
+    assert_eq!(newer_version(&bytes, &stream.key), None, "only the version is damaged");
+    // The writer MAC of a newer chunk covers its own version.
+    bytes[224] ^= 1;
+    assert_eq!(newer_version(&bytes, &stream.key), Some(2));
+    bytes[8] = 0;
+    assert_eq!(newer_version(&bytes, &stream.key), None);
 }
 
 /// This test covers invariant I5 of `docs/internals/security.md`, both for keys that are unwrapped

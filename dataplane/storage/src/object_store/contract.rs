@@ -119,7 +119,7 @@ pub async fn check_conditions(store: Arc<dyn ObjectStore>) {
 }
 
 /// A replacement must not create an object, whether it never existed or was deleted.
-async fn check_conditions_on_missing_object(store: Arc<dyn ObjectStore>) {
+pub async fn check_conditions_on_missing_object(store: Arc<dyn ObjectStore>) {
     let deleted = store.put(&key("a"), bytes("deleted"), Condition::Absent).await.unwrap();
     store.delete(&key("a")).await.unwrap();
     for (name, version) in [("a", deleted), ("b", Version::new("\"1\""))] {

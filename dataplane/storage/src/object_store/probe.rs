@@ -105,7 +105,7 @@ pub enum ProbeError {
         detail: String,
     },
     /// The prefix does not form a valid object key.
-    #[error("--object-prefix {prefix} is not a valid prefix for object keys")]
+    #[error("--store-prefix {prefix} is not a valid prefix for object keys")]
     Prefix { prefix: String },
 }
 

@@ -29,7 +29,7 @@ const ANY_PORT: u16 = 0;
 pub struct StoreOptions {
     /// `--store-endpoint`: the server's URL. Leave it unset for the provider's own service.
     pub endpoint: Option<String>,
-    /// `--s3-region`: the region of an S3 bucket.
+    /// `--store-region`: the region of an S3 bucket.
     pub region: Option<String>,
     /// `--store-ca`: a PEM file with the CA that signed the endpoint's certificate. It is read when
     /// the store is opened. If unset, the system's CAs are used.
@@ -120,7 +120,7 @@ pub enum SettingsError {
     )]
     Metadata { given: String },
     /// The region name is malformed.
-    #[error("--s3-region {given}: expected lowercase letters, digits and '-', as in us-east-1")]
+    #[error("--store-region {given}: expected lowercase letters, digits and '-', as in us-east-1")]
     Region { given: String },
     /// The CA would be ignored, although the user evidently expects TLS.
     #[error(
@@ -132,7 +132,7 @@ pub enum SettingsError {
     #[error("{flag} applies only to a bucket, but --object-store is a directory; remove the flag")]
     OnlyForBuckets { flag: &'static str },
     /// A region was set for a store that has none.
-    #[error("--s3-region applies only to s3://BUCKET; remove the flag")]
+    #[error("--store-region applies only to s3://BUCKET; remove the flag")]
     RegionWithoutS3,
 }
 
@@ -146,7 +146,7 @@ pub enum OpenError {
     #[error("--store-ca: {0}")]
     Trust(#[source] TrustError),
     /// The bucket is on AWS, but no region is configured.
-    #[error("cannot determine the region of bucket {bucket}; set --s3-region or AWS_REGION")]
+    #[error("cannot determine the region of bucket {bucket}; set --store-region or AWS_REGION")]
     NoRegion { bucket: String },
     /// A proxy variable is malformed. Its value may contain a password, so it is not shown.
     #[error(
@@ -356,7 +356,7 @@ fn bucket_name_error(provider: &Provider, bucket: &str) -> Option<&'static str> 
     let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = bucket.as_bytes();
     if bucket.contains('/') {
-        Some("specify only the bucket name, and put the path in --object-prefix")
+        Some("specify only the bucket name, and put the path in --store-prefix")
     } else if !(BUCKET_LEN_MIN..=BUCKET_LEN_MAX).contains(&bytes.len()) {
         Some("a bucket name must have 3 to 63 characters")
     } else if !bytes.iter().all(|byte| {

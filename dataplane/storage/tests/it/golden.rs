@@ -8,7 +8,8 @@
 use std::{fs, path::Path};
 
 use bytes::Bytes;
-use pyramid_protocol::pb::v1::{self as pb, StreamSettings};
+use pyramid_protocol::pb::stored::v1::StreamSettings;
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset, Records, StreamId};
 use pyramid_runtime::{Entropy, SeededEntropy};
 use pyramid_storage::{

@@ -79,8 +79,8 @@ impl Label for Reason {
         Self::StreamRecreated,
         Self::WrongOffset,
         Self::EpochChanged,
-        Self::StaleRevision,
-        Self::Fenced,
+        Self::EpochAhead,
+        Self::ProducerFenced,
         Self::OutOfOrder,
         Self::UnknownProducer,
         Self::TooManyProducers,
@@ -90,19 +90,20 @@ impl Label for Reason {
         Self::NotLeader,
         Self::Unavailable,
         Self::Trimmed,
-        Self::BeyondNext,
+        Self::AheadOfStream,
         Self::AlreadyExists,
         Self::Dropped,
-        Self::Foreign,
+        Self::WrongCluster,
         Self::Damaged,
         Self::Internal,
         Self::Unimplemented,
         Self::Denied,
-        Self::Recovered,
+        Self::WriterRecovered,
         Self::KeyChanged,
         Self::WrongCursor,
         Self::TooManyCursors,
         Self::CursorsLost,
+        Self::StaleTerm,
     ];
 
     fn text(self) -> &'static str {
@@ -121,17 +122,17 @@ impl Label for PushState {
         Self::Retrying,
         Self::Paused,
         Self::Standby,
-        Self::HaltedStreamReplaced,
+        Self::HaltedStreamRecreated,
         Self::HaltedEpochChanged,
         Self::HaltedTrimmed,
         Self::HaltedAheadOfStream,
         Self::HaltedRejected,
         Self::HaltedRecordsLost,
-        Self::HaltedShards,
+        Self::HaltedShardMismatch,
     ];
 
     fn text(self) -> &'static str {
-        self.as_str_name()
+        self.name()
     }
 }
 

@@ -4,8 +4,7 @@ mod info;
 
 use std::sync::Arc;
 
-use futures::StreamExt;
-use futures::stream::{self, BoxStream};
+use futures::{StreamExt, stream};
 use prost::Message;
 use pyramid_protocol::limits::{IDENTITIES_MAX, NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
@@ -26,17 +25,16 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::codegen::http::uri::Authority;
 use tonic::{Request, Response, Status};
 
-use crate::api::limits::until_interrupted;
+use crate::api::cursors;
 use crate::api::streams::{
     ID_ATTEMPTS_MAX, page_len, remove_producers, stream_info, unexpected_outcome,
 };
-use crate::api::{attach, cursors};
 use crate::log::appender::TransferError;
 use crate::log::handover;
 use crate::member::lag::LagSnapshot;
 use crate::member::permissions::Caller;
 use crate::member::refusals::{bad_request, control_refusal, stream_recreated};
-use crate::member::{Member, MemberPhase, stats};
+use crate::member::{Member, MemberPhase};
 use crate::objects::settings::CHUNK_BYTES_MAX;
 use crate::recover;
 
@@ -132,7 +130,10 @@ impl AdminService {
     async fn leader(&self, cluster_id: &[u8]) -> Result<Arc<Member>, Refusal> {
         let member = self.member()?;
         if member.cluster_id != *cluster_id {
-            return Err(Refusal::new(Reason::Foreign, "this replica belongs to another cluster"));
+            return Err(Refusal::new(
+                Reason::WrongCluster,
+                "this replica belongs to another cluster",
+            ));
         }
         member.ensure_leader().await?;
         Ok(member)
@@ -245,8 +246,8 @@ impl Admin for AdminService {
             let stream = state.stream_by_name(&name)?;
             Some(pb::GetStreamConfigResponse {
                 stream: Some(stream_info(state, live, stream, recovery_point_ms)),
-                object: Some(wire_object(&stream.object)),
-                permissions: Some((*stream.permissions).clone()),
+                object: Some(stream.object.clone().into()),
+                permissions: Some((*stream.permissions).clone().into()),
             })
         });
         let found = found.ok_or_else(|| stream_not_found(&name))?;
@@ -329,7 +330,7 @@ impl Admin for AdminService {
             let name = truncate(&name, NAME_BYTES_MAX);
             Refusal::new(Reason::NotFound, format!("there is no subscription {name:?}"))
         })?;
-        let subscription = Some(wire_subscription(&found));
+        let subscription = Some(found.to_request());
         Ok(Response::new(pb::GetSubscriptionResponse { subscription }))
     }
 
@@ -377,18 +378,6 @@ impl Admin for AdminService {
         Ok(Response::new(snapshot.page(request.get_ref()).await))
     }
 
-    type WatchStatsStream = BoxStream<'static, Result<pb::WatchStatsResponse, Status>>;
-
-    async fn watch_stats(
-        &self,
-        request: Request<pb::WatchStatsRequest>,
-    ) -> Result<Response<Self::WatchStatsStream>, Status> {
-        let member = self.member()?;
-        let interrupted = member.interrupted(&member.ensure_leader().await?);
-        let stats = stats::watch(member, request.into_inner());
-        Ok(Response::new(Box::pin(until_interrupted(stats, interrupted))))
-    }
-
     async fn adopt(
         &self,
         request: Request<pb::AdoptRequest>,
@@ -398,7 +387,7 @@ impl Admin for AdminService {
             return Err(bad_request(format!("node_id: must be from 2 to {NODE_ID_MAX}")).into());
         }
         let identity = self.request_bootstrap(&cluster_id, BootstrapKind::Adopt(node_id)).await?;
-        let recovering = || Refusal::new(Reason::Foreign, "this replica is being recovered");
+        let recovering = || Refusal::new(Reason::WrongCluster, "this replica is being recovered");
         let disk_id = identity.ok_or_else(recovering)?.disk_id.to_vec().into();
         Ok(Response::new(pb::AdoptResponse { disk_id }))
     }
@@ -589,7 +578,8 @@ async fn put_stream(
     let pb::PutStream { object: declared, name, settings, permissions, expected } = put;
     let name = parse_name(&name)?;
     check_whitespace(name.as_str())?;
-    let (settings, permissions) = (settings.unwrap_or_default(), permissions.unwrap_or_default());
+    let settings = stored::StreamSettings::from(settings.unwrap_or_default());
+    let permissions = stored::StreamPermissions::from(permissions.unwrap_or_default());
     if settings.chunk_bytes > CHUNK_BYTES_MAX {
         return Err(bad_request(format!(
             "settings: chunk_bytes must be at most {CHUNK_BYTES_MAX}"
@@ -614,7 +604,7 @@ async fn put_stream(
                     stream_id: id.get(),
                     settings: Some(settings),
                     permissions: Some(permissions.clone()),
-                    expected: expected.clone().map(stored_object),
+                    expected: expected.clone().map(Into::into),
                     opens_for_another: expected.is_none(),
                 });
                 member.outcome(command).await
@@ -661,8 +651,8 @@ async fn create_stream(
     member: &Member,
     declared: &stored::ObjectRef,
     name: &StreamName,
-    settings: pb::StreamSettings,
-    permissions: &pb::StreamPermissions,
+    settings: stored::StreamSettings,
+    permissions: &stored::StreamPermissions,
 ) -> Result<ControlOutcome, Refusal> {
     if let Ok(Some(activation)) = member.chunks.keks.activation(&member.view, &member.consensus) {
         member.command(Command::UseKek(activation)).await?;
@@ -707,28 +697,9 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
     let object = Some(parse_object(put.object)?);
     let command = Command::PutSubscription(stored::PutSubscription {
         subscription: Some(stored::Subscription { object, ..content }),
-        expected: put.expected.map(stored_object),
+        expected: put.expected.map(Into::into),
     });
     member.command(command).await.map(|_| ())
-}
-
-/// Returns the request that would declare this subscription.
-fn wire_subscription(found: &stored::Subscription) -> pb::PutSubscription {
-    pb::PutSubscription {
-        object: found.object.as_ref().map(wire_object),
-        name: found.name.clone(),
-        streams: found.streams.clone(),
-        start_from: attach::start_from(found.start_from()).into(),
-        paused: found.paused,
-        mode: attach::mode(found.mode()).into(),
-        ack_timeout_ms: found.ack_timeout_ms,
-        service_accounts: found.service_accounts.clone(),
-        skips: found.skips.clone(),
-        retry_token: found.retry_token.clone(),
-        parking: found.parking.clone(),
-        shards: found.shards,
-        expected: None,
-    }
 }
 
 const KIND_STREAM: &str = "stream";
@@ -737,7 +708,7 @@ const KIND_SUBSCRIPTION: &str = "subscription";
 /// Validates the reference to the Kubernetes object that declares a stream or subscription.
 fn parse_object(declared: Option<pb::ObjectRef>) -> Result<stored::ObjectRef, Refusal> {
     match declared {
-        Some(object) if !object.uid.is_empty() => Ok(stored_object(object)),
+        Some(object) if !object.uid.is_empty() => Ok(object.into()),
         Some(_) | None => Err(bad_request("the object uid is required")),
     }
 }
@@ -802,14 +773,14 @@ fn configured_stream(info: pb::StreamInfo, stream: &Stream) -> pb::ConfiguredObj
     let declared = pb::PutStream {
         object: None,
         name: stream.name.to_string(),
-        settings: Some(stream.settings),
-        permissions: Some((*stream.permissions).clone()),
+        settings: Some(stream.settings.into()),
+        permissions: Some((*stream.permissions).clone().into()),
         expected: None,
     };
     pb::ConfiguredObject {
         kind: KIND_STREAM.to_owned(),
         name: stream.name.to_string(),
-        object: Some(wire_object(&stream.object)),
+        object: Some(stream.object.clone().into()),
         content_sha256: sha256(&declared),
         stream_id: stream.id.get(),
         stream: Some(pb::StreamInfo { settings: None, ..info }),
@@ -821,22 +792,11 @@ fn configured_subscription(found: &stored::Subscription) -> pb::ConfiguredObject
     pb::ConfiguredObject {
         kind: KIND_SUBSCRIPTION.to_owned(),
         name: found.name.clone(),
-        object: found.object.as_ref().map(wire_object),
+        object: found.object.clone().map(Into::into),
         content_sha256: sha256(&declared),
         stream_id: 0,
         stream: None,
     }
-}
-
-/// Converts an object reference to the form that is stored in the log.
-fn stored_object(object: pb::ObjectRef) -> stored::ObjectRef {
-    let pb::ObjectRef { uid, generation, namespace_uid } = object;
-    stored::ObjectRef { uid, generation, namespace_uid }
-}
-
-fn wire_object(object: &stored::ObjectRef) -> pb::ObjectRef {
-    let stored::ObjectRef { uid, generation, namespace_uid } = object.clone();
-    pb::ObjectRef { uid, generation, namespace_uid }
 }
 
 fn sha256(declared: &impl Message) -> bytes::Bytes {

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use pyramid_protocol::append_request::validate_encoded;
 use pyramid_protocol::compression::Frame;
-use pyramid_protocol::cursor::validate_encoded_others;
 use pyramid_protocol::limits::APPEND_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Offset, Records, StreamId};
+use pyramid_protocol::{Position, Records, StreamId};
 use pyramid_state::entry::{Append, Expectation, Producer};
 use pyramid_state::{
     AppendOutcome, AppendRefusal, State, Stream as StoredStream, Tenant, is_ended,
@@ -241,7 +241,7 @@ impl Session {
                 // The appender completes in-flight appends and refuses the rest.
                 refusal = &mut self.interrupted, if can_read => self.close(refusal),
                 () = self.permission_check.due(), if may_be_revoked => self.close_if_unauthorized(),
-                read = self.requests.message(validate_encoded_others), if can_read => match read {
+                read = self.requests.message(validate_encoded), if can_read => match read {
                     Ok(Some((request, memory))) => {
                         let number = self.returned_count + self.responses.len();
                         self.responses.push_back(None);
@@ -303,21 +303,13 @@ impl Session {
         self.final_status = Some(refusal.into());
     }
 
-    /// Closes the session because a request could not be read: it was too large, it timed out,
-    /// request memory is exhausted, or the connection was lost.
+    /// Closes the session because a request could not be read: it was too large or malformed, it
+    /// timed out, request memory is exhausted, or the connection was lost.
     fn close_on_read_error(&mut self, status: Status) {
         let Some(refusal) = Refusal::from_trailer(&status) else {
             self.is_closing = true;
             self.final_status = Some(status);
             return;
-        };
-        let refusal = if refusal.reason() == Reason::Invalid {
-            let text = refusal.message;
-            refusals::bad_request(format!(
-                "{text}; an append may contain at most {APPEND_BYTES_MAX} bytes of records"
-            ))
-        } else {
-            refusal
         };
         self.member.metrics.refused(Call::Append, &refusal);
         self.responses.push_back(Some(refusals::append_response(Err(refusal))));
@@ -411,7 +403,7 @@ impl Session {
         state.check(member, caller, version, request)?;
         let StreamState { stream_id, revision: stream_revision, .. } = *state;
         let cursor = AppendCursor::parse(request, caller, &self.account)?;
-        let expectation = parse_expectation(request)?;
+        let expectation = parse_expectation(request, stream_id)?;
         let producer = request.producer.map(parse_producer).transpose()?;
         member.view.read(|view, _| check_writable(view, caller, request, stream_id))?;
         // A tiny frame can take milliseconds to decompress, so its tenant is charged first.
@@ -630,12 +622,19 @@ fn validate_records(request: &pb::AppendRequest) -> Result<Option<Records>, Refu
     Ok(Some(records))
 }
 
-fn parse_expectation(request: &pb::AppendRequest) -> Result<Option<Expectation>, Refusal> {
-    let Some(offset) = request.expected_next_offset else { return Ok(None) };
-    let expectation = Expectation::new(request.epoch, Offset::new(offset));
-    expectation
+fn parse_expectation(
+    request: &pb::AppendRequest,
+    stream_id: StreamId,
+) -> Result<Option<Expectation>, Refusal> {
+    let Some(expected) = request.expected_next else { return Ok(None) };
+    let expected = Position::try_from(expected)
+        .map_err(|error| refusals::bad_request(format!("expected_next has an {error}")))?;
+    if expected.stream_id != stream_id {
+        return Err(refusals::stream_recreated(&request.stream, stream_id.get()));
+    }
+    Expectation::new(expected.epoch, expected.offset)
         .map(Some)
-        .ok_or_else(|| refusals::bad_request("expected_next_offset is out of range"))
+        .ok_or_else(|| refusals::bad_request("the offset of expected_next is out of range"))
 }
 
 fn parse_producer(producer: pb::Producer) -> Result<Producer, Refusal> {
@@ -646,9 +645,7 @@ fn parse_producer(producer: pb::Producer) -> Result<Producer, Refusal> {
 
 /// Returns whether the append can be refused while the next one of its session succeeds.
 fn is_conditional(request: &pb::AppendRequest) -> bool {
-    request.expected_next_offset.is_some()
-        || request.unchanged_since.is_some()
-        || request.cursor.is_some()
+    request.expected_next.is_some() || request.unchanged_since.is_some() || request.cursor.is_some()
 }
 
 fn producer_of(request: &pb::AppendRequest) -> Option<(u64, u32)> {
@@ -698,14 +695,14 @@ fn check_open(
 /// a log entry.
 fn is_refused_by_state(response: &pb::AppendResponse) -> bool {
     use Reason::{
-        BeyondNext, Closed, Denied, EpochChanged, Foreign, KeyChanged, NotFound, StreamRecreated,
-        UnknownProducer,
+        AheadOfStream, Closed, Denied, EpochAhead, EpochChanged, KeyChanged, NotFound,
+        StreamRecreated, UnknownProducer,
     };
     let Some(pb::append_response::Result::Refused(refusal)) = &response.result else {
         return false;
     };
     matches!(refusal.reason(), NotFound | Denied | Closed | StreamRecreated | UnknownProducer)
-        || matches!(refusal.reason(), KeyChanged | BeyondNext | EpochChanged | Foreign)
+        || matches!(refusal.reason(), KeyChanged | AheadOfStream | EpochChanged | EpochAhead)
 }
 
 /// Waits for the result of the oldest queued append. Never completes if the queue is empty.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::{Stream, stream};
 use prost::Message as _;
 use pyramid_protocol::limits::NAME_BYTES_MAX;
-use pyramid_protocol::pb::stored::v1::{self as stored, StoredDeliveryMode, StoredStartFrom};
+use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::{self as pb, Refusal, attach_request, attach_response};
 use pyramid_protocol::{StreamId, StreamName};
 use pyramid_state::State;
@@ -220,7 +220,9 @@ impl AttachCall {
             (Some(attach_request::Message::Hello(_)), Some(_)) => {
                 Err(refusals::bad_request("the hello message may be sent only once"))
             }
-            (Some(attach_request::Message::Report(_)), None) | (None, _) => {
+            // A newer pusher may send messages that this version does not know.
+            (None, Some(_)) => Ok(()),
+            (Some(attach_request::Message::Report(_)) | None, None) => {
                 Err(refusals::bad_request("the first message must be a hello"))
             }
         }
@@ -295,8 +297,8 @@ fn assignment(
     })?;
     registration.attached.set_object(lag::uid(&found));
     let LeaseStatus { leased, recheck_at } = match found.mode() {
-        StoredDeliveryMode::Exclusive => registration.attached.leases(&found),
-        StoredDeliveryMode::Unspecified | StoredDeliveryMode::Broadcast => {
+        stored::DeliveryMode::Exclusive => registration.attached.leases(&found),
+        stored::DeliveryMode::Unspecified | stored::DeliveryMode::Broadcast => {
             registration.attached.clear_leases();
             LeaseStatus { leased: vec![None; streams.len()], recheck_at: None }
         }
@@ -310,12 +312,12 @@ fn assignment(
     }
     let assignment = pb::Assignment {
         streams,
-        start_from: start_from(found.start_from()).into(),
+        start_from: pb::StartFrom::from(found.start_from()).into(),
         paused: found.paused,
-        mode: mode(found.mode()).into(),
-        ack_timeout_ms: found.ack_timeout_ms,
+        mode: pb::DeliveryMode::from(found.mode()).into(),
+        push_timeout_ms: found.push_timeout_ms,
         retry_token: found.retry_token.clone(),
-        parking: found.parking.clone(),
+        parking: found.parking.clone().map(Into::into),
     };
     Ok((assignment, recheck_at))
 }
@@ -352,9 +354,9 @@ fn assigned_streams(
                 stream: name.clone(),
                 shard: shard.to_field(),
                 stream_id: stream.map(|stream| stream.id.get()),
-                skips: skips.take().unwrap_or_default(),
+                skips: skips.take().into_iter().flatten().map(Into::into).collect(),
                 parking_refusal: parking_refusal.clone(),
-                parked_up_to: parked.accepted,
+                parked_up_to: parked.accepted.map(Into::into),
                 parked_in_a_row: parked.parked_in_a_row,
                 retry_hash: parked.retry_hash,
                 parked_records: last.map_or(0, |it| it.parked_records),
@@ -410,22 +412,6 @@ async fn sleep_until_deadline(at: Option<Instant>) {
     match at {
         Some(at) => sleep_until(at).await,
         None => std::future::pending().await,
-    }
-}
-
-pub(super) fn start_from(stored: StoredStartFrom) -> pb::StartFrom {
-    match stored {
-        StoredStartFrom::Unspecified => pb::StartFrom::Unspecified,
-        StoredStartFrom::Earliest => pb::StartFrom::Earliest,
-        StoredStartFrom::Latest => pb::StartFrom::Latest,
-    }
-}
-
-pub(super) fn mode(stored: StoredDeliveryMode) -> pb::DeliveryMode {
-    match stored {
-        StoredDeliveryMode::Unspecified => pb::DeliveryMode::Unspecified,
-        StoredDeliveryMode::Broadcast => pb::DeliveryMode::Broadcast,
-        StoredDeliveryMode::Exclusive => pb::DeliveryMode::Exclusive,
     }
 }
 

@@ -22,9 +22,8 @@ pub(super) fn parse_condition(
     records: Option<&Records>,
 ) -> Result<Option<Condition>, Refusal> {
     let Some(since) = request.unchanged_since else { return Ok(None) };
-    let has_other = request.expected_next_offset.is_some()
-        || request.producer.is_some()
-        || request.cursor.is_some();
+    let has_other =
+        request.expected_next.is_some() || request.producer.is_some() || request.cursor.is_some();
     if has_other {
         return Err(refusals::bad_request(
             "an append with unchanged_since cannot have an expected offset, a producer or a \
@@ -79,7 +78,7 @@ fn in_current_epoch(since: Position, stream: &Stream, epoch: u32) -> Result<Posi
             stream.next
         );
         let detail = Detail::NextOffset(stream.next.get());
-        return Err(Refusal::new(Reason::BeyondNext, message).with_detail(detail));
+        return Err(Refusal::new(Reason::AheadOfStream, message).with_detail(detail));
     }
     Ok(Position { epoch, ..since })
 }

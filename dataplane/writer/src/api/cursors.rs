@@ -47,12 +47,12 @@ impl AppendCursor {
         account: &MemoryAccount,
     ) -> Result<Option<Self>, Refusal> {
         let Some(update) = &request.cursor else { return Ok(None) };
-        if request.expected_next_offset.is_some()
+        if request.expected_next.is_some()
             || request.producer.is_some()
             || request.unchanged_since.is_some()
         {
             return Err(refusals::bad_request(
-                "an append with a cursor must not set expected_next_offset, producer or \
+                "an append with a cursor must not set expected_next, producer or \
                  unchanged_since",
             ));
         }
@@ -176,7 +176,7 @@ pub(super) async fn list(
         time_ms: cursor.time_ms,
     });
     let cursors = remaining.by_ref().take(CURSORS_PER_PAGE_MAX).collect();
-    Ok(pb::ListCursorsResponse { cursors, has_more: remaining.next().is_some() })
+    Ok(pb::ListCursorsResponse { cursors, more: remaining.next().is_some() })
 }
 
 /// Sets or removes cursors for a manager of the stream.

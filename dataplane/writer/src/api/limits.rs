@@ -23,7 +23,7 @@ use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
 use prost::Message;
-use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
+use pyramid_protocol::limits::{APPEND_BYTES_MAX, MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_runtime::net::{Peer, SERVER_STREAM_WINDOW_BYTES};
 use tokio::time::{Instant, timeout_at};
@@ -349,6 +349,11 @@ impl RequestReader {
         let len_max = if self.is_session { MESSAGE_BYTES_MAX } else { REQUEST_BYTES_MAX };
         let text = if flag != 0 {
             "requests must not be compressed".to_owned()
+        } else if len > len_max && self.is_session {
+            format!(
+                "the request has {len} bytes; the limit is {len_max}; an append may contain at most \
+                 {APPEND_BYTES_MAX} bytes of records"
+            )
         } else if len > len_max {
             format!("the request has {len} bytes; the limit is {len_max}")
         } else {

@@ -4,6 +4,9 @@
 //! the applied state. No record is skipped or sent twice if a range moves from the log to the
 //! object store during the read.
 //!
+//! A chunk is sent as a location if the caller can decode its version. The Writer reads all others
+//! itself, so that readers can be older than the chunks.
+//!
 //! Small chunks are fetched in parallel, within the memory that one large chunk needs.
 //!
 //! A replica without a leader serves a stale read, so that history remains readable when the
@@ -19,7 +22,7 @@ use std::time::Duration;
 
 use futures::{Stream, stream};
 use parking_lot::Mutex;
-use pyramid_protocol::limits::LOCATIONS_PER_READ_MAX;
+use pyramid_protocol::limits::{CHUNK_VERSIONS_MAX, LOCATIONS_PER_READ_MAX};
 use pyramid_protocol::pb::stored::v1::{ChunkRef, PageRef};
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
@@ -36,7 +39,7 @@ use tokio::task::JoinSet;
 use tonic::Status;
 
 use self::start::start_offset;
-use crate::api::streams::{existing_stream, parse_name, resolve, wait_for_offset};
+use crate::api::streams::{existing_stream, parse_name, resolve};
 use crate::log::appender::Leadership;
 use crate::log::live;
 use crate::member::permissions::{Caller, Permission};
@@ -118,7 +121,7 @@ impl ReadState {
                     idle.return_to(&mut reader);
                 }
                 match reader.next_item().await {
-                    Ok(Some(item @ Item::Moved(_))) => Some((item, Self::Finished)),
+                    Ok(Some(item @ Item::ContinueAt(_))) => Some((item, Self::Finished)),
                     Ok(Some(item)) => {
                         let idle = IdleChunks::take_from(&mut reader);
                         Some((item, Self::Reading(reader, idle)))
@@ -173,7 +176,8 @@ struct ReadSession {
     /// The offset of the next record to send.
     position: Offset,
     follow: bool,
-    want_locations: bool,
+    /// The versions of the chunks that the caller fetches itself.
+    chunk_versions: Vec<u32>,
     accept_compressed: bool,
     limit: ReadLimit,
     /// What remains of the caller's window in bytes, or `None` if it has none.
@@ -229,6 +233,10 @@ async fn start_read(
     request: pb::ReadRequest,
 ) -> Result<(pb::ReadStart, ReadSession), Refusal> {
     let name = parse_name(&request.stream)?;
+    if request.chunk_versions.len() > CHUNK_VERSIONS_MAX {
+        let message = format!("a read may name at most {CHUNK_VERSIONS_MAX} chunk versions");
+        return Err(Refusal::new(Reason::Invalid, message));
+    }
     let refusal = match member.ensure_readable().await {
         Ok(leadership) => {
             return open_session(member, caller, account, request, name, Some(leadership)).await;
@@ -276,9 +284,6 @@ async fn open_session(
     let subscriptions = member.view.subscriptions();
     let stream = resolve(&member, &caller, Permission::Read, &name, request.stream_id)?;
     account.mark_authorized();
-    if let Some(leadership) = &leadership {
-        wait_for_offset(&member, leadership, stream.id, request.min_next_offset).await?;
-    }
     let subscription = member.view.subscribe([stream.id].into());
     let (stream, epoch) = member.view.read(|state, _| {
         let stream = existing_stream(state, &caller, name.as_str(), stream.id)?;
@@ -287,7 +292,7 @@ async fn open_session(
     })?;
     let position = start_offset(&member, &caller, &account, &stream, epoch, &request).await?;
     let stale = leadership.is_none();
-    if stale && (position == stream.next || request.min_next_offset > Some(stream.next.get())) {
+    if stale && position == stream.next {
         return Err(member.not_leader());
     }
     if request.chunk_failed {
@@ -310,7 +315,7 @@ async fn open_session(
         name,
         position,
         follow: request.follow,
-        want_locations: request.want_locations,
+        chunk_versions: request.chunk_versions,
         accept_compressed: request.accept_compressed,
         limit: read_limit,
         window_bytes: limit(request.window_bytes),
@@ -395,6 +400,7 @@ async fn read_page(
         match error {
             index::Error::Key(error) => member_refusal(member, &chunks::Error::Key(error)),
             index::Error::Store(error) => store_refusal(&error),
+            index::Error::Unsupported { .. } => Refusal::new(Reason::Unavailable, error.to_string()),
             index::Error::LostPage { .. } => Refusal::new(
                 Reason::Unavailable,
                 format!(
@@ -506,10 +512,10 @@ impl ReadSession {
             }
             if let Some(next_batch_bytes) = self.next_batch_bytes {
                 let offset = self.position.get();
-                return Ok(Some(Item::Moved(pb::Moved { offset, next_batch_bytes })));
+                return Ok(Some(Item::ContinueAt(pb::ContinueAt { offset, next_batch_bytes })));
             }
             if let Some(batches) = self.read_chunk().await? {
-                if let Some(item) = self.send(ReadSource::Chunk, batches)? {
+                if let Some(item) = self.send(ReadSource::ObjectStore, batches)? {
                     return Ok(Some(item));
                 }
                 continue;
@@ -519,7 +525,7 @@ impl ReadSession {
                 NextSource::Page(..) => {}
                 // The Writer tries a lost chunk itself, because it may have been restored.
                 NextSource::Chunk(stream, chunk, _)
-                    if self.want_locations && stream.loss_end(self.position).is_none() =>
+                    if self.wants_location(&chunk) && stream.loss_end(self.position).is_none() =>
                 {
                     let located = self.locate(&stream, &chunk).await?;
                     // The permission may have been revoked during the object store call, and the
@@ -533,7 +539,7 @@ impl ReadSession {
                 }
                 NextSource::Live { end } => {
                     let batches = self.read_live(end).await?;
-                    if let Some(item) = self.send(ReadSource::Live, batches)? {
+                    if let Some(item) = self.send(ReadSource::Wal, batches)? {
                         return Ok(Some(item));
                     }
                     // The replica may have purged these records without having applied, since its
@@ -559,6 +565,11 @@ impl ReadSession {
                 }
             }
         }
+    }
+
+    /// Returns whether the caller fetches `chunk` itself. A placeholder has no object to fetch.
+    fn wants_location(&self, chunk: &ChunkRef) -> bool {
+        chunk.version != 0 && self.chunk_versions.contains(&chunk.version)
     }
 
     /// Opens `chunk` at the position, and as many of its successors as fit in the memory and in the
@@ -589,7 +600,7 @@ impl ReadSession {
         }
         while let Some(next) = index::chunk_at(page, Offset::new(end))
             .or_else(|| stream.chunks.at(Offset::new(end)))
-            .filter(|next| next.base_offset == end)
+            .filter(|next| next.base_offset == end && !self.wants_location(next))
             && memory_bytes + open_bytes(next) <= OPEN_CHUNKS_BYTES_MAX
             && self.limit.continues_after(end.saturating_sub(self.position.get()), plain_bytes)
             && self.window_bytes.is_none_or(|left| plain_bytes < left)
@@ -665,8 +676,13 @@ impl ReadSession {
     }
 
     async fn locate(&mut self, stream: &StreamState, chunk: &ChunkRef) -> Result<Item, Refusal> {
+        // A merge may have replaced the chunks that were fetched ahead with this one.
+        self.ahead.clear();
         if self.locations_sent == LOCATIONS_PER_READ_MAX {
-            return Ok(Item::Moved(pb::Moved { offset: self.position.get(), next_batch_bytes: 0 }));
+            return Ok(Item::ContinueAt(pb::ContinueAt {
+                offset: self.position.get(),
+                next_batch_bytes: 0,
+            }));
         }
         let location = self.member.chunks.locate(stream, chunk).await.map_err(|error| {
             tracing::error!(
@@ -679,7 +695,7 @@ impl ReadSession {
         self.locations_sent += 1;
         // The caller needs the memory of its window for the chunk.
         self.window_bytes = self.window_bytes.and(Some(0));
-        self.member.metrics.locations.inc();
+        self.member.metrics.chunk_locations.inc();
         let records = chunk.next_offset - self.position.get();
         self.limit.consume(records, chunk.plain_bytes);
         self.position = Offset::new(chunk.next_offset);
@@ -798,7 +814,7 @@ impl ReadSession {
             self.position = batch.next_offset();
             encoded.push(batch.encode());
         }
-        self.member.metrics.sent.inc_by(from, encoded.iter().map(|batch| batch.len() as u64).sum());
+        self.member.metrics.read.inc_by(from, encoded.iter().map(|batch| batch.len() as u64).sum());
         let batches = pb::ReadBatches { batches: encoded };
         Ok((!batches.batches.is_empty()).then_some(Item::Batches(batches)))
     }

@@ -1,7 +1,6 @@
 //! The unary calls of the `Writer` service, and stream lookups that the other calls share.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use pyramid_protocol::limits::{NAME_BYTES_MAX, PRODUCER_BATCHES_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
@@ -10,9 +9,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 use pyramid_state::live_index::LiveIndex;
 use pyramid_state::{ControlOutcome, State, Stream, id_in_epoch};
-use tokio::time::timeout;
 
-use crate::log::appender::Leadership;
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 
@@ -21,9 +18,6 @@ const LIST_LEN_MAX: usize = 1_000;
 
 /// The maximum number of streams that `ListStreams` scans while it holds the state lock.
 const SCAN_LEN_MAX: usize = 1_000;
-
-/// How long a call waits for the replica to catch up with an offset that the caller has seen.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The WAL space that a tenant is charged for a command, which may get a block to itself.
 const COMMAND_WAL_BYTES: usize = 4096;
@@ -48,9 +42,9 @@ pub(crate) fn stream_info(
         closed: stream.closed,
         last_time_ms: stream.last_time_ms,
         chunk_count: stream.chunk_count(),
-        chunk_bytes: stream.chunk_bytes(),
-        live_bytes: live.live_bytes(stream.id),
-        settings: Some(stream.settings),
+        shipped_bytes: stream.chunk_bytes(),
+        unshipped_bytes: live.live_bytes(stream.id),
+        settings: Some(stream.settings.into()),
         recovery_point_ms: recovery_point_ms.filter(|ms| *ms <= stream.last_time_ms).unwrap_or(0),
         lost_records: stream.lost_records(),
         first_lost_offset: stream.unaccepted_losses().next().map_or(0, |loss| loss.start),
@@ -113,55 +107,20 @@ pub(super) fn deleted_refusal(state: &State, caller: &Caller, name: &str) -> Ref
     }
 }
 
-/// Waits until the stream's next offset reaches `min_next`, if given.
-pub(super) async fn wait_for_offset(
-    member: &Member,
-    leadership: &Leadership,
-    stream_id: StreamId,
-    min_next: Option<u64>,
-) -> Result<(), Refusal> {
-    let Some(min_next) = min_next else { return Ok(()) };
-    let subscription = member.view.subscribe([stream_id].into());
-    let reached = async {
-        loop {
-            let next = member.view.read(|state, _| state.stream(stream_id).map(|s| s.next.get()));
-            if next.is_none_or(|next| next >= min_next) {
-                return;
-            }
-            subscription.changed().await;
-        }
-    };
-    match timeout(CATCH_UP_TIMEOUT, leadership.ended.run_until_cancelled(reached)).await {
-        Ok(Some(())) => Ok(()),
-        Ok(None) => Err(member.not_leader()),
-        Err(_elapsed) => Err(Refusal::new(
-            Reason::Unavailable,
-            format!("the stream has not reached offset {min_next} on this replica; retry"),
-        )),
-    }
-}
-
 pub(super) async fn get(
     member: &Member,
     caller: &Caller,
     request: pb::GetStreamRequest,
 ) -> Result<pb::StreamInfo, Refusal> {
     let name = parse_name(&request.stream)?;
-    let leadership = member.ensure_readable().await?;
+    member.ensure_readable().await?;
     let recovery_point_ms = member.shipper.recovery_point_ms().await;
-    // Any permission on a stream allows the caller to see its offsets.
-    let describe = |state: &State, live: &LiveIndex, recovery_point_ms| {
+    member.view.read(|state, live| {
+        // Any permission on a stream allows the caller to see its offsets.
         let stream = state.stream_by_name(&name).filter(|stream| caller.can_see(stream, state));
         let stream = stream.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
-        Ok::<_, Refusal>((stream.id, stream_info(state, live, stream, recovery_point_ms)))
-    };
-    let (id, info) = member.view.read(|state, live| describe(state, live, recovery_point_ms))?;
-    if request.min_next_offset.is_none() {
-        return Ok(info);
-    }
-    wait_for_offset(member, &leadership, id, request.min_next_offset).await?;
-    let recovery_point_ms = member.shipper.recovery_point_ms().await;
-    member.view.read(|state, live| describe(state, live, recovery_point_ms)).map(|(_, info)| info)
+        Ok(stream_info(state, live, stream, recovery_point_ms))
+    })
 }
 
 pub(super) async fn list(
@@ -230,7 +189,7 @@ pub(super) async fn init_producer(
                     id: ready.id,
                     epoch: ready.epoch,
                     next_sequence: ready.next_sequence,
-                    known: ready.known,
+                    existed: ready.known,
                     in_flight_max: u32::try_from(PRODUCER_BATCHES_MAX).unwrap_or(u32::MAX),
                     written_crc32c: ready.written_crc32c,
                 });

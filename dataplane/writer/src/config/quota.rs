@@ -3,9 +3,9 @@
 use std::num::NonZeroU64;
 
 use pyramid_protocol::SpiffeId;
+use pyramid_runtime::size;
 use pyramid_state::Tenant;
 
-use super::size;
 use crate::pool::{Quota, SHARE_PERCENT_MAX};
 
 /// The lowest rate in bytes per second. It catches a forgotten unit.

@@ -126,7 +126,7 @@ pub enum AppenderFailure {
     /// The log has no space for the entry.
     #[error(
         "the write-ahead log is full and has no space for another segment; free space on the \
-         volume of --data-dir, or raise --wal-bytes-max and restart"
+         volume of --data-dir, or raise --max-wal-bytes and restart"
     )]
     LogFull,
     /// A key of a conditional append may have changed. The client must decide again.
@@ -762,7 +762,7 @@ impl Appender {
             Verdict::Refused { is_certain: false, .. } => ConditionResult::Unknown,
             Verdict::Wait { .. } | Verdict::Undecided => return verdict,
         };
-        self.metrics.conditions.inc(result);
+        self.metrics.key_condition_checks.inc(result);
         verdict
     }
 

@@ -7,12 +7,12 @@
 //! wal/       the write-ahead log
 //!
 //! identity:
-//! 0  8  magic "PYRAMID1"      8  4 version 3      12 4 zero
+//! 0  8  magic "PYRAMID1"      8  4 version 1      12 4 zero
 //! 16 16 cluster id            32 8 node id        40 16 disk id
 //! 56 16 WAL id                72 4 crc32c of 0..72
 //!
 //! fence:
-//! 0  4  crc32c of the rest    4  .. v1.Fence
+//! 0  4  crc32c of the rest    4  .. stored.v1.Fence
 //! ```
 //!
 //! The version covers all files in the directory. It is incremented whenever a format changes so
@@ -33,7 +33,8 @@ use bytes::{Buf as _, BufMut as _};
 use prost::Message as _;
 use pyramid_protocol::LogId;
 use pyramid_protocol::checksum::crc32c;
-use pyramid_protocol::pb::v1::Fence;
+use pyramid_protocol::pb::stored::v1::Fence;
+use pyramid_protocol::stored::{DecodeError, decode};
 use pyramid_runtime::Entropy;
 use pyramid_wal::disk::{self, Disk, Volume};
 use pyramid_wal::{self as wal, WalIdentity};
@@ -42,7 +43,7 @@ use pyramid_wal::{self as wal, WalIdentity};
 pub(crate) const CHECKPOINT_DIR: &str = "checkpoint";
 
 const MAGIC: &[u8; 8] = b"PYRAMID1";
-const VERSION: u32 = 3;
+const VERSION: u32 = 1;
 pub(crate) const IDENTITY_FILE: &str = "identity";
 const TEMP_FILE: &str = "identity.tmp";
 const FENCE_FILE: &str = "fence";
@@ -100,6 +101,10 @@ pub enum Error {
          the version that wrote it, or start a new cluster with an empty directory"
     )]
     Unsupported { version: u32 },
+
+    /// A file is intact, but has a field that this version does not know.
+    #[error("the file `{path}` was written by a newer version; start that version again")]
+    UnknownField { path: &'static str },
 
     /// The directory already belongs to another node or cluster.
     #[error(
@@ -276,7 +281,7 @@ pub(crate) fn decode_identity(bytes: &[u8]) -> Result<WalIdentity, Error> {
 ///
 /// # Errors
 ///
-/// Fails if the file is unreadable or damaged.
+/// Fails if the file is unreadable, damaged or from a newer version.
 pub(crate) fn read_fence(disk: &dyn Disk) -> Result<Option<Fence>, Error> {
     let file = match disk.open(FENCE_FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -290,8 +295,13 @@ pub(crate) fn read_fence(disk: &dyn Disk) -> Result<Option<Fence>, Error> {
     let intact = bytes
         .split_first_chunk()
         .filter(|(crc, encoded)| u32::from_le_bytes(**crc) == crc32c(encoded));
-    let fence = intact.and_then(|(_, encoded)| Fence::decode(encoded).ok());
-    fence.map(Some).ok_or(Error::Quarantined { what: "damaged in its file `fence`" })
+    match intact.map(|(_, encoded)| decode::<Fence>(encoded)) {
+        Some(Ok(fence)) => Ok(Some(fence)),
+        Some(Err(DecodeError::Unknown)) => Err(Error::UnknownField { path: FENCE_FILE }),
+        Some(Err(DecodeError::Malformed(_))) | None => {
+            Err(Error::Quarantined { what: "damaged in its file `fence`" })
+        }
+    }
 }
 
 /// Stores or removes the fence durably.
@@ -592,10 +602,10 @@ mod tests {
     }
 
     #[test]
-    fn older_or_newer_format_is_refused() {
+    fn other_format_is_refused() {
         let disk = SimDisk::new();
         bootstrap(&disk).unwrap();
-        for other in [2, 4] {
+        for other in [0, 2] {
             disk.damage("identity", |bytes| {
                 bytes[8] = other;
                 let crc = crc32c(&bytes[..CHECKED_LEN]);

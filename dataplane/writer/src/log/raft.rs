@@ -51,8 +51,8 @@ use openraft::{Raft, ReadPolicy, SnapshotPolicy};
 use openraft_rt_tokio::TokioRuntime;
 use parking_lot::Mutex;
 use pyramid_protocol::SpiffeId;
-use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::v1::{Fence, ReplicaReport};
+use pyramid_protocol::pb::stored::v1::{self as stored, Fence};
+use pyramid_protocol::pb::v1::ReplicaReport;
 use pyramid_runtime::net::{Accept, Connect};
 use pyramid_runtime::{Clock, millis};
 use pyramid_state::entry::{self, Stamp};
@@ -208,7 +208,7 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
         timing,
         clients: clients.clone(),
         log: Arc::clone(&log.shared),
-        unsupported: Arc::default(),
+        unsupported: Arc::clone(&log.unsupported),
         is_read_only,
         status: watch::Sender::default(),
         status_updated_at: Mutex::new(Instant::now()),

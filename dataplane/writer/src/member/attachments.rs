@@ -302,8 +302,8 @@ impl Attachments {
     }
 
     /// Returns the currently attached pushers.
-    #[must_use]
-    pub fn pushers(&self) -> Vec<Pusher> {
+    #[cfg(test)]
+    fn pushers(&self) -> Vec<Pusher> {
         self.0.lock().pushers.values().cloned().collect()
     }
 
@@ -513,15 +513,16 @@ impl AttachGuard {
 pub(crate) fn is_failure(report: &pb::StreamReport) -> bool {
     match report.state() {
         PushState::Retrying
-        | PushState::HaltedStreamReplaced
+        | PushState::HaltedStreamRecreated
         | PushState::HaltedEpochChanged
         | PushState::HaltedTrimmed
         | PushState::HaltedAheadOfStream
         | PushState::HaltedRecordsLost
-        | PushState::HaltedShards
+        | PushState::HaltedShardMismatch
         | PushState::HaltedRejected => true,
-        PushState::Unspecified
-        | PushState::Asking
+        // A state that only a newer pusher knows may be a halt.
+        PushState::Unspecified => report.state != i32::from(PushState::Unspecified),
+        PushState::Asking
         | PushState::Pushing
         | PushState::Waiting
         | PushState::Paused
@@ -564,6 +565,12 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
+
+    #[test]
+    fn state_of_a_newer_pusher_counts_as_a_failure() {
+        let report = |state| pb::StreamReport { state, ..Default::default() };
+        assert_eq!([0, 99].map(|state| is_failure(&report(state))), [false, true]);
+    }
 
     #[test]
     fn long_message_is_truncated_at_a_char_boundary() {

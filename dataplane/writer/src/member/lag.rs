@@ -13,9 +13,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use pyramid_protocol::limits::STATS_BYTES_MAX;
-use pyramid_protocol::pb::stored::v1::{
-    RememberedPosition, StoredDeliveryMode, StoredStartFrom, Subscription,
-};
+use pyramid_protocol::pb::stored::v1::{DeliveryMode, RememberedPosition, StartFrom, Subscription};
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState};
 use pyramid_protocol::shard::cursor_name;
 use pyramid_protocol::{Shard, ShardCount};
@@ -230,7 +228,7 @@ impl<'a> SubscriptionLag<'a> {
             furthest_offset: None,
         };
         let at = |position: RememberedPosition, source| Progress {
-            accepted: position.accepted,
+            accepted: position.accepted.map(Into::into),
             source,
             lag: backlog.as_ref().and_then(|backlog| backlog.lag(&position)),
             ..unknown
@@ -283,7 +281,7 @@ impl<'a> SubscriptionLag<'a> {
         let cursors =
             counts.map(|it| cursor_name(stream.name.as_str(), shard.ancestor(it).to_field()));
         let current = cursors.filter_map(|cursor| all.get(&cursor)).filter(|(position, at)| {
-            self.subscription.mode() != StoredDeliveryMode::Exclusive
+            self.subscription.mode() != DeliveryMode::Exclusive
                 && position.stream_id == stream.id.get()
                 && self.snapshot.now.saturating_duration_since(*at) <= VANISHED_FOR
         });
@@ -295,7 +293,7 @@ impl<'a> SubscriptionLag<'a> {
     fn vanished_pod(&self) -> Option<&'a str> {
         let pod = self.snapshot.vanished.get(&self.subscription.name)?;
         let is_hidden = pod.is_outlived
-            && self.subscription.mode() != StoredDeliveryMode::Exclusive
+            && self.subscription.mode() != DeliveryMode::Exclusive
             && pod.uid == uid(self.subscription);
         is_hidden.then_some(pod.name.as_str())
     }
@@ -366,7 +364,7 @@ impl<'a> SubscriptionLag<'a> {
     /// In an Exclusive subscription, only the holder of the lease reports on a stream's progress.
     /// While it is paused, the others are those without a position.
     fn is_standby(&self, report: Option<&pb::StreamReport>) -> bool {
-        self.subscription.mode() == StoredDeliveryMode::Exclusive
+        self.subscription.mode() == DeliveryMode::Exclusive
             && report.is_none_or(|it| {
                 it.state() == PushState::Standby
                     || (it.state() == PushState::Paused && it.accepted.is_none())
@@ -376,7 +374,7 @@ impl<'a> SubscriptionLag<'a> {
     /// Returns whether a new application would start at the first offset. `Latest` means the end of
     /// the stream when a pusher first asks, which the Writer does not know without a report.
     fn starts_at_first(&self, stream: &Stream) -> bool {
-        self.subscription.start_from() != StoredStartFrom::Latest || stream.first == stream.next
+        self.subscription.start_from() != StartFrom::Latest || stream.first == stream.next
     }
 }
 
@@ -414,8 +412,8 @@ pub(crate) fn uid(subscription: &Subscription) -> &str {
 fn position_in(report: &pb::StreamReport, stream: &Stream) -> Option<RememberedPosition> {
     Some(RememberedPosition {
         stream_id: stream.id.get(),
-        shard: report.shard,
-        accepted: Some(report.accepted?),
+        shard: report.shard.map(Into::into),
+        accepted: Some(report.accepted?.into()),
         unaccepted_time_ms: report.unaccepted_time_ms,
         parked_in_a_row: report.parked_in_a_row,
         retry_hash: report.retry_hash,

@@ -172,7 +172,8 @@ mod tests {
     fn add_stream(log: &mut TestLog, name: &str, id: u64, appenders: &[&str], readers: &[&str]) {
         let Command::CreateStream(mut command) = create(name, id) else { panic!("not a creation") };
         let (appenders, readers) = (texts(appenders), texts(readers));
-        command.permissions = Some(pb::StreamPermissions { appenders, readers, managers: vec![] });
+        command.permissions =
+            Some(stored::StreamPermissions { appenders, readers, managers: vec![] });
         assert_eq!(log.command(Command::CreateStream(command)), ControlOutcome::Created);
     }
 

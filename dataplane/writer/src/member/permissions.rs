@@ -299,7 +299,7 @@ impl OperatorFence {
             "another operator is the leader: its term is {latest}, and this call has term {term}; \
              if no other operator runs, the operator's Lease is outdated: restart this Writer"
         );
-        Err(Refusal::new(Reason::Fenced, text))
+        Err(Refusal::new(Reason::StaleTerm, text))
     }
 }
 
@@ -307,8 +307,8 @@ impl OperatorFence {
 mod tests {
     use pyramid_protocol::LogId;
     use pyramid_protocol::pb::stored::v1 as stored;
+    use pyramid_protocol::pb::stored::v1::StreamPermissions;
     use pyramid_protocol::pb::stored::v1::command::Command;
-    use pyramid_protocol::pb::v1::StreamPermissions;
     use pyramid_state::entry::{Entry, Stamp};
     use tonic::Code;
 
@@ -326,7 +326,7 @@ mod tests {
         assert_eq!(call_with_term(&fence, 5), Ok(()));
         assert_eq!(call_with_term(&fence.clone(), 5), Ok(()));
         assert_eq!(call_with_term(&fence, 6), Ok(()));
-        assert_eq!(call_with_term(&fence, 5), Err(Reason::Fenced));
+        assert_eq!(call_with_term(&fence, 5), Err(Reason::StaleTerm));
         assert_eq!(call_with_term(&fence, 6), Ok(()));
         assert_eq!(fence.check(&MetadataMap::new()), Ok(()), "a call without a term must pass");
     }
@@ -393,8 +393,8 @@ mod tests {
             name: name.into(),
             streams: texts(streams),
             service_accounts: texts(identities),
-            start_from: stored::StoredStartFrom::Earliest.into(),
-            mode: stored::StoredDeliveryMode::Broadcast.into(),
+            start_from: stored::StartFrom::Earliest.into(),
+            mode: stored::DeliveryMode::Broadcast.into(),
             ..Default::default()
         }
     }

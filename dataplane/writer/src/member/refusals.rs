@@ -50,13 +50,13 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
             Refusal::new(Reason::NotFound, "the stream was deleted while the append was in flight")
         }
         AppendRefusal::StaleRevision { .. } => Refusal::new(
-            Reason::StaleRevision,
+            Reason::Dropped,
             "the stream was closed or reopened during this session; start a new session",
         ),
         AppendRefusal::Closed => stream_closed(),
         AppendRefusal::Recovered => Refusal::new(
-            Reason::Recovered,
-            "the Writer was recovered, which ended this producer's session and may have lost its \
+            Reason::WriterRecovered,
+            "the Writer was recovered, which ended this producer epoch and may have lost its \
              last appends; call InitProducer, and continue at the sequence that it returns",
         ),
         AppendRefusal::Drained => Refusal::new(
@@ -69,7 +69,7 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
              InitProducer with allow_restart",
         ),
         AppendRefusal::Fenced { epoch } => Refusal::new(
-            Reason::Fenced,
+            Reason::ProducerFenced,
             format!(
                 "a newer instance of this producer took over with epoch {epoch}; stop this \
                  instance"
@@ -175,7 +175,7 @@ pub(crate) fn cursor_denied(stream: &str, name: &str, owner: &str, identity: &st
 /// has replaced this Writer, which never reaches the new epoch.
 pub(crate) fn epoch_ahead(epoch: u32, requested: u32) -> Refusal {
     Refusal::new(
-        Reason::Foreign,
+        Reason::EpochAhead,
         format!(
             "the request has epoch {requested}, but this Writer is in epoch {epoch}; send the \
              stream's epoch and not the producer's, or connect to the recovered Writer if this one \
@@ -270,7 +270,7 @@ pub(crate) fn wal_full(usage: WalUsage) -> Refusal {
         format!(
             "the write-ahead log uses {used_bytes} of {max_bytes} bytes, so appends and new \
              objects are refused until more records are shipped; check the Writer's log for \
-             upload errors, or raise --wal-bytes-max and restart"
+             upload errors, or raise --max-wal-bytes and restart"
         )
     };
     Refusal::new(Reason::WalFull, message).with_retry_after_ms(WAL_RETRY_AFTER_MS)
@@ -312,7 +312,7 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
             Refusal::new(Reason::Unavailable, "the cluster is not bootstrapped yet; retry")
         }
         ControlRefusal::ClusterMismatch => {
-            Refusal::new(Reason::Foreign, "this replica belongs to another cluster")
+            Refusal::new(Reason::WrongCluster, "this replica belongs to another cluster")
         }
         ControlRefusal::NotFound => {
             Refusal::new(Reason::NotFound, "no stream or subscription has this name or id")
@@ -339,7 +339,7 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
             "another client has changed the declaration since it was read; read it again",
         ),
         ControlRefusal::BeyondNext { next } => Refusal::new(
-            Reason::BeyondNext,
+            Reason::AheadOfStream,
             format!("the offset is beyond the end of the stream, which ends at {next}"),
         )
         .with_detail(Detail::NextOffset(next.get())),

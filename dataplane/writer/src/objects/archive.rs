@@ -13,6 +13,8 @@
 //! the outcome of its append depends on it. Objects may overlap, because each leader continues where
 //! its own listing ends.
 //!
+//! The index has the [`outcomes`] of each entry, which every replay compares with its own.
+//!
 //! Several objects are uploaded at a time, so the archive may have a gap near its end. Only the part
 //! before the first gap counts.
 
@@ -25,6 +27,7 @@ use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry, ArchivedStre
 use pyramid_protocol::{Canary, LogId, StoredRecords, StreamId};
 use pyramid_state::entry::{self, BATCH_HEADER_LEN, Entry, EntryKind, OP_LEN, Op};
 use pyramid_state::view::ChunkCommit;
+use pyramid_state::{ApplyResult, State};
 use pyramid_storage::archive_object::Sections;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store;
@@ -32,6 +35,7 @@ use pyramid_wal::LogEntry;
 use sha2::{Digest as _, Sha256};
 
 use crate::objects::chunks::ChunkStore;
+use crate::objects::outcomes::{self, OutcomeMismatch};
 use crate::objects::retry::ListPaginator;
 
 /// The maximum size of an object, in bytes of memory before compression.
@@ -47,6 +51,27 @@ const SHARED_BYTES_MIN: usize = entry::ENTRY_BYTES_MAX / 4 * 3;
 pub(crate) type EntryDigest = [u8; 32];
 
 const MALFORMED: entry::Error = entry::Error::Malformed { what: "the archive object is invalid" };
+
+/// The epoch of an object, and the recovery that started it. Two copies of a bucket can each be
+/// recovered into the same epoch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct History {
+    pub(crate) epoch: u32,
+    pub(crate) id: u64,
+}
+
+impl History {
+    pub(crate) fn of(state: &State) -> Self {
+        let id = state.epoch_starts().last().map_or(0, |start| start.history_id);
+        Self { epoch: state.epoch(), id }
+    }
+
+    /// Returns whether another recovery has started this epoch in `state`. An unknown epoch is no
+    /// contradiction, because the first objects of a survivor have entries from before its epoch.
+    pub(crate) fn contradicts(self, state: &State) -> bool {
+        state.epoch_starts().iter().any(|it| it.epoch == self.epoch && it.history_id != self.id)
+    }
+}
 
 /// Collects consecutive entries for one object.
 #[derive(Default)]
@@ -73,14 +98,17 @@ struct AppendHead {
 
 impl ArchiveBuilder {
     /// Adds the next entry, which this replica has applied. Returns `false` instead if the object would
-    /// then exceed `bytes_max`. The first entry is always added.
+    /// then exceed `bytes_max`. The first entry is always added. `without_effect` is as in
+    /// [`ApplyResult::without_effect`].
     pub(crate) fn push(
         &mut self,
         LogEntry { id, payload }: &LogEntry,
+        without_effect: &[usize],
         bytes_max: u64,
     ) -> Result<bool, entry::Error> {
         let head = Bytes::copy_from_slice(head(payload));
         let decoded = Entry::decode_up_to(payload, u32::MAX)?;
+        let outcomes = outcomes::encode(&decoded, without_effect);
         let (ops, cursors, data) = if let Entry::Batch { ops, cursors, data, .. } = decoded {
             (ops, cursors, data)
         } else {
@@ -104,7 +132,7 @@ impl ArchiveBuilder {
             stream.kept.push_back(((id.index, position), AppendHead { op, cursor }, records));
             stream_ids.push(op.stream_id.get());
         }
-        self.entries.push(ArchivedEntry { term: id.term, head, stream_ids });
+        self.entries.push(ArchivedEntry { term: id.term, head, stream_ids, outcomes });
         (self.last, self.len_bytes) = (Some(*id), len_bytes);
         Ok(true)
     }
@@ -180,6 +208,7 @@ pub(crate) fn digest(term: u64, payload: &Bytes) -> EntryDigest {
 
 /// The decoded content of an object.
 pub(crate) struct Archive {
+    pub(crate) history: History,
     pub(crate) entries: Vec<ReplayEntry>,
     pub(crate) previous_digest: Option<EntryDigest>,
     pub(crate) interval_ms: u64,
@@ -195,6 +224,20 @@ pub(crate) struct ReplayEntry {
     pub(crate) entry: Entry,
     /// The records of each append in a batch, unless they are omitted.
     pub(crate) records: Vec<Option<StoredRecords>>,
+    /// Whether each append, or the command, took effect when the Writer applied it.
+    pub(crate) outcomes: Vec<bool>,
+}
+
+impl ReplayEntry {
+    /// Checks that applying this entry to `state` has had the archived outcomes. After an error,
+    /// `state` must not be used.
+    pub(crate) fn check_outcomes(
+        &self,
+        state: &State,
+        applied: &ApplyResult,
+    ) -> Result<(), OutcomeMismatch> {
+        outcomes::compare((&self.entry, self.outcomes.as_slice()), (state, applied), None)
+    }
 }
 
 impl Archive {
@@ -208,8 +251,7 @@ impl Archive {
         mut content: Bytes,
     ) -> Result<Option<Self>, entry::Error> {
         let len = content.try_get_u32_le().map_err(|_| MALFORMED)?;
-        // Decode from a slice, so that State does not pin the content in memory.
-        let index = ArchiveIndex::decode(&*take(&mut content, len as usize)?);
+        let index = take(&mut content, len as usize)?;
         let ArchiveIndex {
             epoch,
             previous_digest,
@@ -217,7 +259,8 @@ impl Archive {
             streams,
             interval_ms,
             unconfirmed_index,
-        } = index.map_err(|_| MALFORMED)?;
+            history_id,
+        } = entry::decode_part("stored.v1.ArchiveIndex", &index)?;
         if (epoch, entries.last().map(|it| it.term)) != (name.epoch, Some(name.term)) {
             return Ok(None);
         }
@@ -239,7 +282,7 @@ impl Archive {
             return Err(MALFORMED);
         }
         let entries = (name.first..=name.last).zip(entries).map(|(index, archived)| {
-            let ArchivedEntry { term, head, stream_ids } = archived;
+            let ArchivedEntry { term, head, stream_ids, outcomes } = archived;
             let (mut ops, mut cursors, mut records) = (Vec::new(), Vec::new(), Vec::new());
             for id in &stream_ids {
                 let append = appends.get_mut(id).and_then(VecDeque::pop_front);
@@ -254,11 +297,13 @@ impl Archive {
             } else {
                 Entry::decode_up_to(&head, u32::MAX)?
             };
-            Ok(ReplayEntry { id: LogId { term, index }, head, entry, records })
+            let outcomes = outcomes::decode(&entry, &outcomes).ok_or(MALFORMED)?;
+            Ok(ReplayEntry { id: LogId { term, index }, head, entry, records, outcomes })
         });
         let entries = entries.collect::<Result<_, _>>()?;
         let previous_digest = previous_digest.as_ref().try_into().ok();
-        Ok(Some(Self { entries, previous_digest, interval_ms, unconfirmed_index }))
+        let history = History { epoch, id: history_id };
+        Ok(Some(Self { history, entries, previous_digest, interval_ms, unconfirmed_index }))
     }
 }
 
@@ -355,10 +400,10 @@ mod tests {
     #[test]
     fn only_the_first_entry_may_exceed_the_limit() {
         let mut builder = ArchiveBuilder::default();
-        assert!(builder.push(&batch(4, &[(1, "a"), (2, "b")]), 0).unwrap());
+        assert!(builder.push(&batch(4, &[(1, "a"), (2, "b")]), &[], 0).unwrap());
         let (next, len) = (batch(5, &[(1, "c"), (2, "d")]), builder.len_bytes());
         let results = [2 * len - 1, 2 * len].map(|bytes_max| {
-            let is_added = builder.push(&next, bytes_max).unwrap();
+            let is_added = builder.push(&next, &[], bytes_max).unwrap();
             (is_added, builder.last().unwrap().index, builder.len_bytes())
         });
         assert_eq!(results, [(false, 4, len), (true, 5, 2 * len)]);
@@ -368,7 +413,7 @@ mod tests {
     fn entries_come_back_without_their_shipped_records() {
         let log = [batch(4, &[(1, "a"), (2, "b")]), batch(5, &[(1, "c"), (1, "d")])];
         let mut builder = ArchiveBuilder::default();
-        log.iter().for_each(|entry| assert!(builder.push(entry, u64::MAX).unwrap()));
+        log.iter().for_each(|entry| assert!(builder.push(entry, &[1], u64::MAX).unwrap()));
         builder.omit(ChunkCommit { stream_id: StreamId::new(1).unwrap(), live_from: Some((5, 1)) });
 
         let (entropy, cluster_id) = (SeededEntropy::new(1), ClusterId::new([7; 16]));
@@ -387,6 +432,7 @@ mod tests {
                 unreachable!()
             };
             assert_eq!(found.entry, Entry::Batch { stamp, ops, cursors, data: Bytes::new() });
+            assert_eq!(found.outcomes, [true, false]);
             assert_eq!(digest(1, &found.head), digest(1, &original.payload));
             kept.extend(found.records.iter().map(|it| it.as_ref()?.bytes().last().copied()));
         }

@@ -44,6 +44,23 @@ impl ArchiveProgress {
         }
     }
 
+    /// Gives up the entries before `first`, which a snapshot includes. Their outcomes are forgotten.
+    ///
+    /// They were archived once. But the store may have lost some while the snapshot was published, or
+    /// a later leader has published it.
+    pub(super) fn skip_before(&self, first: u64) {
+        let mut positions = self.positions.lock();
+        if let Some(next) = positions.next.filter(|next| *next < first) {
+            tracing::warn!(
+                first_index = next,
+                last_index = first - 1,
+                "skipping log entries that a snapshot includes, but that the archive may lack; \
+                 `pyramid verify` shows whether --until is affected"
+            );
+            (positions.next, positions.since_ms) = (Some(first), None);
+        }
+    }
+
     /// Records that all entries below `next` are archived.
     pub(super) async fn advance(&self, next: u64, view: &View, wal: &Wal) {
         let since_ms = first_change_ms(next, view, wal).await;
@@ -121,4 +138,21 @@ async fn first_change_ms(next: u64, view: &View, wal: &Wal) -> Option<u64> {
         })
     });
     reading.await.ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_entries_are_given_up_once_a_snapshot_has_them() {
+        let progress = ArchiveProgress::default();
+        let next_after = |first| {
+            progress.skip_before(first);
+            progress.positions().next
+        };
+        assert_eq!(next_after(4), None, "only a listing shows where the archive ends");
+        progress.record_listing(5);
+        assert_eq!([4, 5, 6].map(next_after), [Some(5), Some(5), Some(6)]);
+    }
 }

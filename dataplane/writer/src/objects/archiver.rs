@@ -4,7 +4,8 @@
 //! The leader starts a round at most once per interval, and only after a change. The log does not
 //! record how far the archive reaches: each leader lists it, and continues at the first entry after
 //! the newest snapshot that it lacks. That entry is still in the log, because nothing after a snapshot
-//! is purged, and a snapshot waits for the archive.
+//! is purged, and a snapshot waits for the archive. For the same reason, the view still knows its
+//! outcomes.
 //!
 //! ```text
 //! first   ████████████░░
@@ -38,6 +39,7 @@ use pyramid_protocol::pb::stored::v1::{ArchiveIndex, SetTime};
 use pyramid_protocol::{Canary, LogId};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Entropy, millis};
+use pyramid_state::entry::Entry;
 use pyramid_state::view::{ChunkCommit, View};
 use pyramid_storage::DamagedError;
 use pyramid_storage::object_names::ArchiveName;
@@ -49,7 +51,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::log::appender::AppenderFailure;
 use crate::metrics::Metrics;
-use crate::objects::archive::{self, ArchiveBuilder, EntryDigest, ListedArchive};
+use crate::objects::archive::{self, ArchiveBuilder, EntryDigest, History, ListedArchive};
 use crate::objects::archive_progress::Positions;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
@@ -215,11 +217,12 @@ impl<'a> Archiver<'a> {
     async fn run_round(&self, lists: bool) -> Result<(), Error> {
         let (view, progress) = (&*self.handle.view, &self.period.archive);
         self.check_owner(false).await?;
-        let epoch = view.read(|state, _| state.epoch());
+        let history = view.read(|state, _| History::of(state));
         if lists {
-            let listed = self.uploader.first_missing(epoch).await?;
+            let listed = self.uploader.first_missing(history.epoch).await?;
             progress.record_listing(listed);
         }
+        progress.skip_before(view.snapshot().map_or(0, |snapshot| snapshot.index + 1));
         let Positions { next, required, .. } = progress.positions();
         if view.changed_index().max(required) < next {
             return Ok(());
@@ -230,12 +233,12 @@ impl<'a> Archiver<'a> {
         let own = self.handle.parts.wal.last_of_terms(next..=end.saturating_sub(1));
         let end = own.iter().rfind(|id| id.term <= term).map_or(next, |id| id.index + 1);
         self.find_recovery_point().await;
-        Box::pin(self.upload_all(epoch, next..end)).await
+        Box::pin(self.upload_all(history, next..end)).await
     }
 
     /// Archives the entries of `range`, and records the progress in their order. An error cancels the
     /// later uploads, which may still arrive.
-    async fn upload_all(&self, epoch: u32, range: Range<u64>) -> Result<(), Error> {
+    async fn upload_all(&self, history: History, range: Range<u64>) -> Result<(), Error> {
         let (uploader, end) = (&self.uploader, range.end);
         let (mut unconfirmed, mut unread) = (range.start, range.start);
         let bytes_max = uploader.settings.archive_bytes_max;
@@ -246,7 +249,7 @@ impl<'a> Archiver<'a> {
         while unconfirmed < end {
             let uploads_max = if unread < end { UNCONFIRMED_OBJECTS_MAX } else { 1 };
             if let Some((object, carryover)) = collected.take_if(|_| uploads.len() < uploads_max) {
-                uploads.push_back(self.upload(epoch, object, unconfirmed));
+                uploads.push_back(self.upload(history, object, unconfirmed));
                 collecting.set(uploader.collect(unread..end, part_bytes_max, carryover));
             }
             tokio::select! {
@@ -269,7 +272,7 @@ impl<'a> Archiver<'a> {
     /// Stores an object, and checks that no recovery can have missed it. Returns the next log index.
     async fn upload(
         &self,
-        epoch: u32,
+        history: History,
         object: CollectedObject,
         unconfirmed_index: u64,
     ) -> Result<u64, Error> {
@@ -278,7 +281,7 @@ impl<'a> Archiver<'a> {
             self.period.ownership.claim().await.map_err(Error::Ownership)?;
         }
         let next = object.next_index();
-        let len_bytes = self.uploader.store(epoch, object, unconfirmed_index).await?;
+        let len_bytes = self.uploader.store(history, object, unconfirmed_index).await?;
         self.metrics.archive_objects.inc();
         self.metrics.archive_bytes.inc_by(len_bytes);
         self.check_owner(true).await?;
@@ -395,11 +398,12 @@ impl ArchiveUploader {
     }
 
     /// Archives the entries of `range`, and then the `later` ones, which the log does not have yet.
+    /// These must directly follow the last applied entry.
     ///
     /// It uploads one object at a time, because a gap at the start of an epoch would stop a recovery.
     pub(crate) async fn start_epoch(
         &self,
-        epoch: u32,
+        history: History,
         mut range: Range<u64>,
         later: &[LogEntry],
     ) -> Result<(), Error> {
@@ -409,15 +413,29 @@ impl ArchiveUploader {
             let first = range.start;
             let (object, rest) = self.collect(range.clone(), bytes_max, carryover).await?;
             (range.start, carryover) = (object.next_index(), rest);
-            self.store(epoch, object, first).await?;
+            self.store(history, object, first).await?;
         }
         let mut builder = ArchiveBuilder::default();
-        for entry in later {
-            builder.push(entry, u64::MAX).map_err(Error::Entry)?;
-        }
+        self.push_unapplied(&mut builder, later)?;
         let memory = acquire(&self.memory, bytes_max).await;
         let object = CollectedObject::new(range.end, carryover.digest, builder, memory)?;
-        self.store(epoch, object, range.end).await.map(drop)
+        self.store(history, object, range.end).await.map(drop)
+    }
+
+    /// Adds entries with the outcomes that they will have.
+    fn push_unapplied(
+        &self,
+        builder: &mut ArchiveBuilder,
+        entries: &[LogEntry],
+    ) -> Result<(), Error> {
+        let mut state = self.view.read(|state, _| state.clone());
+        for entry in entries {
+            let decoded = Entry::decode_up_to(&entry.payload, u32::MAX).map_err(Error::Entry)?;
+            let applied = state.apply(entry.id, &decoded);
+            let without_effect: Vec<_> = applied.without_effect().collect();
+            builder.push(entry, &without_effect, u64::MAX).map_err(Error::Entry)?;
+        }
+        Ok(())
     }
 
     /// Waits for `bytes_max` of memory, and fills it with the first entries of `range`.
@@ -443,7 +461,7 @@ impl ArchiveUploader {
     /// Seals and stores an object. Returns its length.
     async fn store(
         &self,
-        epoch: u32,
+        History { epoch, id: history_id }: History,
         CollectedObject { first, last, previous, builder, memory }: CollectedObject,
         unconfirmed_index: u64,
     ) -> Result<u64, Error> {
@@ -465,6 +483,7 @@ impl ArchiveUploader {
                 previous_digest,
                 interval_ms,
                 unconfirmed_index,
+                history_id,
                 ..Default::default()
             };
             (builder.finish(index).seal(cluster_id, &name, &keks, &*entropy), memory)
@@ -554,7 +573,10 @@ fn read_entries(
         let Some(entry) = entries.front().filter(|entry| entry.id.index == range.start) else {
             return Err(Error::Entries(ReadError::Moved { index: range.start }));
         };
-        if !builder.push(entry, bytes_max).map_err(Error::Entry)? {
+        let Some(without_effect) = view.without_effect(range.start) else {
+            return Err(Error::OutcomesUnknown { index: range.start });
+        };
+        if !builder.push(entry, &without_effect, bytes_max).map_err(Error::Entry)? {
             break;
         }
         view.chunk_commit(range.start).into_iter().for_each(|commit| builder.omit(commit));

@@ -26,11 +26,12 @@ use bytes::{Buf as _, BufMut as _};
 use prost::Message as _;
 use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_state::State;
-use pyramid_state::entry::FEATURE_LEVEL_MAX;
+use pyramid_protocol::stored::{DecodeError, decode};
 use pyramid_state::fields::{field_header, read_varint, split_field};
 use pyramid_state::live_index::LiveIndex;
+use pyramid_state::outcome_journal::OutcomeJournal;
 use pyramid_state::view::StateImage;
+use pyramid_state::{ImageError, State};
 use pyramid_wal as wal;
 use pyramid_wal::disk::{Disk, File};
 use sha2::{Digest as _, Sha256};
@@ -57,7 +58,7 @@ const NONE: u64 = u64::MAX;
 /// The applied state as of one log entry.
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
-    /// State and the live index.
+    /// State, the live index and the outcome journal.
     pub image: StateImage,
     /// The position in the WAL that the checkpoint covers.
     pub base: wal::CheckpointBase,
@@ -164,11 +165,12 @@ impl Checkpoint {
         cluster_id: &[u8; 16],
         mut write: impl FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        let StateImage { state, live, snapshot, changed_index } = &self.image;
+        let StateImage { state, live, outcomes, snapshot, changed_index } = &self.image;
         let rest = stored::Checkpoint {
             terms: self.base.terms.iter().map(to_term_start).collect(),
             snapshot: snapshot.as_deref().cloned(),
             changed_index: *changed_index,
+            outcomes_first_index: outcomes.first_index(),
             ..Default::default()
         };
         let other_parts = || {
@@ -176,7 +178,11 @@ impl Checkpoint {
                 live_streams: vec![stream],
                 ..Default::default()
             });
-            live.chain([rest.clone()]).map(|part| part.encode_to_vec())
+            let blocks = outcomes.images().map(|block| stored::Checkpoint {
+                outcome_blocks: vec![block],
+                ..Default::default()
+            });
+            live.chain([rest.clone()]).chain(blocks).map(|part| part.encode_to_vec())
         };
         let state_len = state.encode_parts().map(|part| part.len()).sum();
         let state_header = field_header(STATE_FIELD, state_len);
@@ -218,17 +224,19 @@ impl Checkpoint {
         }
         let (states, body) = split_field(body, STATE_FIELD).ok()?;
         let [state] = states.try_into().ok()?;
-        // Decode from slices, so that nothing keeps the whole file in memory.
-        let state = State::decode_known_fields(state).ok()?;
-        let body = stored::Checkpoint::decode(body.as_slice()).ok()?;
+        let state = State::decode(state).ok()?;
+        let body: stored::Checkpoint = decode(&body).ok()?;
         if state.applied() != Some(header.covers) {
             return None;
         }
         let live = LiveIndex::from_image(body.live_streams, &state).ok()?;
+        let outcomes =
+            OutcomeJournal::from_image(body.outcomes_first_index, &body.outcome_blocks, &state)
+                .ok()?;
         let terms = body.terms.iter().map(|run| LogId { term: run.term, index: run.index });
         let (snapshot, changed_index) = (body.snapshot.map(Arc::new), body.changed_index);
         Some(Self {
-            image: StateImage { state, live, snapshot, changed_index },
+            image: StateImage { state, live, outcomes, snapshot, changed_index },
             base: wal::CheckpointBase {
                 covers: header.covers,
                 flushed_lsn: header.lsn,
@@ -316,11 +324,8 @@ pub fn open(
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
     let read = file.read_at(&mut bytes, 0).map_err(io_error("read", path))?;
     bytes.truncate(read);
-    let is_newer = bytes.strip_prefix(MAGIC.as_slice()).is_some_and(|mut rest| {
-        rest.try_get_u32_le().is_ok_and(|version| version > VERSION) && strip_hash(&bytes).is_some()
-    });
     let checkpoint = Checkpoint::decode(&bytes, cluster_id);
-    if is_newer || (checkpoint.is_none() && has_unknown_feature_level(&bytes)) {
+    if checkpoint.is_none() && is_from_newer_version(&bytes) {
         return Err(Error::Unsupported { path: path.to_owned() });
     }
     Ok(checkpoint)
@@ -413,11 +418,19 @@ impl<R: Read> Read for HashingReader<R> {
     }
 }
 
-/// Returns whether the file is intact, but its State needs a newer program.
-fn has_unknown_feature_level(bytes: &[u8]) -> bool {
-    let body = strip_hash(bytes).and_then(|checked| checked.get(HEADER_LEN..));
-    let state = body.and_then(|body| stored::Checkpoint::decode(body).ok()?.state);
-    state.is_some_and(|state| state.feature_level > FEATURE_LEVEL_MAX)
+/// Returns whether the file is intact, but has a version, a feature level or a field that this
+/// program does not know.
+fn is_from_newer_version(bytes: &[u8]) -> bool {
+    let Some(checked) = strip_hash(bytes) else { return false };
+    // This also covers the reserved bytes after the version.
+    let version = checked.strip_prefix(MAGIC.as_slice()).and_then(|it| it.first_chunk::<8>());
+    if version.is_some_and(|it| u64::from_le_bytes(*it) > u64::from(VERSION)) {
+        return true;
+    }
+    let body = checked.get(HEADER_LEN..).and_then(|it| split_field(it, STATE_FIELD).ok());
+    let Some((states, rest)) = body else { return false };
+    states.into_iter().any(|it| matches!(State::decode(it), Err(ImageError::Unsupported { .. })))
+        || matches!(decode::<stored::Checkpoint>(&rest), Err(DecodeError::Unknown))
 }
 
 fn path(index: u64) -> String {
@@ -478,7 +491,9 @@ mod tests {
         let intent = log.next_id().index;
         log.command(seal(ORDERS, 0, 4));
         log.command(commit_of(intent, 4));
-        log.command(seal(ORDERS, 4, 6));
+        let mut outcomes = OutcomeJournal::default();
+        outcomes.apply(&log.control(seal(ORDERS, 4, 6)));
+        outcomes.apply(&log.batch(&[op(ORDERS + 1, 1)]));
         let covers = log.state.applied().unwrap();
         let snapshot = stored::SnapshotDescriptor {
             term: 1,
@@ -488,8 +503,9 @@ mod tests {
         };
         let (snapshot, changed_index) = (Some(Arc::new(snapshot)), Some(covers.index));
         let terms = vec![LogId { term: 0, index: 0 }, LogId { term: 1, index: 1 }];
+        let (state, live) = (log.state, log.live);
         Checkpoint {
-            image: StateImage { state: log.state, live: log.live, snapshot, changed_index },
+            image: StateImage { state, live, outcomes, snapshot, changed_index },
             base: wal::CheckpointBase { covers, flushed_lsn: 4096 * covers.index, terms },
         }
     }
@@ -516,6 +532,7 @@ mod tests {
             found.image.live.images().collect::<Vec<_>>(),
             expected.image.live.images().collect::<Vec<_>>()
         );
+        assert_eq!(found.image.outcomes, expected.image.outcomes);
         assert_eq!(encoded(found), encoded(expected));
     }
 

@@ -203,6 +203,7 @@ impl Compactor {
         let trimmed = ChunkRef {
             next_offset: rest.base_offset,
             plain_bytes: 0,
+            version: 0,
             total_len: 0,
             r: !oldest.r,
             ..oldest

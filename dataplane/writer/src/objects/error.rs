@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pyramid_state::{ControlRefusal, entry};
 use pyramid_storage::keys::UnwrapError;
-use pyramid_storage::{DamagedError, chunk, object_store};
+use pyramid_storage::{DamagedError, ObjectKey, chunk, object_store};
 use pyramid_wal as wal;
 use tokio::time::timeout;
 
@@ -25,6 +25,8 @@ pub enum Error {
     Entries(#[source] wal::ReadError),
     #[error("decode an entry of the write-ahead log")]
     Entry(#[source] entry::Error),
+    #[error("the outcomes of log index {index} are no longer known, because a snapshot has it")]
+    OutcomesUnknown { index: u64 },
     #[error("unwrap the stream key; is this the KEK file of this cluster?")]
     Key(#[source] UnwrapError),
     #[error("seal a chunk")]
@@ -33,6 +35,8 @@ pub enum Error {
     Damaged(#[source] DamagedError),
     #[error(transparent)]
     LostPage(index::Error),
+    #[error("{key} was written by a newer version; upgrade to that version")]
+    Unsupported { key: ObjectKey },
     #[error("access the object store")]
     Store(#[source] object_store::Error),
     #[error("claim the objects of this cluster")]
@@ -53,6 +57,7 @@ impl From<index::Error> for Error {
             index::Error::Key(error) => Self::Key(error),
             index::Error::Store(error) => Self::Store(error),
             index::Error::LostPage { .. } => Self::LostPage(error),
+            index::Error::Unsupported { key } => Self::Unsupported { key },
         }
     }
 }
@@ -61,11 +66,15 @@ impl Error {
     /// Returns the metric label for an upload that failed with this error.
     pub(super) fn label(&self) -> UploadFailure {
         match self {
-            Self::Read(_) | Self::RecordsMissing | Self::Entries(_) | Self::Entry(_) => {
-                UploadFailure::Read
-            }
+            Self::Read(_)
+            | Self::RecordsMissing
+            | Self::Entries(_)
+            | Self::Entry(_)
+            | Self::OutcomesUnknown { .. } => UploadFailure::Read,
             Self::Key(_) => UploadFailure::Key,
-            Self::Seal(_) | Self::Damaged(_) | Self::LostPage(_) => UploadFailure::Chunk,
+            Self::Seal(_) | Self::Damaged(_) | Self::LostPage(_) | Self::Unsupported { .. } => {
+                UploadFailure::Chunk
+            }
             Self::Ownership(ownership::Error::OtherStore) => UploadFailure::OtherStore,
             Self::Store(_) | Self::Ownership(_) | Self::Reappeared(_) => UploadFailure::Store,
             Self::Timeout => UploadFailure::Timeout,
@@ -101,10 +110,12 @@ impl Error {
             | Self::RecordsMissing
             | Self::Entries(_)
             | Self::Entry(_)
+            | Self::OutcomesUnknown { .. }
             | Self::Key(_)
             | Self::Seal(_)
             | Self::Damaged(_)
             | Self::LostPage(_)
+            | Self::Unsupported { .. }
             | Self::Timeout
             | Self::Reappeared(_)
             | Self::Log(_)

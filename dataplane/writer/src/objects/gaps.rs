@@ -306,6 +306,7 @@ fn rest_of(gap: ChunkRef, parts: &[ChunkRef]) -> Option<ChunkRef> {
         first_time_ms: time_ms,
         last_time_ms: time_ms,
         plain_bytes: 0,
+        version: 0,
         head_sha256: vec![0; gap.head_sha256.len()].into(),
         ..gap
     })

@@ -279,12 +279,12 @@ impl ShipperHandle {
 
     /// Adds what the live records need on every replica: memory, and log space to ship them.
     fn with_live_records(&self, mut usage: wal::WalUsage) -> wal::WalUsage {
-        let (memory_bytes, streams, plain_bytes) =
-            self.view.read(|_, live| (live.memory_bytes(), live.stream_count(), live.len_bytes()));
+        let (streams, plain_bytes) =
+            self.view.read(|_, live| (live.stream_count(), live.len_bytes()));
         let to_ship = SHIPPING_LOG_BYTES * u64::try_from(streams).unwrap_or(u64::MAX >> 16);
         let log_bytes = usage.used_bytes.max(plain_bytes / WAL_COMPRESSION_RATIO_MAX);
         usage.used_bytes = log_bytes.saturating_add(to_ship);
-        usage.with_memory(memory_bytes, self.defaults.live_index_bytes_max)
+        usage.with_memory(self.view.log_memory_bytes(), self.defaults.live_index_bytes_max)
     }
 
     /// Returns the error of the last chunk upload or of the last object store check. The string is
@@ -339,7 +339,6 @@ impl ShipperHandle {
                 stream_id: stream_id.get(),
                 base_offset: range.base.get(),
                 next_offset: range.next.get(),
-                uploader: self.parts.consensus.node_id(),
             });
             let (_, applied) = self.appender.command(command).await?;
             match &applied.control {

@@ -10,6 +10,7 @@ use pyramid_protocol::pb::stored::v1::{ChunkRef, ChunksReplaced, PageRef};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
 use pyramid_state::{Extent as _, Stream};
+use pyramid_storage::key_object::OpenError;
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::object_store::{self, Condition, Listing, Object};
 use pyramid_storage::{ObjectKey, ObjectNames, index_page};
@@ -41,6 +42,12 @@ pub enum Error {
         key: ObjectKey,
         /// The offsets of its chunks.
         offsets: Range<u64>,
+    },
+    /// The page is intact, so it must not be rebuilt.
+    #[error("the index page {key} was written by a newer version; upgrade to that version")]
+    Unsupported {
+        /// The object key of the page.
+        key: ObjectKey,
     },
 }
 
@@ -120,11 +127,11 @@ impl ChunkStore {
         let stream_key = self.stream_key(stream).map_err(Error::Key)?;
         let key = self.names.page_of(stream.id, page);
         for _ in 0..READS_MAX {
-            if let Some(Object { bytes, .. }) = self.get(&key, page.size.into()).await?
-                && let Ok(chunks) =
-                    index_page::open(&self.names, stream.id, page, &stream_key, &bytes)
-            {
-                return Ok(chunks);
+            let bytes = self.get_bytes(&key, page.size.into()).await?;
+            match index_page::open(&self.names, stream.id, page, &stream_key, &bytes) {
+                Ok(chunks) => return Ok(chunks),
+                Err(OpenError::Unsupported { .. }) => return Err(Error::Unsupported { key }),
+                Err(_) => {}
             }
         }
         self.pages.suspect(stream.id, Offset::new(page.base_offset));

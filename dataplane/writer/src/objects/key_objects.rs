@@ -11,7 +11,7 @@ use pyramid_protocol::pb::stored::v1::StreamKeyStored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_runtime::Entropy;
 use pyramid_state::Stream;
-use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject, Origin};
+use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject, OpenError, Origin};
 use pyramid_storage::object_store::{self, Condition, Object};
 use pyramid_storage::{DamagedError, ObjectKey};
 
@@ -28,7 +28,7 @@ pub(crate) async fn store(parts: &BucketParts, stream: &Stream) -> Result<Comman
 }
 
 /// Checks that the key object `r` of a stream exists and is readable. If not, returns the condition
-/// under which to [`put`] it again.
+/// under which to [`put`] it again. An object of a newer version is an error.
 pub(crate) async fn verify(
     chunks: &ChunkStore,
     stream_id: StreamId,
@@ -38,8 +38,12 @@ pub(crate) async fn verify(
     let (keks, cluster_id) = (chunks.keks.loaded(), chunks.names.cluster_id());
     match read(chunks, &name).await {
         Ok(found) => {
-            if KeyObject::open(name.as_str(), &found.bytes, cluster_id, stream_id, &keks).is_ok() {
-                return Ok(None);
+            match KeyObject::open(name.as_str(), &found.bytes, cluster_id, stream_id, &keks) {
+                Ok(_) => return Ok(None),
+                Err(OpenError::Unsupported { .. }) => {
+                    return Err(Error::Unsupported { key: name.clone() });
+                }
+                Err(_) => {}
             }
             // If a bit was flipped in transit, the stored object is intact.
             let again = read(chunks, &name).await.map_err(Error::Store)?;

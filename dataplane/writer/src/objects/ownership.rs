@@ -42,9 +42,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use pyramid_protocol::Canary;
-use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::pb::v1::{FaultKind, Fence};
+use pyramid_protocol::pb::stored::v1::{self as stored, Fence};
+use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::Entropy;
 use pyramid_runtime::text::error_chain;
 use pyramid_state::view::View;
@@ -284,6 +284,9 @@ pub enum Error {
     /// Listing or deleting objects failed while comparing them with the volume.
     #[error("compare the volume with the object store")]
     Compare(#[source] object_store::Error),
+    /// An archive object that has to be compared with the log has an unknown field or format.
+    #[error("{key} was written by a newer version; upgrade to that version")]
+    Unsupported { key: ObjectKey },
     /// Two consecutive reads of `cluster.json` differed. This is transient.
     #[error("two consecutive reads of cluster.json differed")]
     InconsistentRead,
@@ -296,14 +299,14 @@ pub enum Error {
     /// The store is the wrong one. An administrator must mount or configure the correct one.
     #[error(
         "the object store has no cluster.json, or outdated objects, so it is not the original \
-         store; check --object-store and --object-prefix; if the current cluster.json is lost, \
+         store; check --object-store and --store-prefix; if the current cluster.json is lost, \
          delete any older one and start every replica once with --restore-cluster-file"
     )]
     OtherStore,
     /// The followers read another store than this leader writes to.
     #[error(
         "the other replicas do not see what this replica writes to the object store; give all \
-         replicas the same --object-store and --object-prefix"
+         replicas the same --object-store and --store-prefix"
     )]
     Unwitnessed,
     /// The objects belong to another Writer.
@@ -322,22 +325,13 @@ pub enum Error {
 
 impl Error {
     fn store(&self) -> Option<&object_store::Error> {
-        match self {
-            Self::Compare(error)
-            | Self::ClusterFile(cluster_file::Error::Store(error))
-            | Self::WriteClusterFile(cluster_file::Error::Store(error)) => Some(error),
-            Self::ClusterFile(cluster_file::Error::InvalidFile { .. })
-            | Self::WriteClusterFile(_)
-            | Self::InconsistentRead
-            | Self::Timeout
-            | Self::Challenged
-            | Self::OtherStore
-            | Self::Unwitnessed
-            | Self::Fenced(_)
-            | Self::Log(_)
-            | Self::LogTimeout
-            | Self::Refused(_) => None,
-        }
+        let (Self::Compare(error)
+        | Self::ClusterFile(cluster_file::Error::Store(error))
+        | Self::WriteClusterFile(cluster_file::Error::Store(error))) = self
+        else {
+            return None;
+        };
+        Some(error)
     }
 
     /// Returns the retry delay that the object store requested.
@@ -355,6 +349,7 @@ impl Error {
             }
             Self::WriteClusterFile(_)
             | Self::Compare(_)
+            | Self::Unsupported { .. }
             | Self::Challenged
             | Self::Log(_)
             | Self::LogTimeout
@@ -373,6 +368,7 @@ impl Error {
             Self::OtherStore
                 | Self::Unwitnessed
                 | Self::Fenced(_)
+                | Self::Unsupported { .. }
                 | Self::ClusterFile(cluster_file::Error::InvalidFile { .. })
         ) || matches!(self.store(), Some(object_store::Error::Refused { .. }))
     }

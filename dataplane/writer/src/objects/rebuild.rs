@@ -1,7 +1,7 @@
 //! Builds lost chunks again from the records that the WAL or the archive still has.
 //!
-//! An entry does not show which of its appends were written, or at which offsets. So the log is
-//! replayed for the one stream, from a snapshot that precedes the records. The first replay finds the
+//! An entry does not show the offsets of its appends, and in the WAL not even their outcomes. So the log
+//! is replayed for the one stream, from a snapshot that precedes the records. The first replay finds the
 //! commits of the lost chunks. The second collects their batches, one chunk at a time.
 //!
 //! Each chunk is stored like a repeated upload, and nothing is committed here. The
@@ -16,21 +16,23 @@ use pyramid_protocol::pb::stored::v1::{ChunkCommitted, ChunkRef, SetTime};
 use pyramid_protocol::{LogId, StoredBatch, StoredRecords, StreamId, batch};
 use pyramid_runtime::Priority;
 use pyramid_state::entry::Entry;
-use pyramid_state::{State, StateChange, Stream};
+use pyramid_state::{ImageError, State, StateChange, Stream};
 use pyramid_storage::archive_object;
 use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN};
+use pyramid_storage::key_object::OpenError;
 use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::Condition;
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_wal::{LogEntry, Wal};
 
-use crate::objects::archive::{self, Archive, ListedArchive};
+use crate::objects::archive::{self, Archive, History, ListedArchive};
 use crate::objects::chunk_memory::ChunkContent;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::handle::ShipperHandle;
 use crate::objects::index::Section;
 use crate::objects::log_listing::{self, END, LogPosition, START};
+use crate::objects::outcomes;
 
 /// The maximum bytes of entries that are read from the WAL at a time.
 const READ_BYTES_MAX: u64 = 1 << 20;
@@ -97,8 +99,15 @@ pub(super) async fn run(
     Ok(rebuilt)
 }
 
-/// An entry of the WAL or the archive, with the records of each append unless they are omitted.
-type LoggedEntry = (LogId, Entry, Vec<Option<StoredRecords>>);
+/// An entry of the WAL or the archive.
+struct LoggedEntry {
+    at: LogId,
+    entry: Entry,
+    /// The records of each append, unless they are omitted.
+    records: Vec<Option<StoredRecords>>,
+    /// Whether each append took effect. Only the archive has that.
+    archived: Option<Vec<bool>>,
+}
 
 /// A State with only one stream, and the entries that were read ahead.
 struct StreamReplay {
@@ -125,9 +134,10 @@ impl StreamReplay {
         self.state.stream(self.id).map_or((0, 0), |it| (it.shipped.get(), it.next.get()))
     }
 
-    /// Applies the next entry. Returns `None` if there is none that continues this log.
+    /// Applies the next entry. Returns `None` if there is none that continues this log, or if its
+    /// outcomes differ from the archived ones. The replay must then end.
     fn apply_next(&mut self) -> Option<Addition> {
-        let (at, mut entry, records) = self.entries.pop_front()?;
+        let LoggedEntry { at, mut entry, records, archived } = self.entries.pop_front()?;
         if at.index != self.state.next_index()
             || self.state.applied().is_some_and(|last| at.term < last.term)
         {
@@ -140,6 +150,16 @@ impl StreamReplay {
             *command = Command::SetTime(SetTime {});
         }
         let (applied, mut addition) = (self.state.apply(at, &entry), Addition::default());
+        if let Some(archived) = archived
+            && let Err(error) = outcomes::compare(
+                (&entry, archived.as_slice()),
+                (&self.state, &applied),
+                Some(self.id),
+            )
+        {
+            tracing::warn!(%error, "a lost chunk cannot be rebuilt from the archive; restore it");
+            return None;
+        }
         if let Entry::Batch { ops, .. } = &entry {
             addition.batches.extend(applied.written.iter().filter_map(|written| {
                 let position = written.op as usize;
@@ -307,26 +327,42 @@ impl Rebuilder<'_> {
         for object in objects {
             if let Some(archive) = self.read_archive(object).await? {
                 let entries = archive.entries.into_iter().filter(|it| it.id.index >= index);
-                return Ok(entries.map(|it| (it.id, it.entry, it.records)).collect());
+                let entries = entries.map(|it| LoggedEntry {
+                    at: it.id,
+                    entry: it.entry,
+                    records: it.records,
+                    archived: Some(it.outcomes),
+                });
+                return Ok(entries.collect());
             }
         }
         Ok(Vec::new())
     }
 
-    /// Returns the content of an archive object, unless it is gone or cannot be opened.
+    /// Returns the content of an archive object, unless it is gone, cannot be opened, or is from
+    /// another history.
     async fn read_archive(&self, object: ListedArchive) -> Result<Option<Archive>, Error> {
         let (name, key) = (object.name, self.chunks.names.archive(&object.name));
         let bytes = self.chunks.get_bytes(&key, object.len).await?;
         let (cluster_id, keks) = (self.chunks.names.cluster_id(), self.chunks.keks.loaded());
         let opening = self.chunks.threads.spawn_background(Priority::Normal, move || {
-            let content =
-                archive_object::open(key.as_str(), &bytes, cluster_id, &name, &keks).ok()?;
-            Archive::decode(&name, content).ok()?
+            let content = archive_object::open(key.as_str(), &bytes, cluster_id, &name, &keks);
+            let content = match content {
+                Ok(content) => content,
+                Err(OpenError::Unsupported { .. }) => return Err(Error::Unsupported { key }),
+                Err(_) => return Ok(None),
+            };
+            match Archive::decode(&name, content) {
+                Err(error) if error.is_from_newer_version() => Err(Error::Unsupported { key }),
+                decoded => Ok(decoded.ok().flatten()),
+            }
         });
-        Ok(opening.await.expect("opening an archive object does not panic"))
+        let archive = opening.await.expect("opening an archive object does not panic")?;
+        Ok(archive.filter(|it| self.is_own(it.history)))
     }
 
-    /// Returns the State of a snapshot with only this stream, unless it is gone or cannot be opened.
+    /// Returns the State of a snapshot with only this stream, unless it is gone, cannot be opened, or
+    /// is from another history.
     async fn read_snapshot(&self, name: SnapshotName, len: u64) -> Result<Option<State>, Error> {
         let key = self.chunks.names.snapshot(name.epoch, name.index, name.term, name.r);
         // The image is about as large as the current State.
@@ -339,9 +375,22 @@ impl Rebuilder<'_> {
         let opening = self.chunks.threads.spawn_background(Priority::Normal, move || {
             let image = snapshot_object::open(key.as_str(), &bytes, cluster_id, id, &keks);
             drop(bytes);
-            State::decode_streams(&image.ok()?, |stream_id| stream_id == wanted).ok()
+            let image = match image {
+                Ok(image) => image,
+                Err(OpenError::Unsupported { .. }) => return Err(Error::Unsupported { key }),
+                Err(_) => return Ok(None),
+            };
+            match State::decode_streams(&image, |stream_id| stream_id == wanted) {
+                Err(ImageError::Unsupported { .. }) => Err(Error::Unsupported { key }),
+                decoded => Ok(decoded.ok()),
+            }
         });
-        Ok(opening.await.expect("opening a snapshot does not panic"))
+        let state = opening.await.expect("opening a snapshot does not panic")?;
+        Ok(state.filter(|it| self.is_own(History::of(it))))
+    }
+
+    fn is_own(&self, history: History) -> bool {
+        self.handle.view.read(|state, _| !history.contradicts(state))
     }
 }
 
@@ -356,7 +405,7 @@ fn read_wal(wal: &Wal, range: Range<u64>) -> Result<Vec<LoggedEntry>, Error> {
         if let Entry::Batch { ops, data, .. } = &entry {
             records.extend(ops.iter().map(|op| op.records(data).ok()));
         }
-        decoded.push((id, entry, records));
+        decoded.push(LoggedEntry { at: id, entry, records, archived: None });
     }
     Ok(decoded)
 }

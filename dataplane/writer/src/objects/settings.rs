@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::pb::v1::StreamSettings;
+use pyramid_protocol::pb::stored::v1::StreamSettings;
 use pyramid_state::REFERENCE_BYTES;
 
 use crate::objects::index::PAGE_CHUNKS_MAX;

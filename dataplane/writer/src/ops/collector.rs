@@ -48,7 +48,6 @@ struct StateSample {
     live_bytes: u64,
     /// The log time of the oldest unshipped record.
     live_since_ms: Option<u64>,
-    live_index_bytes: u64,
     memory_bytes: u64,
     open_seals: u64,
     losses: u64,
@@ -82,14 +81,12 @@ impl Collector for ReplicaCollector {
         let member = member.as_deref();
         let consensus = self.health_sampler.consensus();
         let consensus = consensus.as_ref();
-        scrape.info("build", "Version of the Writer", &[("version", env!("CARGO_PKG_VERSION"))])?;
+        scrape.build_info(env!("CARGO_PKG_VERSION"))?;
         gauges! { scrape;
-            "serving" = Some(u64::from(member.is_some())),
-                "1 if the replica has data and accepts requests";
             "leader" = Some(u64::from(consensus.and_then(Consensus::leader_term).is_some())),
-                "1 if this replica is the leader";
+                "1 if this replica is the leader. Stable";
             "leader_known" = Some(u64::from(consensus.and_then(Consensus::leader).is_some())),
-                "1 if this replica knows the leader";
+                "1 if this replica knows the leader. Stable";
             "term" = consensus.map(Consensus::term), "Current Raft term";
             "committed_index" = consensus.and_then(Consensus::committed),
                 "Highest log index that this replica knows to be committed";
@@ -114,10 +111,11 @@ fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::R
     scrape.gauges(
         "role",
         None,
-        "1 for the current role of this replica: leader, follower or leaderless",
+        "1 for the current role of this replica: leader, follower or leaderless. Stable",
         roles.map(|(name, role)| ([("role", name)], u64::from(role == status.role))),
     )?;
-    let help = "Number of times that this replica has seen a new leader after the first one";
+    let help = "Number of times that this replica has seen a new leader after the first one. \
+                Stable";
     scrape.counter("leader_changes", None, help, status.leader_changes)?;
     let peers = consensus.map(Consensus::peers).unwrap_or_default();
     // A follower hears only from the leader, so it cannot judge its peers.
@@ -129,19 +127,22 @@ fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::R
         member.is_some_and(|it| it.check_fence().is_ok() && !it.wal.usage().refuses_appends());
     let fence = consensus.map(Consensus::out_of_service);
     gauges! { scrape;
-        "replicas" = members.as_ref().map(|it| count(it.voters.len())), "Number of voters of the Writer";
+        "voters" = members.as_ref().map(|it| count(it.voters.len())),
+            "Number of voters of the Writer. Stable";
         "learners" = members.as_ref().map(|it| count(it.nodes.keys().filter(|id| !it.is_voter(**id)).count())),
             "Number of members that receive the log but do not vote";
-        "replicas_acknowledging" = is_judging.then(|| count(others + usize::from(own))),
-            "Number of voters that can acknowledge appends, including this one; absent on followers";
+        "voters_acknowledging" = is_judging.then(|| count(others + usize::from(own))),
+            "Number of voters that can acknowledge appends, including this one; absent on \
+             followers. Stable";
         "replicas_diverged" = consensus.map(|_| count(peers.iter().filter(|it| it.is_diverged).count())),
-            "Number of other members whose state differed from this replica's at the same log index";
+            "Number of other members whose state differed from this replica's at the same log \
+             index. Stable";
         "too_far_behind" = consensus.map(|consensus| u64::from(consensus.is_too_far_behind())),
             "1 while this replica must install a snapshot because the leader has purged the log that it needs";
         "fenced" = fence.map(|fence| u64::from(fence.is_some())),
-            "1 if this replica serves nothing because it is fenced or was removed";
+            "1 if this replica serves nothing because it is fenced or was removed. Stable";
         "feature_level" = member.map(|it| u64::from(it.view.read(|state, _| state.feature_level()))),
-            "Feature level of the Writer's data";
+            "Feature level of the Writer's data. Stable";
     }
     let faults = consensus.map(|consensus| consensus.report().faults);
     let has_fault = |kind| Some(u64::from(faults.as_ref()?.iter().any(|it| it.kind() == kind)));
@@ -149,7 +150,7 @@ fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::R
         "fault",
         None,
         "1 if this replica should not lead, by kind: disk, memory, replication, keys, other_store, \
-         store_unreachable, upload, address or writer_address",
+         store_unreachable, upload, address or writer_address. Labels: kind. Stable",
         FAULT_KINDS
             .into_iter()
             .filter_map(|(name, kind)| Some(([("kind", name)], has_fault(kind)?))),
@@ -167,29 +168,29 @@ fn write_followers(scrape: &mut Scrape<'_>, peers: &[PeerStatus], last_index: u6
     scrape.gauges(
         "peer_acknowledging",
         None,
-        "1 if the follower responds, has space and stores new entries, by peer; reported by the \
-         leader only",
+        "1 if the follower responds, has space and stores new entries; reported by the leader \
+         only. Labels: peer",
         labeled().map(|(labels, peer)| (labels, u64::from(peer.can_acknowledge()))),
     )?;
     scrape.gauges(
         "peer_matched_index",
         None,
-        "Highest log index that each follower has flushed, by peer; 0 until it has responded; \
-         reported by the leader only",
+        "Highest log index that each follower has flushed; 0 until it has responded; reported by \
+         the leader only. Labels: peer. Stable",
         labeled().map(|(labels, peer)| (labels, matched(peer))),
     )?;
     scrape.gauges(
         "peer_lag_entries",
         None,
-        "Number of log entries that each follower has not flushed, by peer; reported by the \
-         leader only",
+        "Number of log entries that each follower has not flushed; reported by the leader only. \
+         Labels: peer. Stable",
         labeled().map(|(labels, peer)| (labels, last_index.saturating_sub(matched(peer)))),
     )?;
     scrape.gauges(
         "peer_contact_age",
         Some(Unit::Seconds),
-        "Age of the last message from each follower, by peer; absent if there was none; reported \
-         by the leader only",
+        "Age of the last message from each follower; absent if there was none; reported by the \
+         leader only. Labels: peer. Stable",
         labeled().filter_map(|(labels, peer)| Some((labels, peer.last_contact?.as_secs_f64()))),
     )
 }
@@ -205,38 +206,31 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
     gauges! { scrape;
         "wal_used" in Bytes = usage.map(|usage| usage.used_bytes),
             "Size of the write-ahead log, plus its live index and the space needed to ship its \
-             records";
+             records. Stable";
         "wal_max" in Bytes = usage.map(|usage| usage.max_bytes),
-            "Budget of the write-ahead log, excluding one spare segment; the smallest among the voters";
+            "Budget of the write-ahead log, excluding one spare segment; the smallest among the \
+             voters. Stable";
         "wal_full" = member.map(|member| u64::from(member.is_wal_full())),
-            "1 if appends are refused because the write-ahead log or its disk is full";
+            "1 if appends are refused because the write-ahead log or its disk is full. Stable";
         "recovery_point_age" in Seconds = recovery_point_age,
             "Age of the oldest change that is not archived; 0 if there is none; reported by the \
-             leader only";
+             leader only. Stable";
         "archive_interval" in Seconds = member.map(|it| it.shipper.archive_interval().as_secs_f64()),
-            "Configured time between two uploads to the archive";
+            "Configured time between two uploads to the archive. Stable";
         "snapshot_index" = snapshot.map(|snapshot| snapshot.index),
             "Highest log index in a published snapshot; absent if there is none";
         "purged_index" = purged.map(|purged| purged.upto.index),
             "Highest log index purged from the write-ahead log";
         "disk_free" in Bytes = member.map(Member::free_disk_bytes),
-            "Free space on the volume of the data directory";
+            "Free space on the volume of the data directory. Stable";
         "log_timestamp" in Seconds = log_time_ms.map(seconds),
             "Current log time as a Unix timestamp; reported by the leader only";
         "key_file_refused" = member.map(|member| u64::from(member.chunks.keks.rejection().is_some())),
-            "1 if the key file is unreadable or lacks a key that is in use";
-        "keys_in_use" = member.map(keys_in_use),
+            "1 if the key file is unreadable or lacks a key that is in use. Stable";
+        "keks_in_use" = member.map(keks_in_use),
             "Number of keys in the key file that stored objects depend on";
     }
-    let smallest = member.and_then(|member| member.consensus.smallest_budget());
-    let smallest = smallest.map(|budget| (budget.node_id.to_string(), budget.bytes));
-    scrape.gauges(
-        "wal_smallest_budget",
-        Some(Unit::Bytes),
-        "Budget of the voter that limits the log of all replicas, by replica; absent if all voters \
-         have the same",
-        smallest.iter().map(|(id, bytes)| ([("replica", id.as_str())], *bytes)),
-    )
+    Ok(())
 }
 
 fn write_deletions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
@@ -255,7 +249,7 @@ fn write_deletions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Res
         "deletions_overdue",
         None,
         "Number of deletions that are later than promised, by kind: retention, garbage, stream, \
-         orphan, archive or key; reported by the leader only",
+         orphan, archive or key; reported by the leader only. Labels: kind. Stable",
         kinds.map(|(kind, count)| ([("kind", kind)], count)),
     )
 }
@@ -284,54 +278,67 @@ fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result
 
 fn write_tenants(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
     let shares = member.map(Member::fullest_shares).unwrap_or_default();
-    let labeled = || {
-        let shares = shares.iter();
+    let (connections, bytes): (Vec<_>, Vec<_>) =
+        shares.into_iter().partition(|(pool, _, _)| *pool == Pool::Connections);
+    let by_tenant =
+        || connections.iter().map(|(_, tenant, it)| ([("tenant", tenant.as_str())], it));
+    let by_pool = || {
+        let shares = bytes.iter();
         shares.map(|(pool, tenant, it)| ([("pool", pool.name()), ("tenant", tenant.as_str())], it))
     };
     let rates = member.map(|member| member.admission.throughput()).unwrap_or_default();
     let fastest = rates.iter().take(REPORTED_TENANTS_MAX);
     scrape.gauges(
-        "tenant_append_rate",
+        "tenant_append_bytes_per_second",
         None,
-        "Bytes per second that a tenant appended over 10 s, by tenant; limited to the 10 fastest \
-         tenants",
+        "Bytes per second that a tenant appended over 10 s; limited to the 10 fastest tenants. \
+         Labels: tenant",
         fastest.map(|(tenant, rate)| ([("tenant", tenant.as_str())], *rate)),
     )?;
     scrape.gauges(
         "tenant_used",
-        None,
-        "Bytes or connections that a tenant uses, by pool and tenant; limited to the 10 tenants of \
-         each pool that are closest to their limits",
-        labeled().map(|(labels, share)| (labels, count(share.used))),
+        Some(Unit::Bytes),
+        "Size of what a tenant uses of a pool; limited to the 10 tenants of each pool that are \
+         closest to their limits. Labels: pool, tenant. Stable",
+        by_pool().map(|(labels, share)| (labels, count(share.used))),
     )?;
     scrape.gauges(
-        "tenant_limit",
+        "tenant_max",
+        Some(Unit::Bytes),
+        "Size of what a tenant may use of a pool now. Labels: pool, tenant. Stable",
+        by_pool().map(|(labels, share)| (labels, count(share.limit))),
+    )?;
+    scrape.gauges(
+        "tenant_connections",
         None,
-        "Bytes or connections that a tenant may use now, by pool and tenant",
-        labeled().map(|(labels, share)| (labels, count(share.limit))),
+        "Number of connections of a tenant; limited to the 10 tenants that are closest to their \
+         limits. Labels: tenant. Stable",
+        by_tenant().map(|(labels, share)| (labels, count(share.used))),
+    )?;
+    scrape.gauges(
+        "tenant_max_connections",
+        None,
+        "Number of connections that a tenant may have now. Labels: tenant. Stable",
+        by_tenant().map(|(labels, share)| (labels, count(share.limit))),
     )
 }
 
 /// Writes the lag of every subscription. There is no limit, because an alert or an autoscaler must
 /// find its subscription however many others exist.
 fn write_subscriptions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
-    let attached = member.map_or(0, |member| member.attachments.pushers().len());
-    gauges! { scrape;
-        "pushers" = Some(count(attached)), "Number of attached pushers, counted once per subscription";
-    }
     let all = member.and_then(LagSnapshot::take).map(|it| it.totals()).unwrap_or_default();
     let labeled = || all.iter().map(|it| ([("subscription", it.name.as_str())], it));
     scrape.gauges(
         "subscription_lag",
         Some(Unit::Seconds),
-        "Age of the oldest record that the application has not accepted, by subscription; absent \
-         if it is unknown",
+        "Age of the oldest record that the application has not accepted; absent if it is unknown. \
+         Labels: subscription. Stable",
         labeled().filter_map(|(labels, it)| Some((labels, seconds(it.lag_ms?)))),
     )?;
     scrape.gauges(
         "subscription_last_parked_timestamp",
         Some(Unit::Seconds),
-        "Unix time at which a record was last parked, or 0, by subscription",
+        "Unix time at which a record was last parked, or 0. Labels: subscription. Stable",
         labeled().map(|(labels, it)| (labels, seconds(it.parked_time_ms))),
     )?;
     let mut write = |name, help, value: fn(&pb::SubscriptionStats) -> Option<u64>| {
@@ -340,34 +347,38 @@ fn write_subscriptions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt:
     };
     write(
         "subscription_lag_records",
-        "Number of records that the application has not accepted, by subscription; absent if it is \
-         unknown",
+        "Number of records that the application has not accepted; absent if it is unknown. Labels: \
+         subscription. Stable",
         |it| it.lag_records,
     )?;
     write(
         "subscription_lag_unknown",
-        "1 if the lag of any stream is unknown, by subscription",
+        "1 if the lag of any stream is unknown. Labels: subscription. Stable",
         |it| Some((it.lag_records.is_none() || it.lag_ms.is_none()).into()),
     )?;
     write(
         "subscription_expiring_records",
         "Number of unaccepted records that are in the last fifth of their retention or were \
-         removed, by subscription",
+         removed. Labels: subscription. Stable",
         |it| Some(it.expiring_records),
     )?;
     write(
         "subscription_halted_streams",
-        "Number of streams that an attached pusher has halted, by subscription",
+        "Number of streams that an attached pusher has halted. Labels: subscription. Stable",
         |it| Some(it.halted_streams.into()),
     )?;
-    write("subscription_paused", "1 if the subscription is paused", |it| Some(it.paused.into()))?;
-    write("subscription_pushers", "Number of attached Pods, by subscription", |it| {
+    write(
+        "subscription_paused",
+        "1 if the subscription is paused. Labels: subscription. Stable",
+        |it| Some(it.paused.into()),
+    )?;
+    write("subscription_pushers", "Number of attached Pods. Labels: subscription. Stable", |it| {
         Some(it.pusher_count.into())
     })
 }
 
 /// Returns the number of KEKs in use. The newest one always counts.
-fn keys_in_use(member: &Member) -> u64 {
+fn keks_in_use(member: &Member) -> u64 {
     let keks = member.chunks.keks.loaded();
     count(keks.ids().filter(|id| !member.shipper.is_unused(id)).count())
 }
@@ -385,7 +396,6 @@ impl StateSample {
             subscriptions: count(state.subscriptions("").count()),
             live_bytes: live.len_bytes(),
             live_since_ms: state.streams().filter_map(|one| live.live_since_ms(one.id)).min(),
-            live_index_bytes: count(live.memory_bytes()),
             memory_bytes: count(state.memory_bytes() + state.index_bytes()),
             open_seals: count(state.open_seal_count()),
             losses: count(state.streams().map(|one| one.unaccepted_losses().count()).sum()),
@@ -397,48 +407,56 @@ impl StateSample {
     }
 
     fn write(&self, scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
+        // Only the leader knows the current time.
         let age = |at: Option<u64>, now: Option<u64>| {
-            Some(at.zip(now).map_or(0.0, |(at, now)| seconds(now.saturating_sub(at))))
+            now.map(|now| at.map_or(0.0, |at| seconds(now.saturating_sub(at))))
         };
         let running_ms = member.and_then(|member| member.appender.running_ms());
         let log_time_ms = member.and_then(|member| member.appender.log_time_ms());
         gauges! { scrape;
-            "streams" = Some(self.streams), "Number of streams";
-            "subscriptions" = Some(self.subscriptions), "Number of subscriptions";
-            "live" in Bytes = Some(self.live_bytes),
-                "Size of the records that are not in a committed chunk yet";
-            "live_index" in Bytes = Some(self.live_index_bytes),
-                "Memory used by the index of live records";
-            "live_index_max" in Bytes = member.map(|member| member.shipper.live_index_bytes_max()),
-                "Limit on live index memory; appends are refused shortly before it is reached";
-            "state_memory" in Bytes = Some(self.memory_bytes),
+            "streams" = Some(self.streams), "Number of streams. Stable";
+            "subscriptions" = Some(self.subscriptions), "Number of subscriptions. Stable";
+            "unshipped" in Bytes = Some(self.live_bytes),
+                "Size of the records that are not in a committed chunk yet. Stable";
+            "unshipped_index" in Bytes = Some(member.map_or(0, |it| count(it.view.log_memory_bytes()))),
+                "Memory used by the index of unshipped records, and of the refusals since the last \
+                 snapshot";
+            "unshipped_index_max" in Bytes = member.map(|member| member.shipper.live_index_bytes_max()),
+                "Limit on the memory of the index of unshipped records; appends are refused \
+                 shortly before it is reached";
+            "metadata_memory" in Bytes = Some(self.memory_bytes),
                 "Estimated memory used by the metadata of streams, chunks, producers and \
-                 subscriptions";
-            "state_memory_max" in Bytes = member.map(|member| member.memory.shares.state),
-                "Limit on metadata memory; streams, producers and subscriptions may use 90% of it";
-            "chunks_lost" = Some(self.losses),
+                 subscriptions. Stable";
+            "metadata_memory_max" in Bytes = member.map(|member| member.memory.shares.state),
+                "Limit on metadata memory; streams, producers and subscriptions may use 90% of it. \
+                 Stable";
+            "known_losses" = Some(self.losses),
                 "Number of ranges of records whose chunks are known to be missing or damaged, \
-                 without accepted losses";
-            "open_seals" = Some(self.open_seals),
-                "Number of sealed ranges that are waiting to be shipped";
+                 without accepted losses. Stable";
+            "sealed_chunks" = Some(self.open_seals),
+                "Number of sealed chunks that are waiting to be shipped";
             "streams_deleting" = Some(self.streams_deleting),
                 "Number of deleted streams that may still have objects in the object store";
-            "open_seal_age_max" in Seconds = age(self.oldest_sealed_ms, running_ms),
-                "Age of the oldest sealed range that is waiting to be shipped; 0 if there is none";
-            "unshipped_age_max" in Seconds = age(self.live_since_ms, log_time_ms),
-                "Age of the oldest record that is not in a committed chunk; 0 if there is none";
+            "oldest_sealed_chunk_age" in Seconds = age(self.oldest_sealed_ms, running_ms),
+                "Age of the oldest sealed chunk that is waiting to be shipped; 0 if there is none; \
+                 reported by the leader only. Stable";
+            "oldest_unshipped_record_age" in Seconds = age(self.live_since_ms, log_time_ms),
+                "Age of the oldest record that is not in a committed chunk; 0 if there is none; \
+                 reported by the leader only";
         }
         scrape.gauges(
             "stream_next_offset",
             None,
-            "Next offset of each stream; absent if there are more than 1000 streams",
+            "Next offset of each stream; absent if there are more than 1000 streams. Labels: \
+             stream. Stable",
             self.next_offsets.iter().map(|(name, next)| ([("stream", name.as_str())], next.get())),
         )?;
 
         scrape.gauges(
             "closed_stream",
             Some(Unit::Bytes),
-            "Size of each closed stream, by name and id; limited to the 1000 largest streams",
+            "Size of each closed stream; limited to the 1000 largest streams. Labels: stream, \
+             stream_id",
             self.closed_streams.iter().map(|closed| {
                 let labels = [("stream", closed.name.as_str()), ("stream_id", closed.id.as_str())];
                 (labels, closed.size_bytes)

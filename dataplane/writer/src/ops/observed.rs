@@ -147,7 +147,7 @@ impl StoreLayer for ObservedStore {
             Err(Error::Refused { .. }) => StoreResult::Refused,
         };
         self.metrics.store_calls.inc((call, result));
-        self.metrics.store_latency.observe(call, started.elapsed());
+        self.metrics.store_call_duration.observe(call, started.elapsed());
         if request.operation == StoreOperation::Put && response.is_ok() {
             self.metrics.store_sent.inc_by(request.len);
         }
@@ -209,13 +209,13 @@ mod tests {
             .filter_map(|line| line.strip_prefix("store_calls_total"))
             .collect();
         let expected = [
-            "{call=\"put\",result=\"ok\"} 1",
-            "{call=\"put\",result=\"condition_failed\"} 1",
-            "{call=\"get\",result=\"ok\"} 1",
-            "{call=\"get\",result=\"not_found\"} 1",
-            "{call=\"list\",result=\"ok\"} 1",
-            "{call=\"delete\",result=\"ok\"} 1",
-            "{call=\"locate\",result=\"ok\"} 1",
+            "{operation=\"put\",result=\"ok\"} 1",
+            "{operation=\"put\",result=\"condition_failed\"} 1",
+            "{operation=\"get\",result=\"ok\"} 1",
+            "{operation=\"get\",result=\"not_found\"} 1",
+            "{operation=\"list\",result=\"ok\"} 1",
+            "{operation=\"delete\",result=\"ok\"} 1",
+            "{operation=\"locate\",result=\"ok\"} 1",
         ];
         assert_eq!(counted, expected);
         for line in ["store_sent_bytes_total 4\n", "store_received_bytes_total 3\n"] {

@@ -17,7 +17,7 @@ use super::listing::BucketListing;
 use super::replay::Limit;
 use super::scan::{ArchiveReader, BucketScanner};
 use super::types::{Error, RecoveryPhase};
-use crate::objects::archive::{self, ListedArchive, ReplayEntry};
+use crate::objects::archive::{self, History, ListedArchive, ReplayEntry};
 use crate::objects::log_listing::{self, LogPosition};
 
 /// The stream and the base offset of a chunk.
@@ -76,7 +76,7 @@ pub(super) async fn find(
             Some((name, len)) => scanner.snapshot(name, *len).await?.ok(),
             None => Some(State::default()),
         };
-        if let Some(start) = start {
+        if let Some(start) = start.filter(|it| !History::of(it).contradicts(state)) {
             let end = position(count + 3).unwrap_or(log_listing::END);
             search.replay(scanner, start, end, state).await?;
         }
@@ -93,7 +93,8 @@ struct Search {
 impl Search {
     /// Applies the archive to `state` until the pending chunks are committed, or until the point
     /// at which a recovery has ended that epoch. An object under a key that is retired in `recovered`
-    /// may be forged, and is not used.
+    /// may be forged, and is not used. Neither is one from another history. An outcome that differs
+    /// from the archived one ends the search, and the pending chunks stay missing.
     async fn replay(
         &mut self,
         scanner: &BucketScanner,
@@ -113,7 +114,9 @@ impl Search {
             && reader.peek().is_some_and(|it| it.name.first <= state.next_index())
             && let Some(read) = reader.next().await?
         {
-            let opened = read.opened.ok().filter(|(_, kek_id)| !recovered.is_kek_retired(kek_id));
+            let opened = read.opened.ok().filter(|(archive, kek_id)| {
+                !recovered.is_kek_retired(kek_id) && !archive.history.contradicts(recovered)
+            });
             let Some((archive, _)) = opened else { continue };
             for entry in &archive.entries {
                 let follows = entry.id.index == state.next_index()
@@ -121,6 +124,14 @@ impl Search {
                 if follows {
                     let applied = state.apply(entry.id, &entry.entry);
                     if !limit.allows_state(&state) {
+                        return Ok(());
+                    }
+                    if let Err(error) = entry.check_outcomes(&state, &applied) {
+                        tracing::warn!(
+                            key = %read.key,
+                            %error,
+                            "a missing chunk cannot be rebuilt from the archive; restore it"
+                        );
                         return Ok(());
                     }
                     self.add_batches(entry, &applied, read.listed);

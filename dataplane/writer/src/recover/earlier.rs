@@ -17,8 +17,10 @@ use super::types::Error;
 use crate::objects::archive::Archive;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::index::{self, Section, chunk_at, sections};
+use crate::objects::outcomes::OutcomeMismatch;
 
-/// A replay from the start of the window. After a gap, it continues at the next snapshot.
+/// A replay from the start of the window. After a gap or a mismatch, it continues at the next
+/// snapshot.
 pub(super) struct WindowReplay<'a> {
     scanner: &'a BucketScanner,
     /// The snapshots that it has not passed, and their lengths, newest first.
@@ -26,11 +28,14 @@ pub(super) struct WindowReplay<'a> {
     replay: Replay,
     /// The log time of the first state at which a recovery can end.
     pub(super) earliest_ms: Option<u64>,
+    /// The archive objects whose outcomes differ from those of this version.
+    pub(super) mismatches: Vec<(ObjectKey, OutcomeMismatch)>,
 }
 
 impl<'a> WindowReplay<'a> {
     pub(super) fn new(scanner: &'a BucketScanner, snapshots: Vec<(SnapshotName, u64)>) -> Self {
-        Self { scanner, snapshots, replay: Replay::default(), earliest_ms: None }
+        let (replay, mismatches) = (Replay::default(), Vec::new());
+        Self { scanner, snapshots, replay, earliest_ms: None, mismatches }
     }
 
     /// Applies the next archive object, and returns the streams from which it may remove chunks.
@@ -50,7 +55,11 @@ impl<'a> WindowReplay<'a> {
             }
         }
         let earlier = self.replay.state.clone();
-        self.replay.apply_unless_foreign(archive, kek_id);
+        if let Err(mismatch) = self.replay.apply_unless_foreign(archive, kek_id) {
+            self.mismatches.push((scanner.chunks.names.archive(name), mismatch));
+            self.replay = Replay::default();
+            return Ok(Vec::new());
+        }
         self.record_time();
         let store = &scanner.chunks;
         let removals = earlier.streams().filter_map(|before| {

@@ -8,8 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use pyramid_protocol::pb::stored::v1::ChunkRef;
-use pyramid_protocol::pb::v1::StreamPermissions;
+use pyramid_protocol::pb::stored::v1::{ChunkRef, StreamPermissions};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
 use pyramid_state::State;
@@ -19,7 +18,7 @@ use super::archived::{self, ArchivedChunk, ChunkId};
 use super::audit::{self, CheckedChunks, LostObject};
 use super::listing::BucketListing;
 use super::replay::{self, Limit, Replay};
-use super::report::{LEFT_OUT_MS_MAX, Loss, RecoveryReport};
+use super::report::{LEFT_OUT_MS_MAX, Loss, RecoveryReport, UndoneChange};
 use super::scan::BucketScanner;
 use super::types::Error;
 
@@ -52,7 +51,9 @@ pub(super) async fn choose(
     // The log time from which changes are left out because objects are missing.
     let mut missing_from_ms = (!report.tail.is_empty()).then(|| newest.time_ms());
     let mut known = BTreeMap::new();
-    if let Some(time_ms) = until_ms.filter(|time_ms| *time_ms < newest.time_ms()) {
+    // A mismatch counts only if the replay to the requested time meets it.
+    let has_mismatch = report.losses.iter().any(Loss::is_mismatch);
+    if let Some(time_ms) = until_ms.filter(|time_ms| has_mismatch || *time_ms < newest.time_ms()) {
         limit = Limit::until(time_ms, &newest);
         let Some(earlier) = Box::pin(replay::until(scanner, listing, &limit)).await? else {
             let earliest_ms = Box::pin(replay::earliest_ms(scanner, listing)).await?;
@@ -61,6 +62,8 @@ pub(super) async fn choose(
             });
         };
         (replay, report.tail) = earlier;
+        report.losses.retain(|it| !it.is_mismatch());
+        report.losses.splice(..0, report.tail.iter().filter(|it| it.is_mismatch()).cloned());
         report.tail.retain(|it| !report.losses.contains(it));
         let is_reached = replay.next_object_ms.as_ref().is_some_and(|it| *it.end() > time_ms);
         missing_from_ms = (!is_reached).then(|| replay.state.time_ms());
@@ -238,22 +241,24 @@ fn add_left_out(
 }
 
 /// Describes the rotations, revocations and deletions that `newest` has and `state` lacks.
-fn undone(state: &State, newest: &State) -> Vec<String> {
+fn undone(state: &State, newest: &State) -> Vec<UndoneChange> {
     let (mut warnings, mut is_rotated) = (Vec::new(), newest.is_kek_retired(state.kek_id()));
     for stream in state.streams_by_name("", None) {
         let name = &stream.name;
         let Some(later) = newest.stream(stream.id) else {
             // No State shows how far the stream got before its deletion.
             let next = stream.next;
-            warnings.push(format!(
+            let message = format!(
                 "the deletion of stream {name} is undone, and any records from offset {next} on are \
                  left out"
-            ));
+            );
+            warnings.push(UndoneChange { stream: Some(name.to_string()), message });
             continue;
         };
         is_rotated |= later.key_generation() > stream.key_generation();
         if !grants(&stream.permissions).is_subset(&grants(&later.permissions)) {
-            warnings.push(format!("a revocation on stream {name} is undone: repeat it"));
+            let message = format!("a revocation on stream {name} is undone: repeat it");
+            warnings.push(UndoneChange { stream: Some(name.to_string()), message });
         }
     }
     for subscription in state.subscriptions("") {
@@ -266,12 +271,13 @@ fn undone(state: &State, newest: &State) -> Vec<String> {
         });
         if !is_kept {
             let name = &subscription.name;
-            warnings.push(format!("a revocation on subscription {name} is undone: repeat it"));
+            let message = format!("a revocation on subscription {name} is undone: repeat it");
+            warnings.push(UndoneChange { stream: None, message });
         }
     }
     if is_rotated {
         let text = "a key rotation is undone: keep the old key, and watch `pyramid keys status`";
-        warnings.insert(0, text.to_owned());
+        warnings.insert(0, UndoneChange { stream: None, message: text.to_owned() });
     }
     warnings
 }

@@ -10,8 +10,7 @@ use std::ops::Range;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::limits::STREAM_NAME_BYTES_MAX;
 use pyramid_protocol::pb::UNKNOWN_UID;
-use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::v1::StreamSettings;
+use pyramid_protocol::pb::stored::v1::{self as stored, StreamSettings};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
 use pyramid_state::{FIRST_DIGEST, FIRST_REVISION, State};
@@ -22,7 +21,7 @@ use super::chain::{self, ChainEnd, ChainLink};
 use super::listing::BucketListing;
 use super::replay::{self, Replay};
 use super::report::{Loss, RecoveryReport, SkippedObject};
-use super::scan::{BucketScanner, FoundKey, GETS_MAX, StreamObjects};
+use super::scan::{BucketScanner, FoundKey, GETS_MAX, RejectedChunk, StreamObjects};
 use super::types::{Error, RecoveryPhase};
 
 /// A stream as its objects show it.
@@ -121,6 +120,11 @@ async fn read_stream(
     for (name, head) in heads {
         match head {
             Ok(link) => links.push(link),
+            // No feature level protects this recovery, which would leave out the chunk's records.
+            Err(error @ RejectedChunk::NewerVersion(_)) => {
+                let key = scanner.chunks.names.chunk(&name);
+                return Err(Error::UnsupportedVersion { key, reason: error.to_string() });
+            }
             Err(error) => {
                 let key = scanner.chunks.names.chunk(&name);
                 rejected.push((name.base_offset, SkippedObject { key, reason: error.to_string() }));

@@ -3,6 +3,9 @@
 //! Whole objects are applied, so the result is a complete prefix of the lost log. Every object that
 //! reaches beyond that prefix, or contradicts it, is reported. The exceptions are the late uploads of a
 //! fenced Writer. A [`Limit`] ends the replay earlier.
+//!
+//! The replay also ends before an object with an outcome that differs from its own. All earlier
+//! outcomes are the same, so that prefix has the offsets of the lost log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -26,6 +29,7 @@ use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
 use super::types::{Error, RecoveryPhase};
 use crate::objects::archive::{self, Archive, EntryDigest, ListedArchive, ReplayEntry};
 use crate::objects::log_listing::{self, LogPosition};
+use crate::objects::outcomes::OutcomeMismatch;
 
 /// The number of unused archive objects that are read to name the streams in them.
 const INSPECTED_OBJECTS_MAX: usize = 32;
@@ -76,7 +80,7 @@ impl Limit {
 }
 
 /// The lost log, as far as it has been applied.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Replay {
     pub(super) state: State,
     /// The batches that only the archive holds.
@@ -105,6 +109,7 @@ pub(super) struct Replay {
 }
 
 /// The chunks that replace a section of an index.
+#[derive(Clone)]
 pub(super) struct Repair {
     pub(super) stream_id: StreamId,
     pub(super) chunks: Vec<ChunkRef>,
@@ -122,8 +127,10 @@ struct Rest {
     forged: Vec<ObjectKey>,
     /// The objects of another history.
     conflicting: Vec<ListedArchive>,
-    /// The objects after a gap.
+    /// The objects after a gap, and those from a mismatch on.
     unreached: Vec<ListedArchive>,
+    /// The object with an outcome that differs, and its [`Loss::OutcomeMismatch`].
+    mismatch: Option<(ListedArchive, Loss)>,
 }
 
 /// Continues the `earlier` replay, or else starts from the newest snapshot that leads to a complete
@@ -150,7 +157,9 @@ pub(super) async fn run(
         ..RecoveryReport::default()
     };
     replay.report_rest(scanner, listing, rest, &mut report).await?;
-    replay.report_twin(scanner, listing, &mut report).await?;
+    if let Some(key) = replay.find_twin(scanner, listing).await? {
+        report.losses.push(Loss::OtherHistory { key, epoch: replay.state.epoch() });
+    }
     replay.report_earlier_epochs(scanner, file, &mut report).await?;
     // Only a Writer records its term. A recovery that was interrupted has used no epoch.
     let used = file.filter(|file| file.holder.term.is_some()).map(|file| file.epoch);
@@ -159,13 +168,18 @@ pub(super) async fn run(
     Ok((replay, report))
 }
 
-/// Returns the newest complete state within `limit`, if the bucket still has one.
+/// Returns the newest complete state within `limit`, if the bucket still has one. A state before a
+/// mismatch does not count, because the caller would give up later records without a loss.
 pub(super) async fn up_to(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     limit: &Limit,
 ) -> Result<Option<Replay>, Error> {
-    Ok(try_start(scanner, listing, limit).await?.map(|(replay, _)| replay))
+    match try_start(scanner, listing, limit).await {
+        Ok(Some((replay, Rest { mismatch: None, .. }))) => Ok(Some(replay)),
+        Ok(_) | Err(Error::OutcomeMismatch(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 async fn try_start(
@@ -225,16 +239,17 @@ pub(super) async fn beyond(
     listing: &mut BucketListing,
     rebuilt: &State,
 ) -> Result<Vec<Loss>, Error> {
-    let archived = match start(scanner, listing, &Limit::NONE).await {
-        Ok((replay, _)) => replay.state,
+    let (archived, mismatch) = match start(scanner, listing, &Limit::NONE).await {
+        Ok((replay, rest)) => (replay.state, rest.mismatch),
         Err(error) if error.is_store_failure() => return Err(error),
+        Err(Error::OutcomeMismatch(loss)) => return Ok(vec![loss]),
         Err(_) => return Ok(Vec::new()),
     };
     let left_out = archived.streams_by_name("", None).filter_map(|stream| {
         let from = rebuilt.stream(stream.id).map_or(stream.first, |it| it.next.max(stream.first));
         (from < stream.next).then(|| Loss::LeftOut { stream: stream.name.to_string(), from })
     });
-    Ok(left_out.collect())
+    Ok(mismatch.map(|(_, loss)| loss).into_iter().chain(left_out).collect())
 }
 
 /// Returns how many of the listed snapshots remain without the newest ones that exceed `limit`. Only
@@ -282,6 +297,7 @@ async fn start(
     // Before the first snapshot, the archive starts with the first entry.
     starts.extend(listing.has_all_snapshots().then_some(None));
     let (mut unreadable, mut has_opened, mut newest_ms) = (Vec::new(), false, 0);
+    let mut mismatch: Option<(ListedArchive, Loss)> = None;
     for snapshot in starts {
         let mut replay = Replay { newest_ms, ..Replay::default() };
         if let Some((name, len)) = snapshot {
@@ -298,14 +314,20 @@ async fn start(
                 }
             }
         }
-        let rest = replay.extend(scanner, listing, limit).await?;
+        let mut rest = replay.extend(scanner, listing, limit).await?;
+        // The mismatch that left a newer snapshot incomplete counts until a replay gets past it.
+        mismatch.take_if(|(it, _)| it.name.last < replay.state.next_index());
+        mismatch = rest.mismatch.take().or(mismatch);
         if replay.is_complete() {
             replay.unreadable = unreadable.into_iter().map(skip).collect();
-            return Ok((replay, rest));
+            return Ok((replay, Rest { mismatch, ..rest }));
         }
         newest_ms = replay.state.time_ms().max(newest_ms);
         has_opened |= replay.state.applied().is_some();
         unreadable.extend(rest.unreadable.into_iter().filter(|_| snapshot.is_none()));
+    }
+    if let Some((_, loss)) = mismatch {
+        return Err(Error::OutcomeMismatch(loss));
     }
     let mut errors = unreadable.into_iter().map(|(_, _, error)| error);
     let first = errors.next();
@@ -345,7 +367,10 @@ impl Replay {
             })
     }
 
-    /// Applies the objects that continue the log within `limit`.
+    /// Applies the objects that continue the log within `limit`, up to the first with a mismatch.
+    ///
+    /// That object is partly applied by then, so the replay is repeated without it. A clone before
+    /// each object would copy the live index, and every stream that the object changes.
     async fn extend(
         &mut self,
         scanner: &BucketScanner,
@@ -354,11 +379,33 @@ impl Replay {
     ) -> Result<Rest, Error> {
         let (epoch, next) = (self.state.epoch(), self.state.next_index());
         listing.add_archive_from(&scanner.chunks, (epoch, next)).await?;
-        let objects = archive::continuing(&listing.archive, epoch..u32::MAX, next);
+        let mut objects = archive::continuing(&listing.archive, epoch..u32::MAX, next);
+        let (start, mut unused, mut mismatch) = (self.clone(), Vec::new(), None);
+        loop {
+            let mut rest = Box::pin(self.apply_objects(scanner, &objects, limit)).await?;
+            let Some((listed, loss)) = rest.mismatch.take() else {
+                objects.retain(|it| it.name.first > self.state.next_index());
+                objects.append(&mut unused);
+                return Ok(Rest { unreached: objects, mismatch, ..rest });
+            };
+            let count = objects.iter().take_while(|it| **it != listed).count();
+            unused.splice(..0, objects.drain(count..));
+            mismatch = Some((listed, loss));
+            self.clone_from(&start);
+        }
+    }
+
+    /// Applies `objects` up to a gap or `limit`. After an error or a mismatch, the replay is invalid.
+    async fn apply_objects(
+        &mut self,
+        scanner: &BucketScanner,
+        objects: &[ListedArchive],
+        limit: &Limit,
+    ) -> Result<Rest, Error> {
         let ends = objects.iter().flat_map(|it| [it.name.first.saturating_sub(1), it.name.last]);
         let (ends, mut rest): (BTreeSet<u64>, _) = (ends.collect(), Rest::default());
         scanner.start(RecoveryPhase::Replaying, objects.len());
-        let mut reader = ArchiveReader::new(scanner, objects.clone());
+        let mut reader = ArchiveReader::new(scanner, objects.to_vec());
         while reader.peek().is_some_and(|it| it.name.first <= self.state.next_index())
             && !(limit.ends_when_complete && self.is_complete())
             && let Some(ReadArchive { listed, key, opened }) = reader.next().await?
@@ -377,19 +424,23 @@ impl Replay {
                         self.next_object_ms = Some(times);
                         break;
                     }
-                    self.apply(&archive, &ends);
-                    self.applied.push(listed);
+                    let compared = self.apply(&archive, &ends);
+                    // An unknown level has other rules, and so explains a mismatch.
                     let level = self.state.feature_level();
                     if !is_known_feature_level(level) {
                         let reason = format!("it has feature level {level}");
                         return Err(Error::UnsupportedVersion { key, reason });
                     }
+                    if let Err(mismatch) = compared {
+                        let reason = mismatch.to_string();
+                        rest.mismatch = Some((listed, Loss::OutcomeMismatch { key, reason }));
+                        break;
+                    }
+                    self.applied.push(listed);
                 }
                 Ok(_) => {}
             }
         }
-        let next = self.state.next_index();
-        rest.unreached.extend(objects.into_iter().filter(|it| it.name.first > next));
         Ok(rest)
     }
 
@@ -411,6 +462,9 @@ impl Replay {
 
     /// Returns whether an object and the applied entries are from one history where they meet.
     fn agrees_with(&self, archive: &Archive) -> bool {
+        if archive.history.contradicts(&self.state) {
+            return false;
+        }
         let (Some(applied), Some(first)) = (self.state.applied(), archive.entries.first()) else {
             return true;
         };
@@ -428,35 +482,45 @@ impl Replay {
     }
 
     /// Applies the new entries of an object that leaves no gap, unless it is forged or from another
-    /// history.
-    pub(super) fn apply_unless_foreign(&mut self, archive: &Archive, kek_id: &str) {
-        if !self.state.is_kek_retired(kek_id) && self.agrees_with(archive) {
-            self.apply(archive, &BTreeSet::new());
+    /// history. After an error, the replay must be dropped.
+    pub(super) fn apply_unless_foreign(
+        &mut self,
+        archive: &Archive,
+        kek_id: &str,
+    ) -> Result<(), OutcomeMismatch> {
+        if self.state.is_kek_retired(kek_id) || !self.agrees_with(archive) {
+            return Ok(());
         }
+        self.apply(archive, &BTreeSet::new())
     }
 
-    fn apply(&mut self, archive: &Archive, ends: &BTreeSet<u64>) {
+    fn apply(&mut self, archive: &Archive, ends: &BTreeSet<u64>) -> Result<(), OutcomeMismatch> {
         let next = self.state.next_index();
-        for ReplayEntry { id, head, entry, .. } in &archive.entries {
+        for archived in &archive.entries {
+            let ReplayEntry { id, head, entry, .. } = archived;
             if id.index >= next {
-                self.live.apply(&self.state.apply(*id, entry));
+                let applied = self.state.apply(*id, entry);
+                archived.check_outcomes(&self.state, &applied)?;
+                self.live.apply(&applied);
                 if ends.contains(&id.index) {
                     self.digests.insert(id.index, archive::digest(id.term, head));
                 }
             }
         }
         self.interval_ms = archive.interval_ms;
+        Ok(())
     }
 
     async fn report_rest(
         &self,
         scanner: &BucketScanner,
         listing: &BucketListing,
-        Rest { unreadable, forged, conflicting, unreached }: Rest,
+        Rest { unreadable, forged, conflicting, unreached, mismatch }: Rest,
         report: &mut RecoveryReport,
     ) -> Result<(), Error> {
         let (names, next) = (&scanner.chunks.names, self.state.next_index());
         let epoch = self.state.epoch();
+        report.losses.extend(mismatch.map(|(_, loss)| loss));
         let newest =
             listing.snapshots.last().filter(|(it, _)| (it.epoch, it.index) >= (epoch, next));
         let mut newest = newest.map(|(name, _)| (name.index + 1, scanner.snapshot_key(name)));
@@ -484,7 +548,10 @@ impl Replay {
             inspect(scanner, &unreached).await?;
         report.newest_ms = report.newest_ms.max(newest_ms);
         let has_later_epoch = listing.epoch_max() > epoch;
-        let is_unfinished = present_end == next
+        // An object with a mismatch continues the log, although it is not applied.
+        let has_gap = unreached.first().is_none_or(|it| it.name.first > next);
+        let is_unfinished = has_gap
+            && present_end == next
             && unreadable.is_none()
             && !has_later_snapshot
             && !has_later_epoch
@@ -495,7 +562,7 @@ impl Replay {
         let list = if has_later_epoch { &mut report.losses } else { &mut report.tail };
         if is_unfinished {
             list.push(Loss::UnfinishedUpload { entries: next..end });
-        } else if present_end == next || present_end < end {
+        } else if has_gap && (present_end == next || present_end < end) {
             list.push(Loss::ArchiveGap { entries: present_end..end, next: key });
         }
         list.extend(self.left_out(&streams, epoch));
@@ -504,12 +571,11 @@ impl Replay {
 
     /// Looks for a snapshot of another recovery, which has started the same epoch in a copy of the
     /// bucket. Its log may be shorter than this one, so that its archive was never compared.
-    async fn report_twin(
+    async fn find_twin(
         &self,
         scanner: &BucketScanner,
         listing: &BucketListing,
-        report: &mut RecoveryReport,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<ObjectKey>, Error> {
         let (epoch, own) = (self.state.epoch(), self.state.epoch_starts().last());
         let mut others = listing.snapshots.clone();
         others.retain(|(it, _)| {
@@ -523,11 +589,10 @@ impl Replay {
             if let Ok(other) = scanner.snapshot(&name, len).await?
                 && other.epoch_starts().last() != own
             {
-                report.losses.push(Loss::OtherHistory { key, epoch });
-                break;
+                return Ok(Some(key));
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Looks at the objects that earlier epochs have stored after their recovery.

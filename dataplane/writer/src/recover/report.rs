@@ -35,7 +35,7 @@ pub struct RecoveryReport {
     /// `losses` has [`Loss::EndsEarly`].
     pub tail: Vec<Loss>,
     /// The rotations, revocations and deletions that the earlier end undoes.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<UndoneChange>,
     /// The missing or damaged objects that are rebuilt from the archive or from other chunks.
     pub rebuilt_objects: Vec<ObjectKey>,
     /// The number of chunks before the recovery window, which are not checked.
@@ -72,7 +72,9 @@ impl RecoveryReport {
     #[must_use]
     pub fn advice(&self) -> &'static str {
         if self.losses.iter().any(|it| matches!(it, Loss::GoesBack { .. })) {
-            "--until takes all streams back, whereas --export reads one without changing anything"
+            "--until takes all streams back, whereas `pyramid export` only reads one"
+        } else if self.losses.iter().any(Loss::is_mismatch) {
+            "use the version that wrote the archive"
         } else if self.has_unfinished_upload()
             && self.losses.iter().all(|it| matches!(it, Loss::EndsEarly { .. }))
         {
@@ -162,6 +164,13 @@ pub enum Loss {
     /// An object that may hold later records cannot be used.
     #[error("{} may hold later records, but cannot be used: {}", .0.key, .0.reason)]
     Unusable(SkippedObject),
+    /// This version decides an archived append or command differently than the Writer did. `reason`
+    /// has the log index, the stream and both outcomes.
+    #[error(
+        "this version cannot replay {key}: {reason}; recover with the version of Pyramid that wrote \
+         the archive, and if this is that version, check whether the store holds two histories"
+    )]
+    OutcomeMismatch { key: ObjectKey, reason: String },
     /// Another log has stored objects here too.
     #[error(
         "the store holds two histories: {key} is not part of the one in epoch {epoch}; move the \
@@ -191,10 +200,24 @@ impl Loss {
             | Self::GoesBack { .. }
             | Self::ArchiveEndsEarly
             | Self::Unusable(_)
+            | Self::OutcomeMismatch { .. }
             | Self::OtherHistory { .. }
             | Self::MissingEpoch { .. } => None,
         }
     }
+
+    pub(super) fn is_mismatch(&self) -> bool {
+        matches!(self, Self::OutcomeMismatch { .. })
+    }
+}
+
+/// A rotation, revocation or deletion that a recovery undoes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UndoneChange {
+    /// The name of the stream, if the change concerns one.
+    pub stream: Option<String>,
+    /// What is undone, and what to do about it.
+    pub message: String,
 }
 
 /// An object that a recovery does not use.

@@ -58,6 +58,8 @@ pub(super) enum RejectedChunk {
     Unauthentic,
     #[error("no readable key object has generation {0} of the stream key")]
     MissingKey(u32),
+    #[error("it is a chunk of version {0}")]
+    NewerVersion(u16),
 }
 
 pub(super) struct BucketScanner {
@@ -121,6 +123,7 @@ impl BucketScanner {
             |bytes: &Bytes| snapshot_object::open(key.as_str(), bytes, cluster_id, place, &keks);
         let image = match self.read(&key, len, open).await? {
             Ok(image) => image,
+            Err(OpenError::Unsupported { .. }) => return Err(Error::unknown_format(key)),
             Err(error) => return Ok(Err(error)),
         };
         // An authentic image that does not decode was written by a newer version.
@@ -150,6 +153,7 @@ impl BucketScanner {
             // Read one byte more than the maximum length to detect an oversized object.
             match self.read(&key, KEY_OBJECT_BYTES_MAX + 1, open).await? {
                 Ok(found) => opened.push(found),
+                Err(OpenError::Unsupported { .. }) => return Err(Error::unknown_format(key)),
                 Err(error) => failure = Some(error),
             }
         }
@@ -177,6 +181,11 @@ impl BucketScanner {
                 .map_or(RejectedChunk::Unauthentic, |header| {
                     RejectedChunk::MissingKey(header.key_generation)
                 });
+            if let Some(version) = chunk::newer_version(&found.bytes, key) {
+                rejected = RejectedChunk::NewerVersion(version);
+                // Only the whole head shows whether just the version is damaged.
+                len = chunk::HEAD_LEN_MAX as u64;
+            }
             // A large chunk has a longer frame table.
             len = len.max(chunk::head_len(&found.bytes).unwrap_or_default());
         }
@@ -268,6 +277,9 @@ impl<'a> ArchiveReader<'a> {
         loop {
             let opened = self.open(listed, key.clone(), bytes).await?;
             if opened.is_ok() || reads == READS_MAX {
+                if matches!(opened, Err(OpenError::Unsupported { .. })) {
+                    return Err(Error::unknown_format(key));
+                }
                 self.scanner.count_step();
                 return Ok(Some(ReadArchive { listed, key, opened }));
             }

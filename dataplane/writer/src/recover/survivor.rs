@@ -20,9 +20,9 @@ use pyramid_protocol::pb::stored::v1::{self as stored, UncertainStream};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{LogId, Offset, StreamId};
 use pyramid_runtime::Entropy;
-use pyramid_state::State;
 use pyramid_state::entry::{Entry, Stamp};
 use pyramid_state::view::View;
+use pyramid_state::{State, history_id};
 use pyramid_storage::ObjectKey;
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::object_names::ChunkName;
@@ -31,6 +31,7 @@ use pyramid_wal::{LogEntry, Vote, Wal, WalIdentity};
 use tokio::sync::oneshot;
 
 use crate::log::raft::Members;
+use crate::objects::archive::History;
 use crate::objects::archiver::ArchiveUploader;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::Error as UploadError;
@@ -65,12 +66,12 @@ pub(crate) enum Error {
     Loss { key: ObjectKey },
     #[error(
         "{key} is missing or outdated, so this replica does not reach the Writer's object store; \
-         check --object-store and --object-prefix"
+         check --object-store and --store-prefix"
     )]
     OtherStore { key: ObjectKey },
     #[error(
         "the object store lacks {key}, which this replica's log refers to, so it may be an outdated \
-         copy; check --object-store and --object-prefix, restore the object, or run `pyramid recover`"
+         copy; check --object-store and --store-prefix, restore the object, or run `pyramid recover`"
     )]
     MissingObject { key: ObjectKey },
     #[error(
@@ -174,7 +175,8 @@ impl Survivor {
             }
         }
         let entries = self.epoch_entries(&log, fence);
-        self.archive(&fencer.chunks, fence.epoch, archive_from, &entries)
+        let history = History { epoch: fence.epoch, id: history_id(fence.incarnation) };
+        self.archive(&fencer.chunks, history, archive_from, &entries)
             .await
             .map_err(recover::Error::Upload)?;
         self.append(entries).await?;
@@ -273,7 +275,7 @@ impl Survivor {
     async fn archive(
         &self,
         chunks: &ChunkStore,
-        epoch: u32,
+        history: History,
         from: Option<u64>,
         entries: &[LogEntry],
     ) -> Result<(), UploadError> {
@@ -287,9 +289,9 @@ impl Survivor {
         let end = self.view.read(|state, _| state.next_index());
         let next = match from {
             Some(from) => from,
-            None => uploader.first_missing(epoch).await?,
+            None => uploader.first_missing(history.epoch).await?,
         };
-        uploader.start_epoch(epoch, next..end, entries).await
+        uploader.start_epoch(history, next..end, entries).await
     }
 
     /// Appends and commits the entries that start the epoch.

@@ -11,7 +11,7 @@ use pyramid_storage::{
     DamagedError, Keks, ObjectKey, ObjectNames, ObjectStore, cluster_file, object_store,
 };
 
-use super::report::RecoveryReport;
+use super::report::{Loss, RecoveryReport};
 use crate::log::data_dir;
 use crate::objects::index;
 use crate::objects::{self, snapshot};
@@ -38,7 +38,7 @@ pub struct RecoverySource {
 pub struct Options {
     /// Take over the objects even if their Writer is still running or `cluster.json` is missing.
     pub take_over: bool,
-    /// Continue although the report has a [`super::Loss`].
+    /// Continue although the report has a [`Loss`].
     pub allow_loss: bool,
     /// Ignore the snapshots and the archive, and rebuild the streams from their chunks.
     pub from_chunks: bool,
@@ -178,14 +178,21 @@ pub enum Error {
     /// An archive object that was applied cannot be read a second time.
     #[error("the archive has changed during the recovery: {0}; run it again")]
     Changed(String),
-    /// A newer version of the Writer wrote an object.
-    #[error("this version cannot read {key}: {reason}; recover with a newer version")]
+    /// A newer version of the Writer wrote an object. A header that says so cannot be authenticated,
+    /// so it may also be damaged.
+    #[error(
+        "this version cannot read {key}: {reason}; recover with a newer version; if no newer version \
+         has used this bucket, the object is damaged: move it away"
+    )]
     UnsupportedVersion {
         /// The key of the object.
         key: ObjectKey,
         /// The decoding error.
         reason: String,
     },
+    /// No complete state precedes a [`Loss::OutcomeMismatch`], so it cannot be accepted.
+    #[error("{0}; no complete state precedes that object, so --allow-loss does not help")]
+    OutcomeMismatch(Loss),
     /// The recovered State violates an invariant.
     #[error("the objects contradict each other; recover with the version that wrote them")]
     Image(#[source] ImageError),
@@ -225,6 +232,7 @@ impl From<index::Error> for Error {
     fn from(error: index::Error) -> Self {
         match error {
             index::Error::Store(error) => Self::Store(error),
+            index::Error::Unsupported { key } => Self::unknown_format(key),
             index::Error::Key(_) | index::Error::LostPage { .. } => {
                 Self::Changed(error_chain(&error))
             }
@@ -233,6 +241,10 @@ impl From<index::Error> for Error {
 }
 
 impl Error {
+    pub(super) fn unknown_format(key: ObjectKey) -> Self {
+        Self::UnsupportedVersion { key, reason: "it has an unknown field or format".to_owned() }
+    }
+
     /// Returns whether the object store failed, so that the same request may succeed later.
     #[must_use]
     pub fn is_store_failure(&self) -> bool {

@@ -169,8 +169,8 @@ impl Recovery {
             && behind_ms > 0
         {
             result.findings.push(Finding::general(format!(
-                "the backup is {} s older than --max-age allows: check that the Writer runs, and \
-                 that its bucket is replicated",
+                "the backup is {} s older than --max-staleness allows: check that the Writer runs, \
+                 and that its bucket is replicated",
                 behind_ms.div_ceil(1_000)
             )));
         }
@@ -282,6 +282,13 @@ impl Recovery {
             }
         }
         result.earliest_ms = replay.earliest_ms.unwrap_or(state.time_ms());
+        for (key, mismatch) in replay.mismatches {
+            let problem = format!(
+                "cannot be replayed by this version: {mismatch}; for --until, use the version of \
+                 Pyramid that wrote the archive"
+            );
+            result.findings.push(Finding::of(&key, &problem));
+        }
         for (key, error) in failed {
             // A running Writer may have deleted the object since it was listed.
             if !needs_retired_key(&error, state) && scanner.chunks.get(&key, 1).await?.is_some() {

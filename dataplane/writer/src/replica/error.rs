@@ -76,7 +76,9 @@ impl Error {
                 data_dir::Error::Io { .. } | data_dir::Error::NoSpace { .. } => ExitCode::Io,
                 data_dir::Error::Quarantined { .. } => ExitCode::Damaged,
                 data_dir::Error::NodeMismatch { .. } => ExitCode::OtherReplica,
-                data_dir::Error::Unsupported { .. } => ExitCode::Unsupported,
+                data_dir::Error::Unsupported { .. } | data_dir::Error::UnknownField { .. } => {
+                    ExitCode::Unsupported
+                }
             },
             Self::OpenLog(error) => match error {
                 wal::OpenError::Io { .. } => ExitCode::Io,

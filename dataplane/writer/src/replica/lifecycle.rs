@@ -147,11 +147,11 @@ fn bootstrap(
     if let (DataDirState::Member(identity), Some(member)) = (directory.contents(), member) {
         return match kind {
             _ if identity.cluster_id != cluster_id => refuse(
-                Reason::Foreign,
+                Reason::WrongCluster,
                 "this replica belongs to another cluster; use an empty data directory",
             ),
             BootstrapKind::Adopt(node_id) if node_id != identity.node_id => refuse(
-                Reason::Foreign,
+                Reason::WrongCluster,
                 &format!("this replica is already node {}", identity.node_id),
             ),
             BootstrapKind::Survive { epoch, allow_loss }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::Canary;
-use pyramid_protocol::pb::stored::v1::SetWalBudgets;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::pb::v1::{FaultKind, Fence};
+use pyramid_protocol::pb::stored::v1::{Fence, SetWalBudgets};
+use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_storage::Keks;
 use pyramid_storage::keys::UnwrapError;
 use tokio::time::{sleep, timeout};

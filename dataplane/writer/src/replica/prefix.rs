@@ -55,7 +55,7 @@ pub(super) async fn check_bootstrap(
     ignore_other_clusters: bool,
     found: &watch::Sender<Vec<pb::FoundCluster>>,
 ) -> Result<(), Refusal> {
-    let ids = find_clusters(&parts.store, &parts.config.object_prefix).await?;
+    let ids = find_clusters(&parts.store, &parts.config.store_prefix).await?;
     let obstacle = ids.iter().copied().find(|id| *id == new || !ignore_other_clusters);
     let Some(obstacle) = obstacle else { return Ok(()) };
     let described = describe_all(parts, &ids).await;
@@ -70,7 +70,7 @@ pub(super) async fn refresh(parts: &MemberParts, found: &watch::Sender<Vec<pb::F
     while !is_empty() {
         sleep(REFRESH_INTERVAL).await;
         parts.keks.reload_unchecked(parts.threads).await;
-        if let Ok(ids) = find_clusters(&parts.store, &parts.config.object_prefix).await {
+        if let Ok(ids) = find_clusters(&parts.store, &parts.config.store_prefix).await {
             let described = describe_all(parts, &ids).await;
             found.send_replace(described);
         }
@@ -104,7 +104,7 @@ fn prefix_in_use(id: ClusterId) -> Refusal {
     let message = format!(
         "the object store already holds cluster {id} below this prefix; to keep its records, \
          restore its volumes, or run `pyramid recover` with its key; to start afresh, use another \
-         --object-prefix, or delete the objects in the directory of that cluster"
+         --store-prefix, or delete the objects in the directory of that cluster"
     );
     Refusal::new(Reason::AlreadyExists, message)
 }
@@ -119,7 +119,7 @@ async fn describe_all(parts: &MemberParts, ids: &[ClusterId]) -> Vec<pb::FoundCl
 
 /// Leaves out what cannot be read. The result only informs a choice, and a recovery checks it all.
 async fn describe(parts: &MemberParts, id: ClusterId) -> pb::FoundCluster {
-    let names = ObjectNames::new(&parts.config.object_prefix, id);
+    let names = ObjectNames::new(&parts.config.store_prefix, id);
     let chunks = ChunkStore {
         store: Arc::new(RetryingStore::new(Arc::clone(&parts.store), TRIES_MAX)),
         names: names.expect("the prefix was checked when the settings were read"),
@@ -134,7 +134,9 @@ async fn describe(parts: &MemberParts, id: ClusterId) -> pb::FoundCluster {
         Some(Err(OpenError::UnknownKek { kek_id, .. } | OpenError::WrongKek { kek_id, .. })) => {
             (0, kek_id)
         }
-        Some(Err(OpenError::Damaged(_))) | None => (0, String::new()),
+        Some(Err(OpenError::Damaged(_) | OpenError::Unsupported { .. })) | None => {
+            (0, String::new())
+        }
     };
     pb::FoundCluster {
         cluster_id: id.as_bytes().to_vec().into(),

@@ -170,7 +170,7 @@ async fn try_recover(
     status: &watch::Sender<pb::Recovery>,
 ) -> Result<RecoveryReport, recover::Error> {
     let MemberParts { config, store, keks, entropy, threads, wal, .. } = parts;
-    let names = ObjectNames::new(&config.object_prefix, ClusterId::new(cluster_id));
+    let names = ObjectNames::new(&config.store_prefix, ClusterId::new(cluster_id));
     let source = RecoverySource {
         store: Arc::clone(store),
         names: names.expect("the prefix was checked when the settings were read"),
@@ -203,7 +203,7 @@ fn log_findings(report: &RecoveryReport) {
         tracing::warn!(%left_out, "the recovery ends before the newest objects");
     }
     for warning in &report.warnings {
-        tracing::warn!(warning, "the recovery undoes a change");
+        tracing::warn!(warning = warning.message.as_str(), "the recovery undoes a change");
     }
     for key in &report.rebuilt_objects {
         tracing::warn!(%key, "the recovery rebuilds a missing or damaged object");

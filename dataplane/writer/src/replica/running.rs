@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use pyramid_protocol::Canary;
-use pyramid_protocol::pb::v1::{self as pb, Fence};
+use pyramid_protocol::pb::stored::v1::Fence;
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::{Clock, Entropy, Threads, millis};
 use pyramid_state::view::View;
 use pyramid_storage::{ClusterId, ObjectNames, ObjectStore};
@@ -209,8 +210,8 @@ pub(super) fn chunks(
     wal: &Wal,
 ) -> Result<ChunkStore, Error> {
     let MemberParts { config, disk, store, keks, threads, .. } = parts;
-    let names = ObjectNames::new(&config.object_prefix, ClusterId::new(identity.cluster_id))
-        .map_err(settings("--object-prefix"))?;
+    let names = ObjectNames::new(&config.store_prefix, ClusterId::new(identity.cluster_id))
+        .map_err(settings("--store-prefix"))?;
     let store = SharedVolume {
         store: Arc::clone(store),
         disk: Arc::clone(disk),

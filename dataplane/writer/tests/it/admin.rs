@@ -46,7 +46,7 @@ async fn empty_replica_waits_and_bootstraps_once() {
     assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1));
     assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1));
     let other_cluster = writer.bootstrap([8; 16]).await.unwrap_err();
-    assert_eq!(kind_of(&other_cluster), (Reason::Foreign, Effect::NoEffect, false));
+    assert_eq!(kind_of(&other_cluster), (Reason::WrongCluster, Effect::NoEffect, false));
     let member = writer.get_info().await;
     assert_eq!((member.data_state(), member.node_id, member.leader), (DataState::Member, 1, true));
     assert_eq!(member.cluster_id, CLUSTER.to_vec());
@@ -55,7 +55,7 @@ async fn empty_replica_waits_and_bootstraps_once() {
 
     let request = pb::PutStreamsRequest { cluster_id: vec![8; 16].into(), streams: vec![] };
     let other_cluster = refusal(writer.admin.put_streams(request).await.unwrap_err());
-    assert_eq!(other_cluster.reason(), Reason::Foreign);
+    assert_eq!(other_cluster.reason(), Reason::WrongCluster);
     writer.stop().await;
 }
 
@@ -345,7 +345,7 @@ async fn operator_with_stale_term_is_fenced() {
     };
     assert_eq!(call(&mut writer, 7, "a").await, Ok(()));
     assert_eq!(call(&mut writer, 8, "b").await, Ok(()));
-    assert_eq!(call(&mut writer, 7, "c").await, Err(Reason::Fenced));
+    assert_eq!(call(&mut writer, 7, "c").await, Err(Reason::StaleTerm));
     assert_eq!(call(&mut writer, 8, "d").await, Ok(()));
     let page = config_page(&mut writer, "", 0).await;
     let names: Vec<_> = page.objects.iter().map(|object| object.name.as_str()).collect();

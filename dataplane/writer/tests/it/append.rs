@@ -1,10 +1,13 @@
 //! Tests of append sessions: ordering, validation, broken sessions, and idempotent producers.
 
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use prost::Message as _;
 use pyramid_client::append::{AppendSession, Options, PendingAppend};
 use pyramid_client::{Client, connection};
 use pyramid_protocol::limits::{
@@ -13,10 +16,14 @@ use pyramid_protocol::limits::{
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
+use pyramid_runtime::net::channel;
 use pyramid_runtime::{Entropy, SeededEntropy};
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::task::Task::{self, Checkpointer};
 use tokio::time::{Instant, sleep, timeout};
+use tonic::body::Body;
+use tonic::codegen::Service as _;
+use tonic::codegen::http::Request;
 
 use crate::harness::{
     BINARY_SEGMENT_FLAGS, DEADLINE, Session, append, kind_of, offsets, records, refusal_kind,
@@ -26,8 +33,10 @@ use crate::ops::wait_for_metric;
 
 const SESSION_BROKEN: (Reason, Effect, bool) = (Reason::SessionBroken, Effect::NoEffect, true);
 
-fn conditional_append(stream: &str, values: &[&str], next_offset: u64) -> pb::AppendRequest {
-    pb::AppendRequest { expected_next_offset: Some(next_offset), ..append(stream, values) }
+/// Returns an append to the stream `a` that expects `offset` in the epoch of `start`.
+fn conditional_append(start: pb::Position, values: &[&str], offset: u64) -> pb::AppendRequest {
+    let expected_next = Some(pb::Position { offset, ..start });
+    pb::AppendRequest { expected_next, ..append("a", values) }
 }
 
 #[tokio::test(start_paused = true)]
@@ -61,22 +70,23 @@ async fn responses_are_in_request_order() {
 #[tokio::test(start_paused = true)]
 async fn failed_expectation_writes_nothing() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
+    let start = writer.position("a", 0).await;
     let mut session = writer.session().await;
-    assert_eq!(offsets(session.append(conditional_append("a", &["x", "y"], 0)).await), (0, 2));
-    assert_eq!(offsets(session.append(conditional_append("a", &["z"], 2)).await), (2, 3));
+    assert_eq!(offsets(session.append(conditional_append(start, &["x", "y"], 0)).await), (0, 2));
+    assert_eq!(offsets(session.append(conditional_append(start, &["z"], 2)).await), (2, 3));
     for wrong in [0, 2, 4] {
         let mut session = writer.session().await;
-        let refusal = session.append(conditional_append("a", &["no"], wrong)).await.unwrap_err();
+        let refusal = session.append(conditional_append(start, &["no"], wrong)).await.unwrap_err();
         assert_eq!(
             (refusal.reason(), refusal.effect(), refusal.detail),
             (Reason::WrongOffset, Effect::NoEffect, Some(Detail::NextOffset(3)))
         );
     }
-    let of_later_epoch = pb::AppendRequest { epoch: 1, ..conditional_append("a", &["no"], 3) };
+    let of_later_epoch = conditional_append(pb::Position { epoch: 1, ..start }, &["no"], 3);
     let response = writer.session().await.append(of_later_epoch).await;
     let message = response.clone().unwrap_err().message;
     assert!(message.contains("has epoch 1, but this Writer is in epoch 0"), "{message}");
-    assert_eq!(refusal_kind(response), (Reason::Foreign, Effect::NoEffect, false));
+    assert_eq!(refusal_kind(response), (Reason::EpochAhead, Effect::NoEffect, false));
     assert_eq!(writer.info("a").await.next_offset, 3);
     writer.stop().await;
 }
@@ -84,12 +94,13 @@ async fn failed_expectation_writes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn appends_wait_for_an_earlier_expectation() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
+    let start = writer.position("a", 0).await;
     writer.put_stream("b").await;
     let mut session = writer.session().await;
     session.send(append("a", &["0"])).await;
-    session.send(conditional_append("a", &["1"], 1)).await;
+    session.send(conditional_append(start, &["1"], 1)).await;
     session.send(append("a", &["2"])).await;
-    session.send(conditional_append("a", &["no"], 7)).await;
+    session.send(conditional_append(start, &["no"], 7)).await;
     session.send(append("a", &["never"])).await;
     session.send(append("b", &["0"])).await;
     assert_eq!(offsets(session.response().await), (0, 1));
@@ -108,11 +119,42 @@ async fn mismatched_stream_id_is_refused() {
     let id = writer.put_stream("a").await.stream_id;
     let with_id = |id| pb::AppendRequest { stream_id: Some(id), ..append("a", &["x"]) };
     assert_eq!(offsets(writer.session().await.append(with_id(id)).await), (0, 1));
-    let refusal = writer.session().await.append(with_id(id ^ 1)).await.unwrap_err();
-    assert_eq!(
-        (refusal.reason(), refusal.effect(), refusal.detail),
-        (Reason::StreamRecreated, Effect::NoEffect, Some(Detail::NewStreamId(id)))
-    );
+    let other = pb::Position { stream_id: id ^ 1, epoch: 0, offset: 0 };
+    for request in [with_id(id ^ 1), conditional_append(other, &["x"], 1)] {
+        let refusal = writer.session().await.append(request).await.unwrap_err();
+        assert_eq!(
+            (refusal.reason(), refusal.effect(), refusal.detail),
+            (Reason::StreamRecreated, Effect::NoEffect, Some(Detail::NewStreamId(id)))
+        );
+    }
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_with_an_unknown_field_is_refused() {
+    let machine = Machine::new(&[]);
+    let config = machine.dir.config(&BINARY_SEGMENT_FLAGS);
+    let (mut writer, tenants) = machine.bootstrap_with_tenants(config).await;
+    writer.put_stream("a").await;
+    let mut message = append("a", &["x"]).encode_to_vec();
+    let field_15 = [0x78, 1];
+    message.extend(field_15);
+    let mut body = vec![0, 0, 0, 0, u8::try_from(message.len()).unwrap()];
+    body.extend(message);
+    let call =
+        Request::post("/pyramid.v1.Writer/Append").header("content-type", "application/grpc");
+    let call = call.body(Body::new(Full::new(Bytes::from(body)))).unwrap();
+
+    let mut channel = channel(tenants.writer_connector(), "in-memory:1").unwrap();
+    poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
+    let body = channel.call(call).await.unwrap().into_body().collect().await.unwrap().to_bytes();
+    let response = pb::AppendResponse::decode(body.slice(5..)).unwrap();
+    let Some(pb::append_response::Result::Refused(refusal)) = response.result else {
+        panic!("the append was written");
+    };
+    assert_eq!(kind_of(&refusal), (Reason::Invalid, Effect::NoEffect, false));
+    assert!(refusal.message.contains("field 15 of AppendRequest"), "{}", refusal.message);
+    assert_eq!(writer.info("a").await.next_offset, 0);
     writer.stop().await;
 }
 
@@ -162,14 +204,13 @@ async fn reopened_stream_needs_a_new_session() {
     assert_eq!(refusal_kind(response), (Reason::Closed, Effect::NoEffect, false));
     writer.set_closed("a", false).await;
     let response = before.append(append("a", &["y"])).await;
-    assert_eq!(refusal_kind(response), (Reason::StaleRevision, Effect::NoEffect, true));
+    assert_eq!(refusal_kind(response), (Reason::Dropped, Effect::NoEffect, true));
     assert_eq!(refusal_kind(before.append(append("a", &["z"])).await), SESSION_BROKEN);
     assert_eq!(offsets(writer.session().await.append(append("a", &["y"])).await), (1, 2));
     writer.stop().await;
 }
 
 fn encode_unchecked(record: pb::Record) -> Bytes {
-    use prost::Message;
     #[derive(Clone, PartialEq, prost::Message)]
     struct Records {
         #[prost(message, repeated, tag = "5")]
@@ -181,6 +222,7 @@ fn encode_unchecked(record: pb::Record) -> Bytes {
 #[tokio::test(start_paused = true)]
 async fn invalid_appends_are_refused_on_admission() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
+    let start = writer.position("a", 0).await;
     writer.put_stream("b").await;
     let good = append("a", &["x"]);
     let reserved = pb::Header { name: format!("{RESERVED_HEADER_PREFIX}x"), value: Bytes::new() };
@@ -212,7 +254,8 @@ async fn invalid_appends_are_refused_on_admission() {
         pb::AppendRequest { records_crc32c: Some(1), ..good.clone() },
         pb::AppendRequest { stream: String::new(), ..good.clone() },
         pb::AppendRequest { stream: "n".repeat(513), ..good.clone() },
-        pb::AppendRequest { expected_next_offset: Some(u64::MAX), ..good.clone() },
+        conditional_append(start, &["x"], u64::MAX),
+        conditional_append(pb::Position::default(), &["x"], 0),
         with_producer(0),
         with_producer(1 << 53),
     ];
@@ -307,9 +350,11 @@ async fn shutdown_responds_to_appends_in_flight() {
 async fn held_back_append_does_not_block_other_streams() {
     let (machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     writer.put_stream("b").await;
+    let start = writer.position("a", 0).await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
-    for request in [conditional_append("a", &["0"], 0), append("a", &["1"]), append("b", &["0"])] {
+    for request in [conditional_append(start, &["0"], 0), append("a", &["1"]), append("b", &["0"])]
+    {
         session.send(request).await;
     }
     sleep(Duration::from_secs(1)).await;
@@ -332,9 +377,10 @@ async fn held_back_appends_count_against_memory() {
     config.memory.calls = 1300 << 10;
     let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
     writer.put_stream("a").await;
+    let start = writer.position("a", 0).await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
-    session.send(conditional_append("a", &["0"], 0)).await;
+    session.send(conditional_append(start, &["0"], 0)).await;
     // Only two of these appends fit in memory.
     let large = append("a", &[&"x".repeat(400_000)]);
     for _ in 0..3 {
@@ -357,10 +403,16 @@ async fn held_back_appends_share_flushes_across_streams() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let names: Vec<_> = (0..STREAMS).map(|number| format!("s{number}")).collect();
     writer.put_streams(&names).await;
+    let mut starts = Vec::new();
+    for name in &names {
+        starts.push(writer.position(name, 0).await);
+    }
     let mut session = writer.session().await;
     let started = Instant::now();
-    for name in &names {
-        session.send(conditional_append(name, &["0"], 0)).await;
+    for (name, start) in names.iter().zip(starts) {
+        session
+            .send(pb::AppendRequest { expected_next: Some(start), ..append(name, &["0"]) })
+            .await;
         session.send(append(name, &["1"])).await;
     }
     for _ in &names {
@@ -376,9 +428,10 @@ async fn held_back_appends_share_flushes_across_streams() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_refuses_held_back_appends_without_effect() {
     let (machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
+    let start = writer.position("a", 0).await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
-    session.send(conditional_append("a", &["0"], 0)).await;
+    session.send(conditional_append(start, &["0"], 0)).await;
     session.send(append("a", &["1"])).await;
     session.send(append("a", &["2"])).await;
     // The first sleep lets the Writer read all requests, and the second lets it start to shut down.
@@ -418,8 +471,7 @@ fn refusal_cases(
 ) -> Vec<(Reason, pb::AppendRequest, pb::AppendRequest)> {
     let plain = append(stream, &["x"]);
     let expecting_end = |epoch, offset| pb::AppendRequest {
-        epoch,
-        expected_next_offset: Some(offset),
+        expected_next: Some(pb::Position { stream_id, epoch, offset }),
         ..plain.clone()
     };
     let other_id = pb::AppendRequest { stream_id: Some(stream_id ^ 1), ..plain.clone() };
@@ -427,12 +479,12 @@ fn refusal_cases(
     let of = |epoch, sequence| producer_append(stream, (producer_id, epoch), sequence, 1);
     vec![
         (Reason::OutOfOrder, of(2, 5), of(2, 0)),
-        (Reason::Fenced, of(1, 0), of(2, 0)),
+        (Reason::ProducerFenced, of(1, 0), of(2, 0)),
         (Reason::UnknownProducer, of(3, 0), of(2, 0)),
         (Reason::OutOfOrder, of(2, 5), plain.clone()),
         (Reason::WrongOffset, expecting_end(0, 7), plain.clone()),
         (Reason::WrongOffset, expecting_end(0, 7), expecting_end(0, 1)),
-        (Reason::Foreign, expecting_end(9, 1), plain.clone()),
+        (Reason::EpochAhead, expecting_end(9, 1), plain.clone()),
         (Reason::StreamRecreated, other_id, plain.clone()),
         (Reason::Invalid, damaged, plain),
     ]
@@ -573,9 +625,9 @@ async fn append_reported_as_unsent_is_never_written() {
     let timeout = options.timeout;
     let session = AppendSession::new(client.unwrap(), options);
 
+    let first = conditional_append(writer.position("a", 0).await, &["first"], 0);
     machine.disk.set_stalled(true);
     let large = incompressible_text();
-    let first = pb::AppendRequest { expected_next_offset: Some(0), ..append("a", &["first"]) };
     let response = session.append(first).await;
     let mut sent = vec![SentAppend { stream: "a", value: "first".to_owned(), response }];
     sent.extend(send(&session, "a", 0..1, "").await);
@@ -595,7 +647,7 @@ async fn append_reported_as_unsent_is_never_written() {
         responses.push((stream, value, response.await));
     }
     drop(session);
-    wait_for_metric(&writer, "open_calls{call=\"append\"}", 0.0).await;
+    wait_for_metric(&writer, "open_calls{method=\"Append\"}", 0.0).await;
     let mut written = HashMap::new();
     for stream in STREAMS {
         written.insert(stream, writer.values(stream, 0).await);
@@ -642,6 +694,7 @@ fn varint(number: usize) -> Vec<u8> {
 #[tokio::test(start_paused = true)]
 async fn append_refusals_include_advice() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
+    let start = writer.position("a", 0).await;
     writer.append("a", &["x"]).await;
     let first = writer.init_producer("a", "p", None).await.unwrap();
     let second = writer.init_producer("a", "p", None).await.unwrap();
@@ -651,7 +704,7 @@ async fn append_refusals_include_advice() {
         let producer = Some(pb::Producer { id, epoch, sequence });
         pb::AppendRequest { producer, ..good.clone() }
     };
-    let expecting = pb::AppendRequest { expected_next_offset: Some(7), ..good.clone() };
+    let expecting = conditional_append(start, &["x"], 7);
     for (request, reason, advice) in [
         (append("missing", &["x"]), Reason::NotFound, "stream \"missing\" does not exist"),
         (append(&"n".repeat(513), &["x"]), Reason::Invalid, "; choose a shorter one"),
@@ -680,7 +733,7 @@ async fn append_refusals_include_advice() {
             Reason::Invalid,
             "encode it with code generated",
         ),
-        (of(first.id, first.epoch, 0), Reason::Fenced, "took over with epoch 2; stop"),
+        (of(first.id, first.epoch, 0), Reason::ProducerFenced, "took over with epoch 2; stop"),
         (
             of(second.id, second.epoch, 5),
             Reason::OutOfOrder,
@@ -734,9 +787,9 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
         id: first.id,
         epoch: 1,
         next_sequence: 0,
-        known: false,
+        existed: false,
         in_flight_max: 16,
-        written_crc32c: Some(0),
+        written_crc32c: 0,
     };
     assert_eq!(first, expected);
     let mut session = writer.session().await;
@@ -746,8 +799,8 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
     let expected = pb::InitProducerResponse {
         epoch: 2,
         next_sequence: 3,
-        known: true,
-        written_crc32c: Some(crc32c::crc32c(&append("a", &["x", "y", "z"]).records)),
+        existed: true,
+        written_crc32c: crc32c::crc32c(&append("a", &["x", "y", "z"]).records),
         ..expected
     };
     assert_eq!(second, expected);
@@ -755,7 +808,7 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
     assert_ne!(other.id, first.id);
 
     let fenced = writer.session().await.append(from_producer(&first, 3, &["!"])).await;
-    assert_eq!(refusal_kind(fenced), (Reason::Fenced, Effect::NoEffect, false));
+    assert_eq!(refusal_kind(fenced), (Reason::ProducerFenced, Effect::NoEffect, false));
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(from_producer(&second, 3, &["!"])).await), (3, 4));
     writer.stop().await;

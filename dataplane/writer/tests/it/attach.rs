@@ -182,7 +182,7 @@ fn assignment(streams: &[(&str, Option<u64>)], paused: bool) -> FromWriter {
         start_from: pb::StartFrom::Latest.into(),
         paused,
         mode: pb::DeliveryMode::Broadcast.into(),
-        ack_timeout_ms: 7,
+        push_timeout_ms: 7,
         ..Default::default()
     })
 }
@@ -193,7 +193,7 @@ async fn assignment_follows_streams_and_subscription() {
     let a = writer.put_stream("a").await.stream_id;
     let put = |generation, streams: &[&str], paused| pb::PutSubscription {
         start_from: pb::StartFrom::Latest.into(),
-        ack_timeout_ms: 7,
+        push_timeout_ms: 7,
         paused,
         ..subscription("s", generation, streams)
     };
@@ -279,12 +279,7 @@ async fn stats_include_pusher_reports_and_stream_offsets() {
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
     pusher.receive().await;
-    let request = pb::WatchStatsRequest { interval_ms: 100 };
-    let mut stats = writer.admin.watch_stats(request).await.unwrap().into_inner();
     pusher.send(report()).await;
-    let received = stats.message().await.unwrap().unwrap();
-    assert_eq!((received.stream_count, received.open_seals), (1, 0));
-    assert!(received.live_bytes > 0 && received.wal_bytes > 0, "{received:?}");
     let streams = lag::wait_for_report(&writer, "a").await.streams;
     let streams: Vec<_> = streams.iter().map(|it| (it.pod.as_str(), it.next_offset)).collect();
     assert_eq!(streams, [("pod-0", Some(2))]);

@@ -210,7 +210,6 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
         code(admin.list_subscription_stats(pb::ListSubscriptionStatsRequest::default()).await),
         code(admin.delete_subscription(unsubscribe).await),
         code(admin.list_config(pb::ListConfigRequest::default()).await),
-        code(admin.watch_stats(pb::WatchStatsRequest::default()).await),
         code(admin.adopt(pb::AdoptRequest::default()).await),
         code(admin.add_learner(pb::AddLearnerRequest::default()).await),
         code(admin.change_membership(pb::ChangeMembershipRequest::default()).await),
@@ -294,7 +293,7 @@ async fn producers_are_scoped_by_identity() {
     let of_b = init_producer(&mut b, "a").await.unwrap();
     let local = writer.init_producer("a", "p", None).await.unwrap();
     assert!(of_a.id != of_b.id && of_a.id != local.id && of_b.id != local.id);
-    assert_eq!((of_a.known, of_b.known, local.known), (false, false, false));
+    assert_eq!((of_a.existed, of_b.existed, local.existed), (false, false, false));
     let request = |of: &pb::InitProducerResponse| {
         let producer = Some(pb::Producer { id: of.id, epoch: of.epoch, sequence: 0 });
         pb::AppendRequest { producer, ..append("a", &["x"]) }
@@ -306,7 +305,7 @@ async fn producers_are_scoped_by_identity() {
     let own = Session::open(&mut a.calls).await.append(request(&of_a)).await;
     assert_eq!(offsets(own), (0, 1), "the producer was not fenced");
     let again = init_producer(&mut a, "a").await.unwrap();
-    assert_eq!((again.id, again.known, again.next_sequence), (of_a.id, true, 1));
+    assert_eq!((again.id, again.existed, again.next_sequence), (of_a.id, true, 1));
     writer.stop().await;
 }
 
@@ -330,7 +329,7 @@ async fn only_a_manager_removes_producers() {
     }
     assert_eq!(remove(&mut a, "p", false, TENANT_B).await, Ok(1));
     assert_eq!(init_producer(&mut b, "a").await.unwrap_err().reason(), Reason::UnknownProducer);
-    assert!(init_producer(&mut a, "a").await.unwrap().known);
+    assert!(init_producer(&mut a, "a").await.unwrap().existed);
     assert_eq!(remove(&mut a, "", true, "").await, Ok(1));
     writer.stop().await;
 }
@@ -477,9 +476,9 @@ async fn read_responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> 
         Some(Start::LastRecords(1)),
         Some(Start::TimeMs(1)),
     ];
-    for (start, epoch, follow, want_locations) in starts
+    for (start, epoch, follow, chunk_versions) in starts
         .into_iter()
-        .flat_map(|start| [(start, None, false, false), (start, Some(9), true, true)])
+        .flat_map(|start| [(start, None, false, Vec::new()), (start, Some(9), true, vec![1])])
     {
         let request = pb::ReadRequest {
             stream: stream(),
@@ -487,7 +486,7 @@ async fn read_responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> 
             start,
             epoch,
             follow,
-            want_locations,
+            chunk_versions,
             ..Default::default()
         };
         let what = format!("Read {start:?} {epoch:?}");
@@ -503,10 +502,8 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
     let mut all = read_responses(tenant, name, stream_id).await;
     let watch = pb::WatchRequest { streams: vec![stream()] };
     all.push(("Watch".into(), first_message_bytes(calls.watch(watch).await).await));
-    let get = pb::GetStreamRequest { stream: stream(), min_next_offset: None };
+    let get = pb::GetStreamRequest { stream: stream() };
     all.push(("GetStream".into(), unary_bytes(calls.get_stream(get).await)));
-    let get = pb::GetStreamRequest { stream: stream(), min_next_offset: Some(0) };
-    all.push(("GetStream, at least".into(), unary_bytes(calls.get_stream(get).await)));
     for (after, prefix, limit) in [("", "", 0), ("", name, 0), ("", name, 1), (name, "", 0)] {
         let list = pb::ListStreamsRequest { after: after.into(), prefix: prefix.into(), limit };
         let what = format!("ListStreams {after:?} {prefix:?} {limit}");
@@ -537,12 +534,14 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
     let cursor = Some(pb::CursorUpdate { name: "c".into(), ..Default::default() });
     let check = pb::AppendRequest { stream: stream(), stream_id, cursor, ..Default::default() };
     let plain = pb::AppendRequest { stream_id, ..append(name, &["x"]) };
-    let expecting = pb::AppendRequest { expected_next_offset: Some(9), ..plain.clone() };
+    let expected_next =
+        Some(pb::Position { stream_id: stream_id.unwrap_or(1), epoch: 0, offset: 9 });
+    let expecting = pb::AppendRequest { expected_next, ..plain.clone() };
     let malformed = pb::AppendRequest { records: b"\x01".as_slice().into(), ..plain.clone() };
     let producer = Some(pb::Producer { id: 1, epoch: 1, sequence: 0 });
     let producing = pb::AppendRequest { producer, ..plain.clone() };
     for request in [expecting, malformed, producing, check, plain] {
-        let what = format!("Append {:?} {:?}", request.expected_next_offset, request.producer);
+        let what = format!("Append {:?} {:?}", request.expected_next.is_some(), request.producer);
         let (requests, _open) = single_request_stream(request);
         all.push((what, first_message_bytes(calls.append(requests).await).await));
     }

@@ -116,7 +116,7 @@ async fn append_to_all(writer: &mut Writer, streams: &[String]) {
 #[tokio::test(start_paused = true)]
 async fn thousands_of_streams_ship_within_seconds() {
     let machine = Machine::new(&[Shipper]);
-    let (mut writer, store) = start(&machine, &["--chunk-age-ms", "1000"]).await;
+    let (mut writer, store) = start(&machine, &["--chunk-age", "1s"]).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     let streams = create_streams(&mut writer, 2_000).await;
     // Each round starts with the chunk age. The first one also stores the key objects.
@@ -169,7 +169,7 @@ async fn chunks_of_one_stream_ship_in_parallel_within_their_memory() {
 
 #[tokio::test(start_paused = true)]
 async fn streams_build_no_chunk_before_their_turn() {
-    let flags = ["--chunk-age-ms", "1000"];
+    let flags = ["--chunk-age", "1s"];
     let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &flags).await;
     writer.ship("a", "x").await;
     let streams = create_streams(&mut writer, 257).await;
@@ -187,7 +187,7 @@ async fn streams_build_no_chunk_before_their_turn() {
 #[tokio::test(start_paused = true)]
 async fn quiet_streams_are_sealed_once_the_log_is_half_full() {
     let machine = Machine::new(&[Archiver, Shipper, Checkpointer]);
-    let mut writer = machine.bootstrap(&["--wal-bytes-max", "32MiB"]).await;
+    let mut writer = machine.bootstrap(&["--max-wal-bytes", "32MiB"]).await;
     let streams = create_streams(&mut writer, 600).await;
     append_to_all(&mut writer, &streams).await;
     let large = "x".repeat(250_000);
@@ -206,7 +206,7 @@ async fn quiet_streams_are_sealed_once_the_log_is_half_full() {
 #[tokio::test(start_paused = true)]
 async fn thousand_active_streams_get_no_refusal() {
     let machine = Machine::new(Task::ALL);
-    let (mut writer, _) = start(&machine, &["--wal-bytes-max", "128MiB"]).await;
+    let (mut writer, _) = start(&machine, &["--max-wal-bytes", "128MiB"]).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     let streams = create_streams(&mut writer, 1_000).await;
     let (mut session, value) = (writer.session().await, "x".repeat(50_000));
@@ -255,7 +255,7 @@ impl StoreLayer for SharedLink {
 async fn chunks_leave_a_saturated_link_to_the_archive() {
     let machine = Machine::new(&[Archiver, Shipper]);
     let link = SharedLink { store: Arc::clone(&machine.store), turn: tokio::sync::Mutex::new(()) };
-    let config = machine.dir.config(&["--chunk-age-ms", "1000"]);
+    let config = machine.dir.config(&["--chunk-age", "1s"]);
     let mut writer = machine.start_with(config, |parts| parts.store = Arc::new(link)).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     let streams = create_streams(&mut writer, 1_000).await;
@@ -305,7 +305,7 @@ impl StoreLayer for SlowRequests {
 async fn four_chunks_ship_at_a_time_beside_a_slow_archive() {
     let mut machine = Machine::new(&[Archiver, Shipper]);
     let store = Arc::new(SlowRequests(Arc::clone(&machine.store)));
-    let config = machine.dir.config(&["--chunk-age-ms", "1000"]);
+    let config = machine.dir.config(&["--chunk-age", "1s"]);
     let mut writer = machine.start_with(config, |parts| parts.store = store).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     let streams = create_streams(&mut writer, 300).await;

@@ -70,7 +70,7 @@ async fn limits_and_statistics_count_plain_bytes() {
         session.append(request.clone()).await.unwrap();
     }
     drop(session);
-    assert_eq!(writer.info("a").await.live_bytes, u64::from(2 * plain_bytes));
+    assert_eq!(writer.info("a").await.unshipped_bytes, u64::from(2 * plain_bytes));
     wait_for_metric(&writer, "appended_bytes_total", f64::from(2 * plain_bytes)).await;
     let bytes = u64::from(plain_bytes) + 1_000;
     for request in [
@@ -113,7 +113,7 @@ async fn producers_conditions_and_cursors_see_plain_records() {
     assert!(!session.append(compressed(request.clone())).await.unwrap().duplicate);
     assert!(session.append(request.clone()).await.unwrap().duplicate);
     let written_crc32c = writer.init_producer("a", "p", None).await.unwrap().written_crc32c;
-    assert_eq!(written_crc32c, Some(request.check_records().unwrap().crc32c()));
+    assert_eq!(written_crc32c, request.check_records().unwrap().crc32c());
 
     let stream_id = writer.info("a").await.stream_id;
     let at = |offset| pb::Position { stream_id, epoch: 0, offset };

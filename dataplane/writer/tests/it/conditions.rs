@@ -56,8 +56,8 @@ async fn only_a_later_record_with_one_of_the_keys_refuses() {
     assert_eq!(wait_for(send(&mut writer, conditional(&["x"], at(0))).await), at(1));
     assert_eq!(wait_for(send(&mut writer, conditional(&["x", "y"], at(1))).await), at(2));
     assert_eq!(offsets(send(&mut writer, conditional(&["x", "y"], at(2))).await), (5, 7));
-    wait_for_metric(&writer, "conditions_total{result=\"passed\"}", 3.0).await;
-    wait_for_metric(&writer, "conditions_total{result=\"changed\"}", 2.0).await;
+    wait_for_metric(&writer, "key_condition_checks_total{result=\"passed\"}", 3.0).await;
+    wait_for_metric(&writer, "key_condition_checks_total{result=\"changed\"}", 2.0).await;
     writer.stop().await;
 }
 
@@ -73,7 +73,7 @@ async fn condition_has_16_keys_and_excludes_other_conditions() {
         conditional(&keys(17), at(0)),
         conditional(&["x", ""], at(0)),
         conditional(&["x"], pb::Position::default()),
-        pb::AppendRequest { expected_next_offset: Some(0), ..valid() },
+        pb::AppendRequest { expected_next: Some(at(0)), ..valid() },
         pb::AppendRequest { producer, ..valid() },
         pb::AppendRequest { cursor: Some(cursor), ..valid() },
     ] {
@@ -93,8 +93,8 @@ async fn position_outside_of_the_stream_is_refused() {
     let at = positions(&writer).await;
     for (since, reason, detail) in [
         (in_deleted(0), Reason::StreamRecreated, Some(Detail::NewStreamId(stream_id))),
-        (pb::Position { epoch: 1, ..at(0) }, Reason::Foreign, None),
-        (at(1), Reason::BeyondNext, Some(Detail::NextOffset(0))),
+        (pb::Position { epoch: 1, ..at(0) }, Reason::EpochAhead, None),
+        (at(1), Reason::AheadOfStream, Some(Detail::NextOffset(0))),
     ] {
         let refusal = send(&mut writer, conditional(&["x"], since)).await.unwrap_err();
         assert_eq!((refusal.reason(), refusal.detail), (reason, detail));
@@ -110,7 +110,7 @@ async fn append_in_flight_conflicts_only_if_it_is_written() {
     machine.disk.set_sync_time(SYNC_TIME);
     let mut sessions = Vec::new();
     for request in [
-        pb::AppendRequest { expected_next_offset: Some(99), ..keyed(&["x"]) },
+        pb::AppendRequest { expected_next: Some(at(99)), ..keyed(&["x"]) },
         conditional(&["x"], at(0)),
         conditional(&["x"], at(0)),
         conditional(&["y"], at(0)),
@@ -145,7 +145,7 @@ async fn client_that_stays_far_behind_passes_after_a_restart() {
     }
     assert_eq!(wait_for(send(&mut writer, conditional(&["y"], at(1))).await), at(4_097));
     assert_eq!(offsets(send(&mut writer, conditional(&["x"], at(1))).await), (8_193, 8_194));
-    wait_for_metric(&writer, "conditions_total{result=\"unknown\"}", 2.0).await;
+    wait_for_metric(&writer, "key_condition_checks_total{result=\"unknown\"}", 2.0).await;
     writer.stop().await;
 }
 

@@ -129,12 +129,13 @@ async fn session_keeps_its_order_and_ends_at_a_conflict() {
 #[tokio::test(start_paused = true)]
 async fn malformed_cursor_appends_are_invalid() {
     let (_machine, writer) = Machine::with_stream_a(&[], &[]).await;
+    let expected_next = Some(writer.position("a", 0).await);
     let producer = Some(pb::Producer { id: 1, epoch: 1, sequence: 0 });
     for request in [
         step("", "", "x"),
         split("c", "", 2 * CURSOR_OTHERS_MAX),
         pb::AppendRequest { producer, ..step("", "1", "x") },
-        pb::AppendRequest { expected_next_offset: Some(0), ..step("", "1", "x") },
+        pb::AppendRequest { expected_next, ..step("", "1", "x") },
         pb::AppendRequest { records_crc32c: Some(1), ..update("c", "", "1") },
     ] {
         assert_eq!(refusal_kind(send(&writer, request).await).0, Reason::Invalid);
@@ -211,12 +212,12 @@ async fn split_at_the_limit_is_all_or_nothing() {
     let all = client.list_cursors("a").await.unwrap();
     assert_eq!(all.len(), CURSORS_PER_STREAM_MAX);
     assert!(all.is_sorted_by(|one, next| one.name < next.name));
-    for (remaining, has_more) in [(CURSORS_PER_PAGE_MAX, false), (CURSORS_PER_PAGE_MAX + 1, true)] {
+    for (remaining, more) in [(CURSORS_PER_PAGE_MAX, false), (CURSORS_PER_PAGE_MAX + 1, true)] {
         let first = all.len() - remaining;
         let request = pb::ListCursorsRequest { after: all[first - 1].name.clone(), ..listing() };
         let page = writer.admin.list_cursors(request).await.unwrap().into_inner();
         let cursors = all[first..first + CURSORS_PER_PAGE_MAX].to_vec();
-        assert_eq!(page, pb::ListCursorsResponse { cursors, has_more });
+        assert_eq!(page, pb::ListCursorsResponse { cursors, more });
     }
     let removed = client.change_cursors(change(Change::Remove("c".into()))).await.unwrap();
     assert_eq!(removed.changed, 3);

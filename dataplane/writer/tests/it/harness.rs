@@ -85,14 +85,14 @@ impl TestDir {
         line.extend(["--data-dir".into(), path("data")]);
         line.extend(["--kek-file".into(), path("kek")]);
         line.extend(["--object-store".into(), format!("file:{}", path("objects"))]);
-        line.extend(["--memory-bytes-max".into(), (512 << 20).to_string()]);
+        line.extend(["--max-memory-bytes".into(), (512 << 20).to_string()]);
         line.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let mut config =
             <Args as clap::Parser>::try_parse_from(line).unwrap().replica.into_config().unwrap();
         if !flags.contains(&BINARY_SEGMENT_FLAGS[0]) {
             config.segment_bytes = SEGMENT_BYTES;
         }
-        if !flags.contains(&"--recovery-window-seconds") {
+        if !flags.contains(&"--recovery-window") {
             config.chunks.recovery_window = RECOVERY_WINDOW;
         }
         // A single replica can start its election immediately.
@@ -378,8 +378,14 @@ impl Writer {
     }
 
     pub(crate) async fn info(&self, stream: &str) -> pb::StreamInfo {
-        let request = pb::GetStreamRequest { stream: stream.to_owned(), min_next_offset: None };
+        let request = pb::GetStreamRequest { stream: stream.to_owned() };
         self.calls.clone().get_stream(request).await.unwrap().into_inner()
+    }
+
+    /// Returns the position of `offset` in the current epoch.
+    pub(crate) async fn position(&self, stream: &str, offset: u64) -> pb::Position {
+        let pb::StreamInfo { stream_id, epoch, .. } = self.info(stream).await;
+        pb::Position { stream_id, epoch, offset }
     }
 
     /// Waits until a whole stream is in the object store.

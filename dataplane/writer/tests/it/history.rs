@@ -12,6 +12,7 @@ use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::{SystemEntropy, Threads};
+use pyramid_storage::chunk::READABLE_VERSIONS;
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::{
     Error as StoreError, Fault, StoreLayer, StoreOperation, StoreRequest,
@@ -37,8 +38,7 @@ use crate::store::{chunk_bases, names};
 const CLEANUP_TASKS: &[Task] = &[Archiver, Shipper, Compactor, Cleaner, Checkpointer];
 
 /// Flags with which garbage and orphans are deleted within seconds.
-const SHORT_WAITS: [&str; 6] =
-    ["--url-lifetime-seconds", "2", "--chunk-age-ms", "3000", "--orphan-age-seconds", "1"];
+const SHORT_WAITS: [&str; 6] = ["--url-lifetime", "2s", "--chunk-age", "3s", "--orphan-age", "1s"];
 
 /// A flag with which no chunk is small enough to be merged.
 const NO_MERGES: [&str; 2] = ["--chunk-bytes", "1"];
@@ -143,13 +143,19 @@ fn damage(store: &MemoryStore, base: u64) {
 /// Reports a chunk of `a` like a reader that has failed to fetch it.
 async fn report_failure(writer: &mut Writer, offset: u64) {
     writer
-        .read(pb::ReadRequest { want_locations: true, chunk_failed: true, ..read("a", offset) })
+        .read(pb::ReadRequest {
+            chunk_versions: READABLE_VERSIONS.to_vec(),
+            chunk_failed: true,
+            ..read("a", offset)
+        })
         .await;
 }
 
 /// Reads `a` with locations. Returns the offset after the known loss that ends the read, if one does.
 async fn loss_end(writer: &mut Writer, from: u64) -> Option<u64> {
-    let items = writer.read(pb::ReadRequest { want_locations: true, ..read("a", from) }).await;
+    let items = writer
+        .read(pb::ReadRequest { chunk_versions: READABLE_VERSIONS.to_vec(), ..read("a", from) })
+        .await;
     let Some(Item::Refused(refusal)) = items.last() else { return None };
     let Some(pb::refusal::Detail::NextOffset(end)) = refusal.detail else { return None };
     (refusal.reason() == Reason::Damaged).then_some(end)
@@ -170,7 +176,7 @@ async fn history_never_stops_appends_and_its_memory_levels_off() {
             ship(&mut writer, stream, round * 10..round * 10 + 10).await;
         }
         // Each stream keeps one page, which it extends.
-        wait_for_metric(&writer, "state_memory_bytes", 6_600.0).await;
+        wait_for_metric(&writer, "metadata_memory_bytes", 6_600.0).await;
     }
     wait_until("deleting the replaced pages", async || pages(&machine.store).len() == 2).await;
     assert_eq!(writer.info("a").await.chunk_count, 60);
@@ -251,7 +257,7 @@ async fn trims_and_retention_delete_exactly_their_chunks_in_pages() {
 #[tokio::test(start_paused = true)]
 async fn trim_seals_no_other_stream_before_the_chunk_age() {
     let machine = Machine::new(CLEANUP_TASKS);
-    let flags = ["--url-lifetime-seconds", "2", "--chunk-age-ms", "100000"];
+    let flags = ["--url-lifetime", "2s", "--chunk-age", "100s"];
     let mut writer = with_two_pages(&machine, &flags).await;
     let settings = pb::StreamSettings { chunk_bytes: 1 << 20, ..Default::default() };
     writer.put_stream_with("slow", settings).await;
@@ -302,7 +308,7 @@ async fn slow_snapshot_upload_does_not_delay_chunks() {
 #[tokio::test(start_paused = true)]
 async fn deleted_streams_cause_one_snapshot_per_window() {
     // Each snapshot seals the stream `a`.
-    let flags = ["--recovery-window-seconds", "100"];
+    let flags = ["--recovery-window", "100s"];
     let (_machine, mut writer) =
         Machine::with_stream_a(&[Archiver, Shipper, Checkpointer], &flags).await;
     for _ in 0..30 {
@@ -332,13 +338,13 @@ async fn lost_page_fails_only_its_range_and_is_rebuilt() {
         "{refusal:?}"
     );
     assert_eq!(refusal.detail, Some(pb::refusal::Detail::NextOffset(4)));
-    wait_for_metric(&writer, "index_repairs_total", 1.0).await;
+    wait_for_metric(&writer, "object_repairs_total", 1.0).await;
     assert_eq!(writer.values("a", 0).await, records(0..10));
 
     store.tamper(&lost[1], Bytes::from_static(b"damaged"));
     assert_eq!(findings(&machine).await, [Some(lost[1].clone())]);
     // No reader notices this one, because the page is cached.
-    wait_for_metric(&writer, "index_repairs_total", 2.0).await;
+    wait_for_metric(&writer, "object_repairs_total", 2.0).await;
     writer.stop().await;
 }
 
@@ -351,12 +357,12 @@ async fn nothing_is_deleted_under_a_page_that_cannot_be_rebuilt() {
     let (key, bytes) = chunk(store, 3);
     store.lose(&key);
     store.lose(&pages(store)[0]);
-    wait_for_metric(&writer, "chunks_lost", 1.0).await;
+    wait_for_metric(&writer, "known_losses", 1.0).await;
     sleep(Duration::from_secs(60)).await;
     assert_eq!(chunk_bases(store), [0, 1, 2, 4, 5, 6, 7, 8, 9]);
     assert_eq!(loss_end(&mut writer, 1).await, Some(4));
     store.tamper(&key, bytes);
-    wait_for_metric(&writer, "chunks_lost", 0.0).await;
+    wait_for_metric(&writer, "known_losses", 0.0).await;
     assert_eq!(writer.values("a", 0).await, records(0..10));
     writer.stop().await;
 }
@@ -368,7 +374,8 @@ async fn lost_chunks_are_built_again_from_the_wal() {
     for offset in 0..4 {
         // These appends are in the log too, but must not get into the chunks.
         writer.append("b", &["other"]).await;
-        let refused = pb::AppendRequest { expected_next_offset: Some(99), ..append("a", &["no"]) };
+        let expected_next = Some(writer.position("a", 99).await);
+        let refused = pb::AppendRequest { expected_next, ..append("a", &["no"]) };
         writer.session().await.append(refused).await.unwrap_err();
         ship(&mut writer, "a", offset..offset + 1).await;
     }
@@ -377,7 +384,7 @@ async fn lost_chunks_are_built_again_from_the_wal() {
     report_failure(&mut writer, 0).await;
     sleep(Duration::from_secs(5)).await;
     assert_eq!(writer.values("a", 0).await, records(0..4));
-    wait_for_metric(&writer, "chunks_lost", 0.0).await;
+    wait_for_metric(&writer, "known_losses", 0.0).await;
     writer.stop().await;
 }
 
@@ -429,7 +436,7 @@ async fn loss_before_all_snapshots_reads_only_the_oldest() {
     let mut machine = Machine::new(&[Shipper]);
     without_log(&mut machine, &[]).await.stop().await;
     machine.tasks = &[Archiver, Shipper, Checkpointer];
-    let mut writer = machine.start(&["--chunk-age-ms", "1000"]).await;
+    let mut writer = machine.start(&["--chunk-age", "1s"]).await;
     for offset in 10..16 {
         writer.ship("a", &offset.to_string()).await;
         sleep(Duration::from_secs(10)).await;
@@ -443,7 +450,7 @@ async fn loss_before_all_snapshots_reads_only_the_oldest() {
     let store = WatchedStore::new(&machine, StoreOperation::Get, names().snapshots_prefix());
     let config = machine.dir.config(&[]);
     let writer = machine.start_with(config, |it| it.store = Arc::clone(&store) as _).await;
-    wait_for_metric(&writer, "chunks_lost", 1.0).await;
+    wait_for_metric(&writer, "known_losses", 1.0).await;
     assert_eq!(store.count.load(Relaxed), 1);
     writer.stop().await;
 }
@@ -463,12 +470,12 @@ async fn loss_is_known_across_restarts_until_it_is_restored() {
     let mut writer = machine.start(&SHORT_WAITS).await;
     // The sweep must not take the damaged chunk for intact because it is listed.
     sleep(Duration::from_secs(10)).await;
-    wait_for_metric(&writer, "chunks_lost", 1.0).await;
+    wait_for_metric(&writer, "known_losses", 1.0).await;
     assert_eq!(loss_end(&mut writer, 0).await, Some(5));
     assert_eq!(writer.values("a", 5).await, records(5..10));
     originals.into_iter().for_each(|(key, bytes)| machine.store.tamper(&key, bytes));
     assert_eq!(writer.values("a", 0).await, records(0..10));
-    wait_for_metric(&writer, "chunks_lost", 0.0).await;
+    wait_for_metric(&writer, "known_losses", 0.0).await;
     writer.stop().await;
 }
 
@@ -478,7 +485,7 @@ async fn loss_fails_a_drain_and_a_recovery_until_it_is_accepted() {
     let mut writer = without_log(&mut machine, &[]).await;
     damage(&machine.store, 3);
     assert_eq!(writer.values("a", 0).await, records(0..3));
-    wait_for_metric(&writer, "chunks_lost", 1.0).await;
+    wait_for_metric(&writer, "known_losses", 1.0).await;
     let info = writer.info("a").await;
     assert_eq!((info.lost_records, info.first_lost_offset), (1, 3));
     let request = pb::SetDrainedRequest { cluster_id: CLUSTER.to_vec().into(), drained: true };
@@ -494,7 +501,7 @@ async fn loss_fails_a_drain_and_a_recovery_until_it_is_accepted() {
         let response = writer.calls.accept_loss(request).await.unwrap().into_inner();
         assert_eq!(response.lost_records, remaining);
     }
-    wait_for_metric(&writer, "chunks_lost", 0.0).await;
+    wait_for_metric(&writer, "known_losses", 0.0).await;
     assert_eq!(writer.get_info().await.drain_state(), pb::DrainState::Drained);
     assert_eq!(findings(&machine).await, []);
     writer.stop().await;
@@ -517,7 +524,7 @@ async fn damage_that_the_compactor_meets_is_repaired() {
             damage(&machine.store, 3);
         }
         ship(&mut writer, "a", 4..16).await;
-        wait_for_metric(&writer, "index_repairs_total", 1.0).await;
+        wait_for_metric(&writer, "object_repairs_total", 1.0).await;
         assert_eq!(writer.values("a", 0).await, records(0..16));
         writer.stop().await;
     }
@@ -537,7 +544,7 @@ async fn failed_request_is_never_a_loss() {
             report_failure(&mut writer, offset).await;
             for _ in 0..40 {
                 sleep(Duration::from_secs(step_seconds)).await;
-                assert_eq!(scrape(&writer).await["chunks_lost"], 0.0);
+                assert_eq!(scrape(&writer).await["known_losses"], 0.0);
             }
             machine.store.clear_faults();
         }
@@ -549,7 +556,7 @@ async fn failed_request_is_never_a_loss() {
 async fn recovery_rebuilds_lost_pages_and_reports_lost_chunks() {
     let mut machine = Machine::new(&[Archiver, Shipper, Compactor]);
     // The archive omits the records, and the chunk is too old to be late.
-    let mut writer = with_two_pages(&machine, &["--archive-interval-ms", "600000"]).await;
+    let mut writer = with_two_pages(&machine, &["--archive-interval", "10m"]).await;
     sleep(Duration::from_secs(310)).await;
     writer.put_stream("b").await;
     writer.stop().await;
@@ -583,7 +590,7 @@ async fn recovery_from_many_chunks_stores_pages() {
     writer.stop().await;
     let mut writer = recover(&mut machine, true).await;
     assert_eq!(pages(&machine.store).len(), 2);
-    wait_for_metric(&writer, "state_memory_bytes", 3_600.0).await;
+    wait_for_metric(&writer, "metadata_memory_bytes", 3_600.0).await;
     assert_eq!(writer.values("a", 0).await, records(0..count));
     writer.stop().await;
 }
@@ -652,7 +659,7 @@ async fn deletion_or_trim_during_a_cleanup_keeps_the_merged_chunk() {
     for is_deleted in [true, false] {
         let machine = Machine::new(CLEANUP_TASKS);
         let store = WatchedStore::new(&machine, StoreOperation::List, names().all_chunks_prefix());
-        let flags = [&SHORT_WAITS[..], &["--recovery-window-seconds", "20"]].concat();
+        let flags = [&SHORT_WAITS[..], &["--recovery-window", "20s"]].concat();
         let config = machine.dir.config(&flags);
         let mut writer = machine.start_with(config, |it| it.store = Arc::clone(&store) as _).await;
         writer.bootstrap(CLUSTER).await.unwrap();

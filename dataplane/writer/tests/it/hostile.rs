@@ -521,7 +521,7 @@ struct WriterProcess {
 impl WriterProcess {
     async fn start(dir: &TestDir) -> Self {
         let errors = dir.path().join("errors");
-        let mut child = Command::from(dir.command(&["--memory-bytes-max", "268435456"]))
+        let mut child = Command::from(dir.command(&["--max-memory-bytes", "268435456"]))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(std::fs::File::create(&errors).unwrap())

@@ -26,7 +26,7 @@ use crate::ops::wait_for_metric;
 use crate::store::STORE_DOWN;
 
 /// Flags for a WAL budget that is smaller than one segment.
-const SMALL_BUDGET: [&str; 4] = ["--wal-bytes-max", "3000000", "--segment-bytes", "16777216"];
+const SMALL_BUDGET: [&str; 4] = ["--max-wal-bytes", "3000000", "--segment-bytes", "16777216"];
 
 /// The tasks that together free log space.
 const PURGING: &[Task] = &[Archiver, Shipper, Checkpointer];
@@ -306,7 +306,7 @@ async fn wal_percent(writer: &mut Writer) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn filling_log_throttles_before_it_refuses() {
-    let flags = ["--wal-bytes-max", "30000000", "--segment-bytes", "16777216"];
+    let flags = ["--max-wal-bytes", "30000000", "--segment-bytes", "16777216"];
     let (_machine, mut writer) = Machine::with_stream_a(&[], &flags).await;
     let large = append("a", &[&"x".repeat(500_000)]);
     let (mut session, mut waits) = (writer.session().await, Vec::new());
@@ -352,7 +352,7 @@ impl StoreLayer for NarrowLink {
 /// The first purge waits for two seconds of uploads, and the producer never pauses.
 #[tokio::test(start_paused = true)]
 async fn throttled_log_lasts_until_its_backlog_is_shipped() {
-    let flags = ["--wal-bytes-max", "117440512", "--segment-bytes", "16777216"];
+    let flags = ["--max-wal-bytes", "117440512", "--segment-bytes", "16777216"];
     let (machine, store) = (Machine::new(PURGING), Arc::new(NarrowLink::default()));
     let config = machine.dir.config(&flags);
     let mut writer = machine.start_with(config, |parts| parts.store = store).await;
@@ -369,7 +369,7 @@ async fn throttled_log_lasts_until_its_backlog_is_shipped() {
 fn assert_wal_full(refusal: &Refusal) {
     assert_eq!(kind_of(refusal), (Reason::WalFull, Effect::NoEffect, true));
     assert!(refusal.retry_after_ms > 0, "{refusal:?}");
-    assert!(refusal.message.contains("--wal-bytes-max"), "no advice in {refusal:?}");
+    assert!(refusal.message.contains("--max-wal-bytes"), "no advice in {refusal:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -417,7 +417,7 @@ async fn full_log_accepts_only_commands_that_free_space() {
     assert_wal_full(&writer.init_producer("a", "p", None).await.unwrap_err());
     assert_wal_full(&writer.put_subscription(subscription("t", 1, &["a"])).await.unwrap_err());
     assert_wal_full(&writer.try_put(vec![declaration("c")]).await.remove(0).unwrap_err());
-    let request = pb::GetStreamRequest { stream: "c".into(), min_next_offset: None };
+    let request = pb::GetStreamRequest { stream: "c".into() };
     let missing = refusal(writer.calls.get_stream(request).await.unwrap_err());
     assert_eq!(missing.reason(), Reason::NotFound);
 
@@ -473,7 +473,7 @@ async fn full_state_refuses_only_commands_that_grow_it() {
     writer.put_stream("b").await;
     writer.init_producer("a", "p", None).await.unwrap();
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
-    wait_for_metric(&writer, "state_memory_bytes", 8_677.0).await;
+    wait_for_metric(&writer, "metadata_memory_bytes", 8_677.0).await;
     let readers = |len: usize| {
         let reader = format!("{:x<len$}", "spiffe://td/");
         vec![pb::PutStream {
@@ -491,7 +491,7 @@ async fn full_state_refuses_only_commands_that_grow_it() {
         assert_state_full(refusal, "new streams");
     }
     writer.try_put(readers(275)).await.remove(0).unwrap();
-    wait_for_metric(&writer, "state_memory_bytes", 9_000.0).await;
+    wait_for_metric(&writer, "metadata_memory_bytes", 9_000.0).await;
 
     writer.ship("a", "appends and chunks use the rest").await;
     assert_eq!(writer.init_producer("a", "p", None).await.unwrap().epoch, 2);
@@ -722,8 +722,7 @@ async fn unresponsive_volume_delays_neither_info_nor_appends() {
     let appended = timeout(DEADLINE, writer.append("a", &["x"])).await;
     // Unblock the volume before asserting, so that a failure does not hang the test.
     control.set(DiskSpace::Enough);
-    let info = info.expect("GetInfo responds").unwrap().into_inner();
-    assert!(info.free_disk_bytes > 0);
+    info.expect("GetInfo responds").unwrap();
     appended.expect("the append is acknowledged");
     writer.stop().await;
 }

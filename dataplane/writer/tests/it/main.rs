@@ -15,6 +15,7 @@ mod chunk_rate;
 mod compression;
 mod conditions;
 mod cursors;
+mod golden;
 mod harness;
 mod history;
 mod hostile;

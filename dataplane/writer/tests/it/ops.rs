@@ -9,6 +9,7 @@ use pyramid_protocol::batch::FIXED_LEN;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::SystemClock;
 use pyramid_runtime::net::{BoxIo, Connect, TcpConnect};
+use pyramid_storage::chunk::READABLE_VERSIONS;
 use pyramid_storage::object_store::{Fault, StoreOperation};
 use pyramid_tls::Tls;
 use pyramid_writer::task::Task::{Archiver, Shipper, StoreMonitor};
@@ -95,11 +96,16 @@ async fn replica_is_ready_only_while_serving() {
     let mut writer = machine.start(&[]).await;
     let waits = "no: waiting for Admin.Bootstrap; the replica has no data\n";
     assert_eq!(health(&writer).await, ([200, 200, 503], waits.to_owned()));
-    assert_eq!(scrape(&writer).await["serving"], 0.0);
+    // Only a leader has the clock that ages are measured by.
+    let ages = ["oldest_sealed_chunk_age_seconds", "oldest_unshipped_record_age_seconds"];
+    let all = scrape(&writer).await;
+    assert_eq!(ages.map(|age| all.get(age)), [None; 2]);
     writer.bootstrap(CLUSTER).await.unwrap();
     assert_eq!(health(&writer).await, ([200, 200, 200], "ok\n".to_owned()));
     // A recent scrape is served from the cache, so poll.
-    wait_for_metric(&writer, "serving", 1.0).await;
+    for age in ages {
+        wait_for_metric(&writer, age, 0.0).await;
+    }
     // Open a connection before the replica stops accepting them.
     let connection = writer.ops.connect().await.unwrap();
     // Connections are accepted in order, so this request proves that the earlier one was accepted.
@@ -146,11 +152,11 @@ async fn appends_and_reads_are_counted() {
     let names = [
         "appends_total",
         "appended_records_total",
-        "append_latency_seconds_count",
-        "refusals_total{call=\"append\",reason=\"NOT_FOUND\"}",
-        "sent_bytes_total{source=\"live\"}",
-        "sent_bytes_total{source=\"chunk\"}",
-        "locations_total",
+        "append_duration_seconds_count",
+        "refusals_total{method=\"Append\",reason=\"NOT_FOUND\"}",
+        "read_bytes_total{source=\"wal\"}",
+        "read_bytes_total{source=\"object_store\"}",
+        "chunk_locations_total",
         "stream_next_offset{stream=\"a\"}",
         "streams",
         "leader",
@@ -171,20 +177,20 @@ async fn appends_and_reads_are_counted() {
         [2.0, 3.0, 2.0, 0.0, 0.0, 3.0]
     );
     let bytes = encoded_len(&["one", "two"]) + encoded_len(&["three"]);
-    assert_eq!((after["appended_bytes_total"], after["live_bytes"]), (bytes, bytes));
+    assert_eq!((after["appended_bytes_total"], after["unshipped_bytes"]), (bytes, bytes));
     assert_eq!(live, bytes + 2.0 * FIXED_LEN as f64);
-    assert!(after["wal_sync_seconds_count"] >= 2.0);
+    assert!(after["wal_sync_duration_seconds_count"] >= 2.0);
     assert!(after["wal_used_bytes"] > before["wal_used_bytes"]);
     assert!(after["connections{port=\"writer\"}"] >= 1.0);
     let indexes = values(&after, ["committed_index", "applied_index"]);
     assert!(indexes[0] >= 3.0 && indexes[1] >= 3.0, "{indexes:?}");
 
     // The earlier calls close asynchronously.
-    wait_for_metric(&writer, "open_calls{call=\"append\"}", 1.0).await;
+    wait_for_metric(&writer, "open_calls{method=\"Append\"}", 1.0).await;
     writer.trim("missing", 1).await.unwrap_err();
-    wait_for_metric(&writer, "refusals_total{call=\"other\",reason=\"NOT_FOUND\"}", 1.0).await;
+    wait_for_metric(&writer, "refusals_total{method=\"other\",reason=\"NOT_FOUND\"}", 1.0).await;
     drop(session);
-    wait_for_metric(&writer, "open_calls{call=\"append\"}", 0.0).await;
+    wait_for_metric(&writer, "open_calls{method=\"Append\"}", 0.0).await;
     writer.stop().await;
 }
 
@@ -197,32 +203,37 @@ async fn uploads_and_their_failures_are_counted() {
     machine.store.fail_next(StoreOperation::Put, Fault::FailBefore);
     writer.seal("a").await;
     // This metric is updated last.
-    let shipped = wait_for_metric(&writer, "upload_latency_seconds_count", 1.0).await;
+    let shipped = wait_for_metric(&writer, "upload_duration_seconds_count", 1.0).await;
     let names = [
         "uploads_total",
         "upload_failures_total{reason=\"store\"}",
         "chunks_shipped_total",
-        "open_seals",
-        "open_seal_age_max_seconds",
-        "unshipped_age_max_seconds",
-        "live_bytes",
-        "store_calls_total{call=\"put\",result=\"unavailable\"}",
+        "sealed_chunks",
+        "oldest_sealed_chunk_age_seconds",
+        "oldest_unshipped_record_age_seconds",
+        "unshipped_bytes",
+        "store_calls_total{operation=\"put\",result=\"unavailable\"}",
     ];
     assert_eq!(values(&shipped, names), [2.0, 1.0, 1.0, 0.0, 0.0, 0.0, 0.0, 1.0]);
-    assert!(shipped["state_memory_bytes"] > before["state_memory_bytes"], "the chunk is counted");
+    assert!(
+        shipped["metadata_memory_bytes"] > before["metadata_memory_bytes"],
+        "the chunk is counted"
+    );
     let batch = encoded_len(&["one", "two"]) + FIXED_LEN as f64;
     // The 2 extra bytes are the protobuf tag and length.
     assert_eq!(shipped["chunks_shipped_plain_bytes_total"], batch + 2.0);
     assert!(shipped["chunks_shipped_stored_bytes_total"] > 256.0);
     // The puts are cluster.json, the key object and the chunk.
-    assert_eq!(shipped["store_calls_total{call=\"put\",result=\"ok\"}"], 3.0);
+    assert_eq!(shipped["store_calls_total{operation=\"put\",result=\"ok\"}"], 3.0);
     assert!(shipped["store_sent_bytes_total"] > shipped["chunks_shipped_stored_bytes_total"]);
 
     writer.values("a", 0).await;
-    writer.read(pb::ReadRequest { want_locations: true, ..read("a", 0) }).await;
-    let sent = wait_for_metric(&writer, "locations_total", 1.0).await;
-    assert_eq!(sent["sent_bytes_total{source=\"chunk\"}"], batch);
-    assert_eq!(sent["sent_bytes_total{source=\"live\"}"], 0.0);
+    writer
+        .read(pb::ReadRequest { chunk_versions: READABLE_VERSIONS.to_vec(), ..read("a", 0) })
+        .await;
+    let sent = wait_for_metric(&writer, "chunk_locations_total", 1.0).await;
+    assert_eq!(sent["read_bytes_total{source=\"object_store\"}"], batch);
+    assert_eq!(sent["read_bytes_total{source=\"wal\"}"], 0.0);
     writer.stop().await;
 }
 
@@ -233,14 +244,14 @@ async fn age_of_unshipped_records_grows() {
     machine.store.fail_at_random(STORE_DOWN, 1);
     writer.append("a", &["one"]).await;
     writer.seal_only("a").await;
-    wait_for_metric(&writer, "open_seals", 1.0).await;
+    wait_for_metric(&writer, "sealed_chunks", 1.0).await;
     wait_until("reporting the ages", async || {
         let all = scrape(&writer).await;
         let ages = values(
             &all,
             [
-                "open_seal_age_max_seconds",
-                "unshipped_age_max_seconds",
+                "oldest_sealed_chunk_age_seconds",
+                "oldest_unshipped_record_age_seconds",
                 "recovery_point_age_seconds",
             ],
         );
@@ -260,8 +271,11 @@ async fn clock_jump_does_not_age_open_seals() {
     writer.stop().await;
     machine.set_clock_ahead(Duration::from_secs(8 * 3_600));
     let writer = machine.start(&[]).await;
-    let all = wait_for_metric(&writer, "open_seals", 1.0).await;
-    let age = all["open_seal_age_max_seconds"];
+    wait_for_metric(&writer, "sealed_chunks", 1.0).await;
+    let age = eventually("the age is reported", async || {
+        scrape(&writer).await.get("oldest_sealed_chunk_age_seconds").copied()
+    })
+    .await;
     assert!(age < 3_600.0, "{age} s");
     writer.stop().await;
 }
@@ -303,8 +317,8 @@ async fn lag_is_reported_per_subscription() {
     sender.send(pb::AttachRequest { message }).await.unwrap();
     wait_for_metric(&writer, &series("last_parked_timestamp_seconds"), 61.0).await;
     drop(sender);
-    let all = wait_for_metric(&writer, "pushers", 0.0).await;
-    assert_eq!(["pushers", "lag_records"].map(|name| all[&series(name)]), [0.0, 2.0]);
+    let all = wait_for_metric(&writer, &series("pushers"), 0.0).await;
+    assert_eq!(all[&series("lag_records")], 2.0);
     assert!(all.contains_key(&series("lag_seconds")));
     writer.delete_stream("a").await;
     let all = wait_for_metric(&writer, &series("lag_unknown"), 1.0).await;

@@ -29,7 +29,7 @@ const ARCHIVING_TASKS: &[Task] = &[StoreMonitor, Archiver, Shipper];
 const FAST_START_MAX: Duration = Duration::from_secs(5);
 
 /// Flags that make unreferenced objects eligible for deletion within seconds.
-const SHORT_AGES: [&str; 4] = ["--url-lifetime-seconds", "1", "--orphan-age-seconds", "1"];
+const SHORT_AGES: [&str; 4] = ["--url-lifetime", "1s", "--orphan-age", "1s"];
 
 const RESTORE: [&str; 1] = ["--restore-cluster-file"];
 
@@ -95,7 +95,7 @@ fn in_use_failure() -> (u8, String) {
          one, or stop it permanently and {ADVICE}",
         names().cluster_file()
     );
-    (77, text)
+    (83, text)
 }
 
 /// Returns the failure of a Writer whose objects another, now stopped Writer has used.
@@ -106,7 +106,7 @@ fn superseded_failure() -> (u8, String) {
          {ADVICE}",
         names().cluster_file()
     );
-    (77, text)
+    (83, text)
 }
 
 /// Gives an empty volume the identity of the first replica, as a bootstrap does that has found the
@@ -137,7 +137,7 @@ async fn bootstrap_refuses_a_prefix_that_holds_a_cluster() {
 
     // Neither a cluster below another prefix nor an unrelated object is an obstacle.
     machine.store.tamper(&"afresh/notes/a".parse().unwrap(), Bytes::new());
-    empty.bootstrap(&["--object-prefix", "afresh"]).await.stop().await;
+    empty.bootstrap(&["--store-prefix", "afresh"]).await.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -451,7 +451,7 @@ async fn restoring_the_cluster_file_never_shortens_the_history() {
         }
         let objects = machine.store.objects();
         let (code, text) = failure(try_start_with(&machine, &RESTORE).await);
-        assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+        assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
         assert_eq!(machine.store.objects(), objects);
     }
 }
@@ -477,7 +477,7 @@ async fn missing_or_outdated_cluster_file_hides_no_rollback() {
         for _ in 0..2 {
             let objects = machine.store.objects();
             let (code, text) = failure(try_start(&machine).await);
-            assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+            assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
             assert_eq!(machine.store.objects(), objects);
             // The return of the file does not help.
             machine.store.tamper(&key, current.clone());
@@ -511,7 +511,7 @@ async fn lost_cluster_file_hides_no_other_history() {
         machine.store.tamper(&newest, Bytes::from_static(b"damaged"));
         let objects = machine.store.objects();
         let (code, text) = failure(try_start_with(&machine, flags).await);
-        assert!(code == 77 && text.contains("holds other entries"), "{code}: {text}");
+        assert!(code == 83 && text.contains("holds other entries"), "{code}: {text}");
         assert_eq!(machine.store.objects(), objects);
         let mut writer = copy.start(&RESTORE).await;
         writer.ship("a", "more").await;
@@ -536,7 +536,7 @@ async fn unreadable_cluster_file_hides_no_rollback() {
             machine.store.tamper(&names().cluster_file(), Bytes::from_static(b"{"));
         }
         let (code, text) = failure(try_start(&machine).await);
-        assert!(code == 77 && text.contains("the volume was rolled back"), "{fault:?}: {text}");
+        assert!(code == 83 && text.contains("the volume was rolled back"), "{fault:?}: {text}");
     }
 }
 
@@ -565,7 +565,7 @@ async fn right_store_ends_the_fence_from_a_wrong_one() {
     writer.stop().await;
     let right = std::mem::replace(&mut machine.store, Arc::new(MemoryStore::new()));
     machine.store.tamper(&names().snapshot(0, 1_000, 1, 7), Bytes::new());
-    assert_eq!(failure(try_start(&machine).await).0, 77);
+    assert_eq!(failure(try_start(&machine).await).0, 83);
 
     machine.store = right;
     let mut writer = machine.start(&[]).await;
@@ -587,7 +587,7 @@ async fn new_volume_does_not_adopt_objects_of_missing_volume() {
     let prefix = "use the object store: the log on this volume has no record of ";
     let end =
         "the original volume is missing; restore it, or recover the Writer from the object store";
-    assert!(code == 77 && text.starts_with(prefix) && text.ends_with(end), "{code}: {text}");
+    assert!(code == 83 && text.starts_with(prefix) && text.ends_with(end), "{code}: {text}");
     assert_eq!(failure(try_start(&second).await), (code, text));
 
     assert_eq!(store.objects(), objects);
@@ -626,7 +626,7 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
          newer than the log on this volume was at startup (the log ended at entry "
     );
     let end = format!(" of epoch 0); restore the newer volume, or {ADVICE}");
-    assert!(code == 77 && text.starts_with(&prefix) && text.ends_with(&end), "{code}: {text}");
+    assert!(code == 83 && text.starts_with(&prefix) && text.ends_with(&end), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
 }
 
@@ -656,7 +656,7 @@ async fn rollback_check_is_deferred_while_store_is_down() {
     assert_eq!(writer.values("a", 1).await.len(), 3);
     machine.store.clear_faults();
     let (code, text) = failure(writer.wait_for_exit().await);
-    assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+    assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
 }
 
@@ -673,7 +673,7 @@ async fn restored_volume_is_refused_without_a_challenge() {
     for _ in 0..2 {
         let started = Instant::now();
         let (code, text) = failure(try_start(&machine).await);
-        assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+        assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
         assert!(started.elapsed() < FAST_START_MAX, "{:?}", started.elapsed());
     }
     assert_eq!(machine.store.objects(), objects);
@@ -682,8 +682,7 @@ async fn restored_volume_is_refused_without_a_challenge() {
 #[tokio::test(start_paused = true)]
 async fn start_lists_no_object_before_its_snapshot() {
     let tasks = &[StoreMonitor, Archiver, Shipper, Checkpointer];
-    let (mut machine, mut writer) =
-        Machine::with_stream_a(tasks, &["--chunk-age-ms", "1000"]).await;
+    let (mut machine, mut writer) = Machine::with_stream_a(tasks, &["--chunk-age", "1s"]).await;
     writer.ship("a", "0").await;
     sleep(Duration::from_secs(10)).await;
     writer.stop().await;
@@ -719,7 +718,7 @@ async fn start_without_a_snapshot_lists_only_the_newest_objects() {
     machine.disk = backup;
     let before = machine.store.calls();
     let (code, text) = failure(try_start(&machine).await);
-    assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+    assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
     let calls = machine.store.calls() - before;
     assert!(calls < 30, "the start took {calls} requests");
 }
@@ -801,7 +800,7 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
     writer.stop().await;
     let (key, cluster_id) = (names().cluster_file(), names().cluster_id().to_string());
     let other_id = "0a".repeat(16);
-    let changes = [("\"format\":2", "\"format\":1"), (&*cluster_id, &*other_id)];
+    let changes = [("\"format\":1", "\"format\":2"), (&*cluster_id, &*other_id)];
     for (next, (own, other)) in (1..).zip(changes) {
         let good = cluster_file_of(&machine.store);
         let text = std::str::from_utf8(&good).unwrap();
@@ -812,7 +811,7 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
         let mut writer = machine.start(&[]).await;
         writer.append("a", &["x"]).await;
         writer.seal_only("a").await;
-        wait_for_error(&writer, "is not a format 2 cluster file for this cluster").await;
+        wait_for_error(&writer, "is not a format 1 cluster file for this cluster").await;
         assert_eq!(machine.store.objects(), objects);
         assert_eq!(writer.info("a").await.shipped_offset, next);
         machine.store.tamper(&key, good.clone());

@@ -22,6 +22,7 @@ use pyramid_protocol::pb::v1::{DataState, Reason};
 use pyramid_runtime::net::{TcpConnect, channel};
 use pyramid_runtime::{SystemClock, SystemEntropy};
 use pyramid_storage::Keks;
+use pyramid_storage::chunk::READABLE_VERSIONS;
 use pyramid_tls::authority::{IssuedCertificate, LeafUsage, Request};
 use pyramid_tls::{Authority, Tls, write_directory};
 use pyramid_writer::task::Task::{self, Checkpointer};
@@ -102,13 +103,13 @@ async fn data_directory_is_locked_to_one_process() {
     let dir = TestDir::new();
     let writer = dir.bootstrap(&[], &[]).await;
     let error = dir.try_start(&[], &[]).await.map(|_| ()).unwrap_err();
-    assert_eq!(error.exit_code(), 73);
+    assert_eq!(error.exit_code(), 80);
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
     let expected = error_line(
         "open the data directory: the data directory is in use by another process; stop that \
          process, or use a different directory",
     );
-    assert_eq!((code, printed), (Some(73), expected));
+    assert_eq!((code, printed), (Some(80), expected));
     writer.stop().await;
     dir.start(&[], &[]).await.stop().await;
 }
@@ -165,7 +166,7 @@ async fn damaged_acknowledged_data_prevents_startup() {
     let at = bytes.windows(1_000).position(|run| run == [b'x'; 1_000]).unwrap() + 500;
     segment.write_all_at(b"y", at as u64).unwrap();
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
-    assert_eq!(code, Some(75));
+    assert_eq!(code, Some(81));
     let prefix = "pyramid-writer: open the write-ahead log: acknowledged data is damaged at byte ";
     let end = "the files were left untouched; if the Writer has other replicas, empty this \
                directory and run `pyramid replica replace`; otherwise restore the volume, or run \
@@ -188,7 +189,7 @@ async fn log_of_another_replica_is_refused() {
         "open the write-ahead log: wal/0000000000000000.wal belongs to another replica; mount this \
          replica's volume",
     );
-    assert_eq!((code, printed), (Some(76), expected));
+    assert_eq!((code, printed), (Some(82), expected));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,7 +206,7 @@ async fn directory_with_older_format_is_refused() {
         "open the data directory: the data directory has format 1, but this version reads format \
          3; run the version that wrote it, or start a new cluster with an empty directory",
     );
-    assert_eq!((code, printed), (Some(79), expected));
+    assert_eq!((code, printed), (Some(84), expected));
 }
 
 #[tokio::test(start_paused = true)]
@@ -466,7 +467,7 @@ async fn pod_waits_for_bootstrap_and_reloads_certificates() {
     assert_eq!((empty.data_state(), empty.cluster_id.len()), (DataState::Empty, 0));
     assert_eq!(pod.probes().await, [200, 200, 503], "the pod is alive but not ready");
     assert_eq!(empty.trust_bundle_sha256.len(), 64);
-    let stranger = pb::GetStreamRequest { stream: "orders".into(), min_next_offset: None };
+    let stranger = pb::GetStreamRequest { stream: "orders".into() };
     let early = pod.user.get_stream(stranger).await.unwrap_err();
     assert_eq!(pb::Refusal::from_status(&early).reason(), Reason::Unavailable);
 
@@ -542,8 +543,6 @@ async fn sigterm_completes_open_calls() {
     let attached = pod.user.attach(ReceiverStream::new(requests)).await.unwrap();
     let mut attached = attached.into_inner();
     assert!(attached.message().await.unwrap().is_some());
-    let mut stats = pod.admin.watch_stats(pb::WatchStatsRequest::default()).await.unwrap();
-    assert!(stats.get_mut().message().await.unwrap().is_some());
 
     // No client closes its call, so each final message comes from the Writer. The calls are read
     // concurrently, because the Writer does not wait for clients that do not read.
@@ -576,7 +575,7 @@ async fn sigterm_completes_open_calls() {
     assert_eq!([followed, assigned], [Some((Reason::Unavailable, true)); 2]);
     assert_eq!(code, Some(0));
     crate::print_stats(&format!("{responded} appends were acknowledged before the shutdown"));
-    drop((to, stats));
+    drop(to);
 
     // Every acknowledged record must have survived.
     let keks = format!("1 = {}\n2 = {}\n", "01".repeat(32), "02".repeat(32));
@@ -659,13 +658,15 @@ async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
     writer.put_stream("a").await;
     writer.append("a", &[MARKER, "x"]).await;
     writer.seal("a").await;
-    let items = writer.read(pb::ReadRequest { want_locations: true, ..read("a", 0) }).await;
+    let items = writer
+        .read(pb::ReadRequest { chunk_versions: READABLE_VERSIONS.to_vec(), ..read("a", 0) })
+        .await;
     let location = items.iter().find_map(|item| match item {
         Item::Chunk(location) => Some(location.clone()),
         Item::Start(_)
         | Item::Batches(_)
         | Item::CaughtUp(_)
-        | Item::Moved(_)
+        | Item::ContinueAt(_)
         | Item::Refused(_) => None,
     });
     let location = location.expect("the read returns a chunk location");

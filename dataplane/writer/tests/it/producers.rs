@@ -44,10 +44,10 @@ async fn idle_producers_make_room_in_a_full_writer() {
     writer.stop().await;
 
     let mut writer = machine.start(&[]).await;
-    wait_for_metric(&writer, "state_memory_bytes", 7_548.0).await;
+    wait_for_metric(&writer, "metadata_memory_bytes", 7_548.0).await;
     let refusal = writer.init_producer("a", "1", None).await.unwrap_err();
     assert_eq!(refusal.reason(), Reason::UnknownProducer);
-    assert!(writer.init_producer("a", "0", None).await.unwrap().known);
+    assert!(writer.init_producer("a", "0", None).await.unwrap().existed);
     writer.stop().await;
 }
 
@@ -74,7 +74,7 @@ async fn one_eviction_removes_at_most_64_producers() {
     pass_a_day(&mut writer).await;
     writer.init_producer("a", "new", None).await.unwrap();
     let expected = 3_000 + (99 - 64) * 1_500 + 64 * 16;
-    wait_for_metric(&writer, "state_memory_bytes", f64::from(expected)).await;
+    wait_for_metric(&writer, "metadata_memory_bytes", f64::from(expected)).await;
     writer.stop().await;
 }
 
@@ -90,7 +90,7 @@ async fn closing_a_stream_for_good_frees_its_producers() {
         for_good: true,
     };
     writer.admin.set_closed(close).await.unwrap();
-    wait_for_metric(&writer, "state_memory_bytes", 3_064.0).await;
+    wait_for_metric(&writer, "metadata_memory_bytes", 3_064.0).await;
     writer.put_stream("b").await;
     writer.stop().await;
 }

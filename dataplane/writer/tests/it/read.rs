@@ -1,9 +1,12 @@
 //! Tests that read live records, chunks, both together, and records that are moving into chunks.
-//! The last ones cover the recovery point that `GetStream` reports.
+//! The last one covers the recovery point that `GetStream` reports.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyramid_protocol::limits::CHUNK_VERSIONS_MAX;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{ChunkRef, ChunksReplaced};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
@@ -12,14 +15,15 @@ use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Batch, Offset};
 use pyramid_runtime::Threads;
 use pyramid_storage::Fetcher;
-use pyramid_storage::chunk::{ChunkReader, StartPosition as ChunkStart};
+use pyramid_storage::chunk::{ChunkReader, READABLE_VERSIONS, StartPosition as ChunkStart};
+use pyramid_writer::member::MemberPhase;
 use pyramid_writer::task::Task::{Archiver, Checkpointer, Shipper};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use crate::harness::{DEADLINE, Writer, append, offsets, read, values, wait_until};
+use crate::harness::{DEADLINE, Writer, append, offsets, read, values};
 use crate::machine::Machine;
-use crate::store::STORE_DOWN;
 
 /// The test data: nine records in four batches.
 const APPENDS: [&[&str]; 4] = [&["0", "1"], &["2"], &["3", "4", "5", "6"], &["7", "8"]];
@@ -181,10 +185,10 @@ async fn read_of_unavailable_records_reports_the_reason() {
     append_test_data(&mut writer).await;
     let id = writer.info("a").await.stream_id;
     let items = writer.read(read("a", 10)).await;
-    assert_refused(&items, Reason::BeyondNext, Detail::NextOffset(9));
+    assert_refused(&items, Reason::AheadOfStream, Detail::NextOffset(9));
     assert_eq!(writer.trim("a", 4).await, Ok(4));
     assert_eq!(writer.trim("a", 2).await, Ok(4), "a trim never moves backwards");
-    assert_eq!(writer.trim("a", 10).await.unwrap_err().reason(), Reason::BeyondNext);
+    assert_eq!(writer.trim("a", 10).await.unwrap_err().reason(), Reason::AheadOfStream);
     let items = writer.read(read("a", 3)).await;
     assert_refused(&items, Reason::Trimmed, Detail::FirstOffset(4));
     let whole = pb::ReadRequest { start: None, ..read("a", 0) };
@@ -199,7 +203,7 @@ async fn read_of_unavailable_records_reports_the_reason() {
     let items = writer.read(of_later_epoch).await;
     assert_eq!(
         (expect_refusal(&items).reason(), expect_refusal(&items).retry),
-        (Reason::Foreign, false)
+        (Reason::EpochAhead, false)
     );
     assert_eq!(expect_refusal(&writer.read(read("missing", 0)).await).reason(), Reason::NotFound);
     assert_eq!(expect_refusal(&writer.read(read("", 0)).await).reason(), Reason::Invalid);
@@ -264,23 +268,6 @@ async fn following_read_is_notified_of_shutdown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn read_waits_for_min_next_offset() {
-    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
-    append_test_data(&mut writer).await;
-    let request = pb::ReadRequest { min_next_offset: Some(10), ..read("a", 9) };
-    let mut reader = writer.calls.clone();
-    let opened = async { reader.read(request).await.unwrap().into_inner() };
-    let append = writer.append("a", &["x"]);
-    let (mut items, _) = tokio::join!(opened, append);
-    match next(&mut items).await {
-        Some(Item::Start(start)) => assert_eq!(start.next_offset, 10),
-        other => panic!("{other:?}"),
-    }
-    assert_eq!(values(&next(&mut items).await.unwrap()), [(9, "x".to_owned())]);
-    writer.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn read_ends_before_a_batch_that_exceeds_its_window() {
     let (_machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     for values in APPENDS {
@@ -288,7 +275,8 @@ async fn read_ends_before_a_batch_that_exceeds_its_window() {
     }
     let all = batches(&writer.read(read("a", 0)).await);
     let lens: Vec<_> = all.iter().map(|batch| batch.encoded_len() as u64).collect();
-    let moved = |offset, next_batch_bytes| Item::Moved(pb::Moved { offset, next_batch_bytes });
+    let moved =
+        |offset, next_batch_bytes| Item::ContinueAt(pb::ContinueAt { offset, next_batch_bytes });
     for is_shipped in [false, true] {
         if is_shipped {
             writer.seal("a").await;
@@ -304,7 +292,11 @@ async fn read_ends_before_a_batch_that_exceeds_its_window() {
         }
     }
     writer.append("a", APPENDS[1]).await;
-    let request = pb::ReadRequest { window_bytes: 1 << 20, want_locations: true, ..read("a", 0) };
+    let request = pb::ReadRequest {
+        window_bytes: 1 << 20,
+        chunk_versions: READABLE_VERSIONS.to_vec(),
+        ..read("a", 0)
+    };
     let items = writer.read(request).await;
     assert!(matches!(items[1], Item::Chunk(_)));
     assert_eq!(items[2..], [moved(9, lens[1])]);
@@ -319,10 +311,14 @@ async fn read_returns_16_usable_locations_then_moved() {
         writer.seal("a").await;
     }
     writer.append("a", &["18"]).await;
-    let located = |from| pb::ReadRequest { want_locations: true, ..read("a", from) };
+    let located =
+        |from| pb::ReadRequest { chunk_versions: READABLE_VERSIONS.to_vec(), ..read("a", from) };
     let items = writer.read(located(0)).await;
     assert_eq!(items.len(), 18);
-    assert_eq!(items.last(), Some(&Item::Moved(pb::Moved { offset: 16, next_batch_bytes: 0 })));
+    assert_eq!(
+        items.last(),
+        Some(&Item::ContinueAt(pb::ContinueAt { offset: 16, next_batch_bytes: 0 }))
+    );
     let store = Arc::clone(&machine.store);
     let fetcher = Fetcher::new().with_memory(store).with_threads(Threads::Inline);
     for (offset, item) in (0..16).zip(&items[1..17]) {
@@ -339,6 +335,60 @@ async fn read_returns_16_usable_locations_then_moved() {
     assert!(matches!(items[1..3], [Item::Chunk(_), Item::Chunk(_)]), "{items:?}");
     assert_eq!(values(&items[3]), [(18, "18".to_owned())]);
     assert_eq!(items[4], Item::CaughtUp(pb::CaughtUp { next_offset: 19 }));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn chunks_of_other_versions_are_read_by_the_writer() {
+    let (_machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
+    for values in APPENDS {
+        writer.append("a", values).await;
+        writer.seal("a").await;
+    }
+    let naming = |count| pb::ReadRequest { chunk_versions: vec![99; count], ..read("a", 1) };
+    let items = writer.read(naming(CHUNK_VERSIONS_MAX)).await;
+    assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), expected_values_from(1));
+    assert_eq!(items, writer.read(naming(0)).await);
+    let items = writer.read(naming(CHUNK_VERSIONS_MAX + 1)).await;
+    let expected = Refusal::new(Reason::Invalid, "a read may name at most 16 chunk versions");
+    assert_eq!(items, [Item::Refused(expected)]);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn locations_and_batches_alternate_with_the_version() {
+    let (machine, writer) = Machine::with_stream_a(&[Shipper], &[]).await;
+    writer.stop().await;
+    let (phase, phases) = watch::channel(MemberPhase::default());
+    let config = machine.dir.config(&[]);
+    let mut writer = machine.start_with(config, |environment| environment.phase = phase).await;
+    for offset in 0..5 {
+        writer.ship("a", &offset.to_string()).await;
+    }
+    // Two references claim version 99. Their chunks do not open, but a location does not need that.
+    let MemberPhase::Serving(member) = phases.borrow().clone() else { panic!("not serving") };
+    let name = "a".parse().unwrap();
+    let stream = member.view.read(|state, _| Arc::clone(state.stream_by_name(&name).unwrap()));
+    let mut chunks: Vec<ChunkRef> = stream.chunks.iter().cloned().collect();
+    for number in [1, 3] {
+        chunks[number].version = 99;
+    }
+    let (stream_id, index_revision) = (stream.id.get(), stream.index_revision);
+    let replaced = ChunksReplaced { stream_id, index_revision, chunks, ..Default::default() };
+    member.appender.command(Command::ChunksReplaced(replaced)).await.unwrap();
+
+    let items = writer.read(pb::ReadRequest { chunk_versions: vec![99], ..read("a", 0) }).await;
+    assert_eq!(items.len(), 7, "{items:?}");
+    for (offset, item) in (0..5_u64).zip(&items[1..]) {
+        if offset % 2 == 0 {
+            assert_eq!(values(item), [(offset, offset.to_string())]);
+        } else {
+            let Item::Chunk(location) = item else { panic!("{item:?}") };
+            assert_eq!((location.base_offset, location.version), (offset, 99));
+        }
+    }
+    assert_eq!(items[6], Item::CaughtUp(pb::CaughtUp { next_offset: 5 }));
+    drop((member, phases));
     writer.stop().await;
 }
 
@@ -388,7 +438,7 @@ async fn reads_are_contiguous_while_records_move_into_chunks() {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_point_does_not_wait_for_the_archiver() {
-    let flags = ["--chunk-age-ms", "1000"];
+    let flags = ["--chunk-age", "1s"];
     let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver, Checkpointer], &flags).await;
     // A snapshot is published in this time, so the append is the first change after it.
     sleep(Duration::from_secs(10)).await;
@@ -402,26 +452,5 @@ async fn recovery_point_does_not_wait_for_the_archiver() {
     sleep(Duration::from_secs(1)).await;
     writer.put_stream("later").await;
     assert_eq!(writer.info("a").await.recovery_point_ms, appended.append_time_ms);
-    writer.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn recovery_point_covers_the_awaited_offset() {
-    let (machine, mut writer) = Machine::with_stream_a(&[Archiver], &[]).await;
-    writer.append("a", &["archived"]).await;
-    wait_until("the archive", async || writer.info("a").await.recovery_point_ms == 0).await;
-    machine.store.fail_at_random(STORE_DOWN, 1);
-
-    let request = pb::GetStreamRequest { stream: "a".into(), min_next_offset: Some(2) };
-    let mut calls = writer.calls.clone();
-    let appending = async {
-        // The paused clock advances only after the call has started to wait.
-        sleep(Duration::from_millis(10)).await;
-        writer.append("a", &["not archived"]).await
-    };
-    let (info, appended) = tokio::join!(calls.get_stream(request), appending);
-    let info = info.unwrap().into_inner();
-    assert_eq!((info.next_offset, info.recovery_point_ms), (2, appended.append_time_ms));
-    machine.store.clear_faults();
     writer.stop().await;
 }

@@ -8,6 +8,7 @@ mod duration;
 mod end;
 mod keys;
 mod losses;
+mod outcomes;
 mod prefix;
 mod refused;
 mod uploads;
@@ -56,10 +57,10 @@ use crate::store::names;
 const TASKS: &[Task] = &[Archiver, Shipper, Checkpointer];
 
 /// The chunk age also sets how soon a change triggers a snapshot.
-const FLAGS: [&str; 2] = ["--chunk-age-ms", "10000"];
+const FLAGS: [&str; 2] = ["--chunk-age", "10s"];
 
 /// Like [`FLAGS`], but the Writer keeps its older snapshots and archive objects.
-const LONG_WINDOW_FLAGS: [&str; 4] = [FLAGS[0], FLAGS[1], "--recovery-window-seconds", "3600"];
+const LONG_WINDOW_FLAGS: [&str; 4] = [FLAGS[0], FLAGS[1], "--recovery-window", "1h"];
 
 const DEFAULT: Options = Options {
     take_over: false,
@@ -68,18 +69,18 @@ const DEFAULT: Options = Options {
     release_streams: false,
     until_ms: None,
 };
-const TAKE_OVER: Options = Options { take_over: true, ..DEFAULT };
+pub(crate) const TAKE_OVER: Options = Options { take_over: true, ..DEFAULT };
 const ALLOW_LOSS: Options = Options { allow_loss: true, ..TAKE_OVER };
-const FROM_CHUNKS: Options = Options { from_chunks: true, ..TAKE_OVER };
+pub(crate) const FROM_CHUNKS: Options = Options { from_chunks: true, ..TAKE_OVER };
 
 /// Returns another machine with the same key and object store, and an empty volume.
-fn replacement_machine(machine: &Machine) -> Machine {
+pub(crate) fn replacement_machine(machine: &Machine) -> Machine {
     let mut next = machine.copy();
     next.disk = SimDisk::new();
     next
 }
 
-async fn open(
+pub(crate) async fn open(
     machine: &Machine,
     store: Arc<dyn ObjectStore>,
     options: Options,
@@ -109,7 +110,7 @@ async fn recover_from(
     open(machine, store, options).await?.run(&mut directory, &wal).await
 }
 
-async fn recover(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {
+pub(crate) async fn recover(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {
     recover_from(machine, Arc::clone(&machine.store) as _, options).await
 }
 
@@ -141,7 +142,10 @@ fn snapshots(store: &MemoryStore) -> Vec<(ObjectKey, SnapshotName)> {
     keys.filter_map(|key| names().parse_snapshot(&key).map(|name| (key, name))).collect()
 }
 
-fn lose_snapshots_if(store: &MemoryStore, is_lost: impl Fn(&ObjectKey, &SnapshotName) -> bool) {
+pub(crate) fn lose_snapshots_if(
+    store: &MemoryStore,
+    is_lost: impl Fn(&ObjectKey, &SnapshotName) -> bool,
+) {
     for (key, name) in snapshots(store) {
         if is_lost(&key, &name) {
             store.lose(&key);
@@ -161,7 +165,7 @@ fn keep_only_newest_snapshot(store: &MemoryStore) {
 }
 
 /// Waits for a snapshot of the current state. Something must have changed since the last snapshot.
-async fn snapshot(writer: &Writer, store: &MemoryStore) {
+pub(crate) async fn snapshot(writer: &Writer, store: &MemoryStore) {
     let info = writer.get_info().await;
     let applied = (info.epoch, info.applied_index);
     wait_until("a snapshot", async || {
@@ -178,7 +182,7 @@ fn archive(store: &MemoryStore) -> Vec<ObjectKey> {
 }
 
 /// Waits until all changes so far are archived.
-async fn archived(writer: &Writer, store: &MemoryStore) {
+pub(crate) async fn archived(writer: &Writer, store: &MemoryStore) {
     let info = writer.get_info().await;
     wait_until("the archive", async || {
         let archived = archive(store).into_iter().filter_map(|key| names().parse_archive(&key));
@@ -283,7 +287,7 @@ async fn archived_data_is_recovered_and_readers_detect_the_loss() {
     assert_eq!(stream(&report, "a").stream_id.get(), stream_id);
     let state = state(&machine);
     let id = stream(&report, "a").stream_id;
-    assert_eq!(*state.stream(id).unwrap().permissions, permissions);
+    assert_eq!(*state.stream(id).unwrap().permissions, permissions.into());
     assert!(state.subscription("s").is_some());
 
     let mut writer = machine.start(&FLAGS).await;
@@ -413,7 +417,7 @@ async fn running_writer_is_fenced_only_with_takeover() {
     let (report, ended) = tokio::join!(recover(&next, TAKE_OVER), writer.wait_for_exit());
     let ended = ended.expect_err("the old Writer stops");
     let text = error_chain(&ended);
-    assert_eq!(ended.exit_code(), 77, "{text}");
+    assert_eq!(ended.exit_code(), 83, "{text}");
     assert!(text.contains("a recovery has assigned these objects to a new Writer"), "{text}");
     assert_eq!(stream_summaries(&report.unwrap()), [("a", 0, 5, vec![])]);
     // The old epoch is over, so no flag brings the old Writer back.
@@ -442,12 +446,12 @@ async fn fenced_writer_commits_no_more_chunks() {
     writer.append("a", &["late"]).await;
     fence(&machine.store);
     writer.seal_only("a").await;
-    let request = pb::GetStreamRequest { stream: "a".to_owned(), min_next_offset: None };
+    let request = pb::GetStreamRequest { stream: "a".to_owned() };
     while let Ok(info) = writer.calls.get_stream(request.clone()).await {
         assert_eq!(info.into_inner().shipped_offset, shipped);
         tokio::time::sleep(crate::harness::POLL_INTERVAL).await;
     }
-    assert_eq!(writer.wait_for_exit().await.unwrap_err().exit_code(), 77);
+    assert_eq!(writer.wait_for_exit().await.unwrap_err().exit_code(), 83);
 }
 
 #[tokio::test(start_paused = true)]
@@ -622,11 +626,14 @@ async fn recovery_ends_producer_sessions_and_keeps_their_progress() {
     for is_resumed in [false, true] {
         if is_resumed {
             let new = writer.init_producer("a", "p", Some(second.id)).await.unwrap();
-            assert_eq!((new.next_sequence, new.known, new.epoch), (1, true, second.epoch));
+            assert_eq!((new.next_sequence, new.existed, new.epoch), (1, true, second.epoch));
             send(&mut writer, &new, 1, "1").await.unwrap();
         }
         for (session, sequence) in &old {
-            assert_eq!(send(&mut writer, session, *sequence, "x").await, Err(Reason::Recovered));
+            assert_eq!(
+                send(&mut writer, session, *sequence, "x").await,
+                Err(Reason::WriterRecovered)
+            );
         }
     }
     assert_eq!(writer.values("a", 0).await, values(&["0", "1"]));
@@ -656,7 +663,7 @@ async fn recovery_never_resumes_another_producer_of_a_name() {
     }
     // The response with the new id may be lost, so the old id keeps working.
     for _ in 0..2 {
-        assert!(writer.init_producer("a", "p", Some(older.id)).await.unwrap().known);
+        assert!(writer.init_producer("a", "p", Some(older.id)).await.unwrap().existed);
     }
     writer.stop().await;
 }

@@ -27,8 +27,7 @@ use crate::store::{STORE_DOWN, chunk_bases, names};
 const TASKS: &[Task] = &[Archiver, Shipper, Cleaner, Checkpointer];
 
 /// Flags for short deletion delays, which the paused clock skips.
-const FLAGS: [&str; 6] =
-    ["--url-lifetime-seconds", "2", "--chunk-age-ms", "3000", "--orphan-age-seconds", "1"];
+const FLAGS: [&str; 6] = ["--url-lifetime", "2s", "--chunk-age", "3s", "--orphan-age", "1s"];
 
 async fn wait_for_bases(store: &MemoryStore, expected: &[u64]) {
     wait_until("deleting the trimmed chunks", async || chunk_bases(store) == expected).await;
@@ -107,7 +106,7 @@ async fn garbage_of_many_streams_is_deleted_concurrently() {
 #[tokio::test(start_paused = true)]
 async fn large_trim_does_not_wait_for_visits_to_other_streams() {
     const CHUNKS: usize = 3_500;
-    let flags = [&FLAGS[..2], &["--chunk-age-ms", "3000"]].concat();
+    let flags = [&FLAGS[..2], &["--chunk-age", "3s"]].concat();
     let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
     // A visit to all streams takes three rounds, and the garbage needs four listings.
     for part in 0..30 {
@@ -279,7 +278,7 @@ async fn orphaned_objects_are_deleted() {
 #[tokio::test(start_paused = true)]
 async fn all_orphans_are_deleted_after_one_orphan_age() {
     const ORPHANS: u64 = 11_000;
-    let flags = ["--chunk-age-ms", "3000", "--orphan-age-seconds", "60"];
+    let flags = ["--chunk-age", "3s", "--orphan-age", "1m"];
     let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
     let stream_id = id(writer.info("a").await.stream_id);
     writer.ship("a", "x").await;
@@ -393,14 +392,14 @@ async fn sweep_builds_a_lost_chunk_again() {
     };
     let found = store.objects().into_iter().find(|(key, _)| is_second(key));
     store.lose(&found.expect("the chunk is stored").0);
-    wait_for_metric(&writer, "index_repairs_total", 1.0).await;
+    wait_for_metric(&writer, "object_repairs_total", 1.0).await;
     assert_eq!(writer.values("a", 1).await, [(1, "y".to_owned()), (2, "z".to_owned())]);
     writer.stop().await;
 }
 
 // The following tests cover the objects of deleted streams.
 
-const DELETION_FLAGS: [&str; 2] = ["--url-lifetime-seconds", "10"];
+const DELETION_FLAGS: [&str; 2] = ["--url-lifetime", "10s"];
 
 /// How long the objects of a deleted stream are kept: twice the URL lifetime.
 const DELETE_DELAY: Duration = Duration::from_secs(20);
@@ -540,7 +539,7 @@ async fn deleted_streams_do_not_add_up_in_memory() {
             writer.delete_stream(name).await;
         }
         // One range of ids remains.
-        wait_for_metric(&writer, "state_memory_bytes", 32.0).await;
+        wait_for_metric(&writer, "metadata_memory_bytes", 32.0).await;
     }
     ids.sort_unstable();
     ids.dedup();
@@ -603,7 +602,7 @@ async fn kek_is_unused_only_when_no_object_needs_it() {
     .await;
     assert_eq!(objects_of(store, a), []);
     assert!(!objects_of(store, b).contains(&leftover));
-    wait_for_metric(&writer, "keys_in_use", 1.0).await;
+    wait_for_metric(&writer, "keks_in_use", 1.0).await;
     assert_eq!(writer.values("b", 0).await.len(), 2);
     writer.stop().await;
 }

@@ -60,10 +60,10 @@ async fn full_chunk_is_sealed_and_rest_stays_live() {
 
 #[tokio::test(start_paused = true)]
 async fn old_record_is_sealed_into_a_small_chunk() {
-    let (_machine, mut writer) = Machine::with_stream_a(&[Shipper], &["--chunk-age-ms", "1"]).await;
+    let (_machine, mut writer) = Machine::with_stream_a(&[Shipper], &["--chunk-age", "1ms"]).await;
     writer.append("a", &["x"]).await;
     let info = writer.wait_until_shipped("a").await;
-    assert_eq!((info.shipped_offset, info.chunk_count, info.live_bytes), (1, 1, 0));
+    assert_eq!((info.shipped_offset, info.chunk_count, info.unshipped_bytes), (1, 1, 0));
     writer.stop().await;
 }
 
@@ -96,13 +96,13 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
     let machine = Machine::new(&[Archiver, Shipper]);
     let store = Arc::new(PutRecorder::default());
     let of_replica = Arc::clone(&store);
-    let config = machine.dir.config(&["--object-prefix", "some/where"]);
+    let config = machine.dir.config(&["--store-prefix", "some/where"]);
     let mut writer = machine.start_with(config, |parts| parts.store = of_replica).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     let stream_id = writer.put_stream("a").await.stream_id;
     for _ in 0..3 {
         writer.append("a", &["x", "y"]).await;
-        assert_eq!(writer.seal("a").await.live_bytes, 0);
+        assert_eq!(writer.seal("a").await.unshipped_bytes, 0);
     }
     let names = ObjectNames::new("some/where", ClusterId::new(CLUSTER)).unwrap();
     let mut puts = store.puts.lock().unwrap().clone();
@@ -485,7 +485,7 @@ async fn nothing_is_shipped_until_its_objects_are_read_back() {
 async fn lost_key_object_is_restored() {
     let machine = Machine::new(&[Shipper, Cleaner]);
     // The store is swept 24 times per orphan age, so every 10 s.
-    let mut writer = machine.bootstrap(&["--orphan-age-seconds", "240"]).await;
+    let mut writer = machine.bootstrap(&["--orphan-age", "4m"]).await;
     create_stream_with_chunk(&mut writer).await;
     let (key, _) = key_objects(&machine.store).remove(0);
     machine.store.lose(&key);
@@ -514,7 +514,7 @@ async fn orphaned_key_object_is_kept_while_current_one_is_lost() {
     let machine = Machine::new(&[Shipper, Cleaner]);
     let store = &*machine.store;
     // An orphan is old enough at the second sweep that lists it.
-    let mut writer = machine.bootstrap(&["--orphan-age-seconds", "1"]).await;
+    let mut writer = machine.bootstrap(&["--orphan-age", "1s"]).await;
     let stream_id = create_stream_with_chunk(&mut writer).await;
     let (current, bytes) = key_objects(store).remove(0);
     let orphan = names().key_object(stream_id, 9);
@@ -585,7 +585,7 @@ const VALUE_BYTES: usize = 250_000;
 
 /// Returns a configuration that seals immediately and writes checkpoints frequently.
 fn config(machine: &Machine) -> Config {
-    let mut config = machine.dir.config(&["--chunk-age-ms", "1"]);
+    let mut config = machine.dir.config(&["--chunk-age", "1ms"]);
     config.checkpoint_bytes = 256 << 10;
     config
 }
@@ -736,7 +736,7 @@ async fn new_replica_starts_from_snapshot_and_later_log() {
     let (a, b) = (writer.info("a").await, writer.info("b").await);
     assert_eq!((a.next_offset, a.stream_id), (expected.0.next_offset, expected.0.stream_id));
     assert_eq!((b.next_offset, b.stream_id), (expected.1.next_offset, expected.1.stream_id));
-    assert!(writer.init_producer("a", "p", None).await.unwrap().known);
+    assert!(writer.init_producer("a", "p", None).await.unwrap().existed);
     writer.stop().await;
 }
 
@@ -750,7 +750,7 @@ fn snapshots(store: &MemoryStore) -> Vec<ObjectKey> {
 #[tokio::test(start_paused = true)]
 async fn late_snapshot_of_fenced_writer_does_not_block_startup() {
     let machine = Machine::new(SNAPSHOT_TASKS);
-    let flags = ["--chunk-age-ms", "1", "--orphan-age-seconds", "1"];
+    let flags = ["--chunk-age", "1ms", "--orphan-age", "1s"];
     let mut writer = machine.bootstrap(&flags).await;
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
@@ -769,7 +769,7 @@ async fn late_snapshot_of_fenced_writer_does_not_block_startup() {
 async fn idle_writer_replaces_a_lost_snapshot() {
     // Any task could write an entry that causes a snapshot.
     let machine = Machine::new(Task::ALL);
-    let flags = ["--chunk-age-ms", "1", "--orphan-age-seconds", "1"];
+    let flags = ["--chunk-age", "1ms", "--orphan-age", "1s"];
     let mut writer = machine.bootstrap(&flags).await;
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;

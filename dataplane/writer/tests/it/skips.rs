@@ -65,7 +65,7 @@ async fn declaration_is_returned_after_a_restart() {
         start_from: pb::StartFrom::Latest.into(),
         paused: true,
         mode: pb::DeliveryMode::Exclusive.into(),
-        ack_timeout_ms: 7,
+        push_timeout_ms: 7,
         service_accounts: vec![TENANT_A.into()],
         skips: skips.collect(),
         retry_token: "1".into(),

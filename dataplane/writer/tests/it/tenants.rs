@@ -23,7 +23,7 @@ use crate::ops::{scrape, wait_for_metric};
 /// The stream of the loud tenant, to which the quiet one may append too.
 const LOUD_STREAM: &str = "a/loud";
 
-const CALLS_OF_LOUD: &str = r#"tenant_used{pool="calls",tenant="a"}"#;
+const CALLS_OF_LOUD: &str = r#"tenant_used_bytes{pool="calls",tenant="a"}"#;
 
 /// A Writer with the loud tenant A and the quiet tenant B.
 struct SharedWriter {
@@ -55,7 +55,7 @@ impl SharedWriter {
                 Self::start(&["--quota=tenant=a,rate=100KiB"], |it| it.in_flight = 2_000_000).await
             }
             Pool::Metadata => Self::start(&[], |memory| memory.state = 100_000).await,
-            Pool::Wal => Self::start(&["--wal-bytes-max=30000000"], |_| {}).await,
+            Pool::Wal => Self::start(&["--max-wal-bytes=30000000"], |_| {}).await,
             Pool::Rate => Self::start(&["--quota=tenant=a,rate=10KiB"], |_| {}).await,
         }
     }
@@ -141,7 +141,7 @@ impl SharedWriter {
             assert!(item.is_some(), "the connection must be closed");
         }
         let mut calls = self.tenants.tenant(TENANT_A).calls;
-        let unsent = r#"tenant_used{pool="responses",tenant="a"}"#;
+        let unsent = r#"tenant_used_bytes{pool="responses",tenant="a"}"#;
         while scrape(&self.writer).await.get(unsent).is_none_or(|bytes| *bytes < 1_000_000.0) {
             assert!(reads.len() < 30, "the responses must stay unsent");
             reads.push(calls.read(read(LOUD_STREAM, 0)).await.unwrap().into_inner());
@@ -232,15 +232,21 @@ async fn tenant_that_exhausts_a_pool_stops_no_other() {
             assert_eq!((&*fullest.tenant, &*fullest.pool), ("a", pool.name()));
             assert!(fullest.used_percent >= 90, "{fullest:?}");
         }
+        if pool == Pool::Connections {
+            let all = scrape(&shared.writer).await;
+            let value = |name: &str| all[&format!(r#"tenant_{name}{{tenant="a"}}"#)];
+            assert!(value("connections") >= 0.9 * value("max_connections"));
+        }
         if pool == Pool::Reads {
-            let limit = r#"tenant_limit{pool="reads",tenant="a"}"#;
+            let limit = r#"tenant_max_bytes{pool="reads",tenant="a"}"#;
             wait_for_metric(&shared.writer, limit, f64::from(768 << 10)).await;
         }
         if pool == Pool::Wal {
             // This is the condition of the alert PyramidWriterRefusesAppends.
             let all = scrape(&shared.writer).await;
-            let value = |name: &str| all[&format!(r#"tenant_{name}{{pool="wal",tenant="a"}}"#)];
-            assert!(value("used") > value("limit"));
+            let value =
+                |name: &str| all[&format!(r#"tenant_{name}_bytes{{pool="wal",tenant="a"}}"#)];
+            assert!(value("used") > value("max"));
         }
         let started = Instant::now();
         if pool == Pool::InFlight {
@@ -276,9 +282,9 @@ async fn every_limit_of_the_writer_has_an_owner() {
     let owned = [
         ("call_memory_max_bytes", Pool::Calls),
         ("in_flight_max_bytes", Pool::InFlight),
-        ("live_index_max_bytes", Pool::Wal),
+        ("metadata_memory_max_bytes", Pool::Metadata),
         ("read_memory_max_bytes", Pool::Reads),
-        ("state_memory_max_bytes", Pool::Metadata),
+        ("unshipped_index_max_bytes", Pool::Wal),
         ("wal_max_bytes", Pool::Wal),
     ];
     let (_machine, writer) = Machine::bootstrapped(&[]).await;
@@ -332,8 +338,8 @@ async fn revocation_frees_watches_and_stalled_reads() {
     for (seconds, expected) in [(9, [2.0, 1.0]), (2, [0.0, 1.0])] {
         sleep(Duration::from_secs(seconds)).await;
         let series = scrape(&shared.writer).await;
-        let open = |call: &str| series[&format!(r#"open_calls{{call="{call}"}}"#)];
-        assert_eq!([open("watch") + open("read"), open("append")], expected, "{seconds}");
+        let open = |method: &str| series[&format!(r#"open_calls{{method="{method}"}}"#)];
+        assert_eq!([open("Watch") + open("Read"), open("Append")], expected, "{seconds}");
     }
     kept.append(of_len(1)).await.unwrap();
     shared.writer.stop().await;
@@ -375,7 +381,7 @@ async fn full_tenant_evicts_only_its_own_idle_producers() {
         calls
             .init_producer(producer(LOUD_STREAM, number))
             .await
-            .map(|it| it.into_inner().known)
+            .map(|it| it.into_inner().existed)
             .ok()
     };
     assert_eq!(init(TENANT_B, 1).await, Some(false));
@@ -412,7 +418,7 @@ async fn small_append_waits_for_one_foreign_block() {
 
 #[tokio::test(start_paused = true)]
 async fn throttled_tenant_waits_alone() {
-    let shared = SharedWriter::start(&["--wal-bytes-max=117440512"], |_| {}).await;
+    let shared = SharedWriter::start(&["--max-wal-bytes=117440512"], |_| {}).await;
     let (mut loud, mut quiet) = (shared.session(TENANT_A).await, shared.session(TENANT_B).await);
     loop {
         loud.append(of_len(1_000_000)).await.unwrap();
@@ -460,7 +466,7 @@ async fn metrics_name_only_the_ten_fullest_tenants() {
     let names = (0..11).flat_map(|n| (0..=n).map(move |stream| format!("t{n:02}/s{stream}")));
     writer.put_streams(&names.collect::<Vec<_>>()).await;
     let series = scrape(&writer).await;
-    let prefix = r#"tenant_used{pool="metadata",tenant=""#;
+    let prefix = r#"tenant_used_bytes{pool="metadata",tenant=""#;
     let named: Vec<_> = series.keys().filter_map(|it| it.strip_prefix(prefix)?.get(..3)).collect();
     assert_eq!(named, (1..11).map(|n| format!("t{n:02}")).collect::<Vec<_>>());
     writer.stop().await;
@@ -472,7 +478,7 @@ async fn tenant_queues_at_most_64_commands_even_if_it_cancels() {
     let calls = shared.tenants.tenant(TENANT_A).calls;
     let init = |number: u32| {
         let (mut calls, request) = (calls.clone(), producer(LOUD_STREAM, number));
-        async move { calls.init_producer(request).await.unwrap().into_inner().known }
+        async move { calls.init_producer(request).await.unwrap().into_inner().existed }
     };
     shared.machine.disk.set_stalled(true);
     for numbers in [0..70, 70..140] {

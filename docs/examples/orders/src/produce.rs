@@ -41,7 +41,7 @@ const NOTE_BYTES_MAX: i64 = 500_000;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// URL at which the pod's pusher accepts appends.
-    #[arg(long, env = "PYRAMID_APPEND_ENDPOINT", default_value = "http://127.0.0.1:7410")]
+    #[arg(long, env = "PYRAMID_PUSHER", default_value = "http://127.0.0.1:7410")]
     pusher: Endpoint,
     /// Name of the stream to append orders to.
     #[arg(long, default_value = "orders")]
@@ -312,7 +312,7 @@ async fn scan_for_next_number(
             Item::CaughtUp(_) => return Ok(next),
             Item::Refused(refusal) => anyhow::bail!(refusal.message),
             Item::Start(_) => {}
-            Item::Chunk(_) | Item::Moved(_) => {
+            Item::Chunk(_) | Item::ContinueAt(_) => {
                 anyhow::bail!("the pusher sent chunk locations that were not requested")
             }
         }
@@ -473,9 +473,9 @@ mod tests {
                 id: 1,
                 epoch: state.epoch,
                 next_sequence: state.next_sequence(),
-                known: state.epoch > 1,
+                existed: state.epoch > 1,
                 in_flight_max: state.in_flight_max,
-                written_crc32c: None,
+                written_crc32c: 0,
             }))
         }
 

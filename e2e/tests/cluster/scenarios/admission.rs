@@ -117,7 +117,7 @@ fn strip_injection(pod: &mut Value, annotation: &str) -> anyhow::Result<Value> {
     ensure!(volumes == "pyramid-identity,pyramid-no-token", "{volumes}");
     let spec = &mut pod["spec"];
     for container in spec["containers"].as_array_mut().into_iter().flatten() {
-        let added = remove_elements(&mut container["env"], &["PYRAMID_APPEND_ENDPOINT"])?;
+        let added = remove_elements(&mut container["env"], &["PYRAMID_PUSHER"])?;
         ensure!(added[0]["value"] == "http://127.0.0.1:7410", "{added:?}");
         if container["env"] == json!([]) {
             remove_key(container, "env")?;

@@ -130,7 +130,7 @@ async fn restricted_shop<'a>(
 ) -> anyhow::Result<Shop<'a>> {
     let shop = Shop::new(cluster, namespace).await?;
     let permissions =
-        "spec:\n  appenders: [{serviceAccount: till}]\n  subscribers: [{serviceAccount: till}]\n";
+        "spec:\n  appenders: [{serviceAccount: till}]\n  readers: [{serviceAccount: till}]\n";
     shop.apply(&format!("{}{permissions}", example("stream")?)).await?;
     shop.apply(&format!("{}  serviceAccounts: [till]\n", example("subscription")?)).await?;
     shop.wait_subscribed().await?;
@@ -160,8 +160,8 @@ fn reason(response: &Value) -> &str {
 /// Counts the appends, reads and attaches that the Writer has refused with `NOT_FOUND`.
 async fn count_refused_calls(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
     let mut counts = Vec::new();
-    for call in ["call=\"append\"", "call=\"read\"", "call=\"attach\""] {
-        let labels = [call, "reason=\"NOT_FOUND\""];
+    for method in ["method=\"Append\"", "method=\"Read\"", "method=\"Attach\""] {
+        let labels = [method, "reason=\"NOT_FOUND\""];
         let writer = PodMetrics::for_default_writer(cluster);
         counts.push(writer.sum("pyramid_writer_refusals_total", &labels).await?);
     }
@@ -241,7 +241,7 @@ async fn count_denials(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
         let mut count = 0;
         for reason in reasons {
             let labels = [r#"result="denied""#, reason];
-            let requests = "pyramid_issuer_requests_total";
+            let requests = "pyramid_operator_issuer_requests_total";
             count += PodMetrics::sum_over_operators(cluster, requests, &labels).await?;
         }
         counts.push(count);

@@ -33,21 +33,17 @@ struct CertificateHolder<'a> {
 struct CertificateStats {
     /// The expiry time in Unix seconds.
     not_after: f64,
-    reloads: u64,
     reload_failures: u64,
 }
 
 impl CertificateHolder<'_> {
     async fn stats(self) -> anyhow::Result<CertificateStats> {
         let Self { metrics, prefix } = self;
-        let counted = async |what: &str| {
-            metrics.sum(&format!("{prefix}_certificate_{what}_total"), &[]).await
-        };
+        let failures = format!("{prefix}_certificate_reload_failures_total");
         let not_after = format!("{prefix}_certificate_not_after_timestamp_seconds");
         Ok(CertificateStats {
             not_after: metrics.gauge(&not_after).await?,
-            reloads: counted("reloads").await?,
-            reload_failures: counted("reload_failures").await?,
+            reload_failures: metrics.sum(&failures, &[]).await?,
         })
     }
 
@@ -96,14 +92,13 @@ pub(crate) async fn renewal_and_rotation_fail_no_append(cluster: &Cluster) -> an
                 // A failed scrape is retried.
                 let Ok(now) = holder.stats().await else { continue };
                 if now.not_after > first.not_after {
-                    return anyhow::Ok(now);
+                    return anyhow::Ok(());
                 }
             }
         };
-        let now = timeout(DEADLINE, renewed)
+        timeout(DEADLINE, renewed)
             .await
             .with_context(|| format!("{holder:?} still uses {first:?}"))??;
-        ensure!(now.reloads > first.reloads, "{holder:?}: {first:?}, then {now:?}");
     }
 
     Box::pin(rotate_root(&shop, &holders)).await?;

@@ -105,7 +105,7 @@ pub(crate) async fn replaced_stream_halts_its_consumer(cluster: &Cluster) -> any
 
     let words = format!("the stream was recreated with id {now}");
     for condition in ["Delivering", "Ready"] {
-        shop.wait_condition(SUBSCRIPTION, condition, "False/StreamReplaced", &words).await?;
+        shop.wait_condition(SUBSCRIPTION, condition, "False/StreamRecreated", &words).await?;
     }
     let table = shop.check(CONSUMER_DEPLOYMENT).await?;
     let appended = async || Ok(shop.next_offset().await? >= 20);
@@ -189,13 +189,13 @@ pub(crate) async fn recreated_namespace_needs_approval(cluster: &Cluster) -> any
     let shop = shop_with_two_streams(cluster).await?;
     for stream in [ADOPTED_STREAM, ERASED_STREAM] {
         let hint = "pyramid.dev/approved-namespaces=";
-        shop.wait_condition(stream, "Accepted", "False/NamespaceReplaced", hint).await?;
+        shop.wait_condition(stream, "Accepted", "False/NamespaceRecreated", hint).await?;
     }
     annotate(format!("pyramid.dev/purge-streams={erased}")).await?;
     shop.wait_ready(&[ERASED_STREAM]).await?;
     let now = id(&shop, ERASED_STREAM).await?;
     ensure!(now != erased, "stream id {now} was reused");
-    shop.wait_condition(ADOPTED_STREAM, "Ready", "False/NamespaceReplaced", "").await?;
+    shop.wait_condition(ADOPTED_STREAM, "Ready", "False/NamespaceRecreated", "").await?;
 
     let uid = ["get", "namespace", shop.namespace, "-o", "jsonpath={.metadata.uid}"];
     let uid = cluster.kubectl(&uid).await?;
@@ -219,7 +219,7 @@ pub(crate) async fn recreated_writer_adopts_its_volume(cluster: &Cluster) -> any
     let metrics = PodMetrics::for_writer_pod(cluster, "again-writer-0");
     let has = async |count| Ok(shop.next_offset_on(metrics).await? >= count);
     cluster.wait_for("the producer appends", DEADLINE, async || has(20).await).await?;
-    let identity = "{.status.clusterID} {.status.members[0].volumeUid}";
+    let identity = "{.status.clusterID} {.status.members[0].volumeUID}";
     let known = async || system.get(&["writers.pyramid.dev/again"], identity).await;
     let before = known().await?;
     let before_stream = shop.stream_id().await?;
@@ -244,10 +244,10 @@ pub(crate) async fn recreated_writer_adopts_its_volume(cluster: &Cluster) -> any
 pub(crate) async fn deleted_writer_loses_its_volume(cluster: &Cluster) -> anyhow::Result<()> {
     let system = Shop::system(cluster);
     let writer = format!(
-        "apiVersion: pyramid.dev/v1alpha1\n\
+        "apiVersion: pyramid.dev/v1\n\
          kind: Writer\n\
          metadata: {{name: brief}}\n\
-         spec:\n  storage: {{size: 1Gi, whenDeleted: Delete}}\n  objectStorage:\n    \
+         spec:\n  storage: {{size: 1Gi, deletionPolicy: Delete}}\n  objectStore:\n    \
          bucket: {BUCKET}\n    endpoint: {ENDPOINT}\n    prefix: brief\n    \
          credentialsSecretRef: {{name: bucket}}\n    caConfigMapRef: {{name: brief-ca}}\n"
     );
@@ -260,7 +260,7 @@ pub(crate) async fn deleted_writer_loses_its_volume(cluster: &Cluster) -> anyhow
     system.apply(&writer).await?;
     let missing = async || reports("ConfigMap pyramid-system/brief-ca with the key").await;
     cluster.wait_for("the Writer reports the missing ConfigMap", DEADLINE, missing).await?;
-    patch(r#"[{"op": "remove", "path": "/spec/objectStorage/caConfigMapRef"}]"#).await?;
+    patch(r#"[{"op": "remove", "path": "/spec/objectStore/caConfigMapRef"}]"#).await?;
     system.wait_ready(&["writers.pyramid.dev/brief"]).await?;
     patch(r#"[{"op": "replace", "path": "/spec/storage/size", "value": "2Gi"}]"#).await?;
     let refused = async || reports("StorageClass does not allow expansion").await;

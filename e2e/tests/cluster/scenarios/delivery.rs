@@ -295,8 +295,7 @@ pub(crate) async fn label_selector_follows_new_streams(cluster: &Cluster) -> any
     create(0..10).await?;
     shop.apply(&labelled_subscription()?).await?;
     // This Stream does not match the selector.
-    shop.apply("apiVersion: pyramid.dev/v1alpha1\nkind: Stream\nmetadata: {name: another}\n")
-        .await?;
+    shop.apply("apiVersion: pyramid.dev/v1\nkind: Stream\nmetadata: {name: another}\n").await?;
     shop.apply(CONSUMER_MANIFEST).await?;
     let complete = async |streams: usize| {
         let count = ORDERS_PER_STREAM * u64::try_from(streams)?;
@@ -316,12 +315,12 @@ pub(crate) async fn label_selector_follows_new_streams(cluster: &Cluster) -> any
 /// Returns the example Subscription with a selector for every [`labelled_stream`].
 fn labelled_subscription() -> anyhow::Result<String> {
     let head = SUBSCRIPTION_MANIFEST.split_once("spec:").context("the example has no spec")?.0;
-    Ok(format!("{head}spec:\n  selector: {{matchLabels: {{kind: till}}}}\n"))
+    Ok(format!("{head}spec:\n  streamSelector: {{matchLabels: {{kind: till}}}}\n"))
 }
 
 fn labelled_stream(number: u8) -> String {
     format!(
-        "apiVersion: pyramid.dev/v1alpha1\nkind: Stream\n\
+        "apiVersion: pyramid.dev/v1\nkind: Stream\n\
          metadata: {{name: till-{number}, labels: {{kind: till}}}}\n---\n"
     )
 }

@@ -76,9 +76,9 @@ async fn restart_count(shop: &Shop<'_>) -> anyhow::Result<u64> {
     Ok(shop.get(&["pods", "--selector=app=orders-projector"], count).await?.parse()?)
 }
 
-/// Waits until the default Writer's `ObjectStorageReady` condition has this status.
+/// Waits until the default Writer's `ObjectStoreReady` condition has this status.
 async fn wait_bucket_ready(cluster: &Cluster, reachable: &str) -> anyhow::Result<()> {
-    let condition = format!("--for=condition=ObjectStorageReady={reachable}");
+    let condition = format!("--for=condition=ObjectStoreReady={reachable}");
     Shop::system(cluster).wait(&[&condition, "writers.pyramid.dev/default"]).await.map(drop)
 }
 

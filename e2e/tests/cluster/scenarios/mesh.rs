@@ -118,7 +118,7 @@ impl MeshScenario {
         );
         for container in spec["containers"].as_array().into_iter().flatten() {
             let variables = names(&container["env"]);
-            ensure!(variables == ["PYRAMID_APPEND_ENDPOINT"], "variables {variables:?}");
+            ensure!(variables == ["PYRAMID_PUSHER"], "variables {variables:?}");
         }
         // Kubelet timestamps have whole seconds, and the proxy needs four to become ready.
         let [first, second] = self.order.map(|name| start_time(pod, name));
@@ -149,8 +149,12 @@ impl MeshScenario {
 
 /// Counts the webhook calls for Pods that already had a pusher.
 async fn reinvocations(cluster: &Cluster) -> anyhow::Result<u64> {
-    PodMetrics::sum_over_operators(cluster, "pyramid_injections_total", &[r#"reason="present""#])
-        .await
+    PodMetrics::sum_over_operators(
+        cluster,
+        "pyramid_operator_injections_total",
+        &[r#"reason="present""#],
+    )
+    .await
 }
 
 fn names(elements: &Value) -> Vec<&str> {

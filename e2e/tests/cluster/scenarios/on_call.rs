@@ -99,7 +99,7 @@ async fn diagnose(shop: &Shop<'_>) -> anyhow::Result<()> {
     let programs = program("pyramid")?.with_file_name("");
     let pod = shop.pod_name(NAME).await?;
     let of_pusher = format!("namespace={NAMESPACE} pod={pod} subscription={NAMESPACE}/{NAME}");
-    let of_writer = format!("namespace={SYSTEM_NAMESPACE} pod=default-writer-0 name=default");
+    let of_writer = format!("namespace={SYSTEM_NAMESPACE} pod=default-writer-0 writer=default");
     let readers = ["kubectl get", "kubectl describe", "kubectl logs", "pyramid sub", "pyramid rep"];
     let commands = RUNBOOKS.lines().filter_map(|line| line.strip_prefix("$ ")?.split('|').next());
     let commands = commands.filter(|it| readers.iter().any(|reader| it.starts_with(reader)));
@@ -142,7 +142,7 @@ async fn wait_caught_up(shop: &Shop<'_>, alice: &CliUser) -> anyhow::Result<()> 
 async fn lag_without_consumers(shop: &Shop<'_>, alice: &CliUser) -> anyhow::Result<()> {
     shop.wait(&["--for=jsonpath={.status.lagRecords}=0", SUBSCRIPTION]).await?;
     shop.kubectl(&["scale", CONSUMER_DEPLOYMENT, "--replicas=0"]).await?;
-    shop.wait_condition(SUBSCRIPTION, "CaughtUp", "Unknown/NoConsumers", "").await?;
+    shop.wait_condition(SUBSCRIPTION, "CaughtUp", "Unknown/NoPushers", "").await?;
     let writer = PodMetrics::for_default_writer(shop.cluster);
     let label = format!("subscription=\"{NAMESPACE}/{NAME}\"");
     for (lag, order) in [(1, "bread"), (2, "jam")] {
@@ -156,5 +156,5 @@ async fn lag_without_consumers(shop: &Shop<'_>, alice: &CliUser) -> anyhow::Resu
     let has_aged =
         async || Ok(shop.get(&[SUBSCRIPTION], "{.status.lagSeconds}").await?.parse::<u64>()? > 0);
     shop.cluster.wait_for("the status shows the age of the lag", DEADLINE, has_aged).await?;
-    shop.wait_condition(SUBSCRIPTION, "CaughtUp", "Unknown/NoConsumers", "").await
+    shop.wait_condition(SUBSCRIPTION, "CaughtUp", "Unknown/NoPushers", "").await
 }

@@ -19,7 +19,7 @@ use super::shop::{CONSUMER_DEPLOYMENT, Shop, dedicated_writer, example, is_compl
 use crate::quickstart::shell_blocks;
 
 const RECOVERY_DOC: &str = include_str!("../../../../docs/guides/recover-a-writer.md");
-const KEYS_DOC: &str = include_str!("../../../../docs/guides/rotate-keys.md");
+pub(super) const KEYS_DOC: &str = include_str!("../../../../docs/guides/rotate-keys.md");
 
 const STREAM: &str = "streams.pyramid.dev/orders";
 const WRITER: &str = "writers.pyramid.dev/default";
@@ -50,7 +50,7 @@ const OBJECT_BYTES_MAX: u64 = 64 << 20;
 
 /// The suffixes of archive objects and of chunks.
 const ARCHIVE_SUFFIX: &str = ".pya";
-const CHUNK_SUFFIX: &str = ".pyc";
+pub(super) const CHUNK_SUFFIX: &str = ".pyc";
 
 /// A user with a shell and a home directory outside the cluster.
 struct ShellUser<'a> {
@@ -277,7 +277,7 @@ pub(crate) async fn writer_is_recovered_from_its_bucket(cluster: &Cluster) -> an
 }
 
 /// Waits until the Writer's bucket has `count` more objects with this suffix, and returns all keys.
-async fn wait_for_uploads(
+pub(super) async fn wait_for_uploads(
     cluster: &Cluster,
     suffix: &str,
     count: usize,

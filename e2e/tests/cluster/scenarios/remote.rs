@@ -20,8 +20,8 @@ const BLOCKED_STREAM: &str = "streams.pyramid.dev/held";
 fn writer(name: &str) -> anyhow::Result<String> {
     let writer = dedicated_writer(name)
         .replace("from: All", "from: Same")
-        .replace("storage: {size: 1Gi}", "storage: {size: 1Gi, whenDeleted: Delete}");
-    let is_changed = writer.contains("from: Same") && writer.contains("whenDeleted: Delete");
+        .replace("storage: {size: 1Gi}", "storage: {size: 1Gi, deletionPolicy: Delete}");
+    let is_changed = writer.contains("from: Same") && writer.contains("deletionPolicy: Delete");
     ensure!(is_changed, "the Writer template has changed: {writer}");
     Ok(writer)
 }
@@ -63,7 +63,7 @@ pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::R
     home.apply(&format!("{}    caConfigMapRef: {{name: far-ca}}\n", writer("far")?)).await?;
     let missing = "ConfigMap elsewhere/far-ca with the key";
     home.wait_condition(SHARED_WRITER, "Ready", "False/InputMissing", missing).await?;
-    home.patch(SHARED_WRITER, r#"{"spec": {"objectStorage": {"caConfigMapRef": null}}}"#).await?;
+    home.patch(SHARED_WRITER, r#"{"spec": {"objectStore": {"caConfigMapRef": null}}}"#).await?;
     home.wait_ready(&[SHARED_WRITER]).await?;
     let uid = home.uid(SHARED_WRITER).await?;
     home.wait_event(&uid, "Bootstrapped", "Bootstrapped the cluster").await?;
@@ -97,7 +97,7 @@ pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::R
         && known["streams"]["elsewhere/*"].is_null();
     ensure!(is_hidden, "the bootstrap configuration lists a forbidden stream: {known}");
     let lists =
-        json!({"spec": {"subscribers": [{"namespace": shop.namespace, "serviceAccount": "*"}]}});
+        json!({"spec": {"readers": [{"namespace": shop.namespace, "serviceAccount": "*"}]}});
     home.patch(STREAM, &lists.to_string()).await?;
     shop.wait_ready(&[SUBSCRIPTION]).await?;
     let known = bootstrap(&shop).await?;

@@ -74,7 +74,7 @@ impl<'a> ReplicatedWriter<'a> {
             let status = self.status().await?;
             let is_stable =
                 find(&status.conditions, "Progressing").is_some_and(|it| it.reason == "Stable");
-            let are_healthy = status.members.iter().all(|it| it.problem.is_none() && holds(it));
+            let are_healthy = status.members.iter().all(|it| it.message.is_none() && holds(it));
             ensure!(is_stable && are_healthy && status.members.len() == count, "{}", json!(status));
             // The status may be older than the last fault.
             let ready = "{.items[*].status.conditions[?(@.type=='Ready')].status}{.items[*].metadata.deletionTimestamp}";
@@ -176,7 +176,7 @@ impl<'a> ReplicatedWriter<'a> {
     async fn lead_elsewhere(&self) -> anyhow::Result<Member> {
         let spared = self.home.cluster.node(APPLICATION_NODE)?.name();
         let members = self.wait_healthy(3).await?;
-        let member = members.into_iter().find(|member| member.node.as_ref() != Some(&spared));
+        let member = members.into_iter().find(|member| member.node_name.as_ref() != Some(&spared));
         let member = member.context("all replicas share one node")?;
         self.pyramid(&format!("replica transfer {} --to {}", self.name, member.id)).await?;
         Ok(member)
@@ -273,7 +273,7 @@ pub(crate) async fn writer_grows_heals_and_shrinks(cluster: &Cluster) -> anyhow:
     let listed = writer.pyramid("replica list elastic").await?;
     ensure!(listed.matches(" follower ").count() == 2 && listed.contains(" leader "), "{listed}");
     shop.apply(&format!(
-        "apiVersion: pyramid.dev/v1alpha1\nkind: Stream\nmetadata: {{name: more}}\n{bound}"
+        "apiVersion: pyramid.dev/v1\nkind: Stream\nmetadata: {{name: more}}\n{bound}"
     ))
     .await?;
     shop.wait_ready(&["streams.pyramid.dev/more"]).await?;
@@ -347,7 +347,7 @@ pub(crate) async fn leader_is_deleted_killed_and_cut_off(cluster: &Cluster) -> a
     killed?;
 
     let leader = writer.lead_elsewhere().await?;
-    let node = cluster.node_by_name(&leader.node.unwrap_or_default())?;
+    let node = cluster.node_by_name(&leader.node_name.unwrap_or_default())?;
     let cut_off = async {
         node.partition().await?;
         let flows = trial.shop.wait_more_orders(PARTITION_TIME.as_secs() * RATE).await;
@@ -409,7 +409,9 @@ pub(crate) async fn damaged_volume_is_replaced(cluster: &Cluster) -> anyhow::Res
                 .write_all_at(&[0xAA; 8192], 0)?;
         }
         writer.home.kubectl(&["delete", "pod", &member.name]).await?;
-        writer.follow_advice("Stalled", "True/VolumeDamaged", "pyramid.dev/replace=").await?;
+        writer
+            .follow_advice("Stalled", "True/VolumeDamaged", "pyramid.dev/replace-volumes=")
+            .await?;
         writer.wait_members(3, |now| now.id != member.id).await
     };
     trial.survive("a damaged volume is replaced", damage).await?;
@@ -468,10 +470,12 @@ pub(crate) async fn leader_dies_with_its_node(cluster: &Cluster) -> anyhow::Resu
     let trial = Trial::start(cluster, "node-dead").await?;
     let writer = &trial.writer;
     let leader = writer.lead_elsewhere().await?;
-    let node = cluster.node_by_name(leader.node.as_deref().unwrap_or_default())?;
+    let node = cluster.node_by_name(leader.node_name.as_deref().unwrap_or_default())?;
     let die = async {
         node.kill().await?;
-        writer.follow_advice("Degraded", "True/ReplicasUnhealthy", "pyramid.dev/replace=").await?;
+        writer
+            .follow_advice("Degraded", "True/ReplicasUnhealthy", "pyramid.dev/replace-volumes=")
+            .await?;
         writer.wait_members(3, |now| now.id != leader.id).await
     };
     let members = trial.survive("the leader's node dies for good", die).await;

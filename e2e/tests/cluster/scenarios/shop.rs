@@ -34,10 +34,10 @@ pub(crate) struct Shop<'a> {
 /// Returns a dedicated Writer that accepts Streams of all namespaces and has its own bucket prefix.
 pub(crate) fn dedicated_writer(name: &str) -> String {
     format!(
-        "apiVersion: pyramid.dev/v1alpha1\n\
+        "apiVersion: pyramid.dev/v1\n\
          kind: Writer\n\
          metadata: {{name: {name}}}\n\
-         spec:\n  allowedStreams: {{from: All}}\n  storage: {{size: 1Gi}}\n  objectStorage:\n    \
+         spec:\n  allowedStreams: {{from: All}}\n  storage: {{size: 1Gi}}\n  objectStore:\n    \
          bucket: {BUCKET}\n    endpoint: {ENDPOINT}\n    prefix: {name}\n    \
          recoveryWindowSeconds: 5\n    \
          credentialsSecretRef: {{name: bucket}}\n"
@@ -155,7 +155,7 @@ impl<'a> Shop<'a> {
 
     /// Checks that a new Stream becomes ready, which requires a working operator and Writer.
     pub(crate) async fn check_new_stream(&self) -> anyhow::Result<()> {
-        let stream = "apiVersion: pyramid.dev/v1alpha1\nkind: Stream\nmetadata: {name: another}\n";
+        let stream = "apiVersion: pyramid.dev/v1\nkind: Stream\nmetadata: {name: another}\n";
         self.apply(stream).await?;
         self.wait_ready(&["streams.pyramid.dev/another"]).await
     }
@@ -498,7 +498,7 @@ pub(crate) async fn lost_database_is_refilled_from_bucket(cluster: &Cluster) -> 
         let pod = shop.pod_name("orders-projector").await?;
         let pusher = PodMetrics::for_pusher(cluster, shop.namespace, &pod);
         let read = "pyramid_pusher_read_bytes_total";
-        let from_chunks = pusher.sum(read, &[r#"source="chunk""#]).await?;
+        let from_chunks = pusher.sum(read, &[r#"source="object_store""#]).await?;
         let from_writer = pusher.sum(read, &[r#"source="writer""#]).await?;
         // Each of the two chunks is less than a record short of full, and the rest is less than a
         // chunk.
@@ -507,7 +507,8 @@ pub(crate) async fn lost_database_is_refilled_from_bucket(cluster: &Cluster) -> 
             "{from_chunks} bytes from chunks, {from_writer} from the Writer"
         );
         let writer = PodMetrics::for_default_writer(cluster);
-        let sent = writer.sum("pyramid_writer_sent_bytes_total", &[r#"source="chunk""#]).await?;
+        let sent =
+            writer.sum("pyramid_writer_read_bytes_total", &[r#"source="object_store""#]).await?;
         ensure!(sent == 0, "the Writer itself sent {sent} bytes of chunks");
         shop.kubectl(&["delete", "pod", &pod]).await?;
     }

@@ -14,14 +14,14 @@ const NEXT_VERSION_TAG: &str = "next";
 
 pub(super) const UPGRADE_SCRIPT: &str = "
 helm upgrade pyramid helm/pyramid --namespace pyramid-system --wait --timeout 600s \\
-  --reset-then-reuse-values --set image.tag=next \\
+  --reset-then-reuse-values --set operator.image.tag=next \\
   --set writer.image.tag=next --set pusher.image.tag=next
 ";
 
-const UPGRADE_DOC: &str = include_str!("../../../../docs/guides/upgrade.md");
+pub(super) const UPGRADE_DOC: &str = include_str!("../../../../docs/guides/upgrade.md");
 
 /// Runs the command that the upgrade guide gives for the wait after `helm upgrade`.
-async fn wait_as_documented(cluster: &Cluster) -> anyhow::Result<String> {
+pub(super) async fn wait_as_documented(cluster: &Cluster) -> anyhow::Result<String> {
     let (_, section) = UPGRADE_DOC.split_once("\n## Upgrade\n").context("no Upgrade section")?;
     let arguments = section.lines().find_map(|line| line.strip_prefix("$ pyramid "));
     let arguments = arguments.context("the Upgrade section has no wait")?;
@@ -58,6 +58,15 @@ pub(super) async fn tag_next_version(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Fails if more appends have failed than the first `before`, and returns the total. A timeout is
+/// tolerated: appends wait 30 s for the Writer, and a busy machine may take longer to start it.
+pub(super) async fn check_failed_appends(shop: &Shop<'_>, before: usize) -> anyhow::Result<usize> {
+    let failed: Vec<_> = shop.failed_appends().await?.into_iter().skip(before).collect();
+    let was_late = failed.first().is_some_and(|first| first.contains("append timed out"));
+    ensure!(failed.is_empty() || was_late, "appends failed: {failed:#?}");
+    Ok(before + failed.len())
+}
+
 /// The operators, the Writer and the pushers are upgraded under load. Appends wait in the pusher,
 /// and the producer sees no error.
 pub(crate) async fn upgrade_fails_no_append(cluster: &Cluster) -> anyhow::Result<()> {
@@ -83,10 +92,7 @@ pub(crate) async fn upgrade_fails_no_append(cluster: &Cluster) -> anyhow::Result
     };
     cluster.wait_for("both operators run the new image", DEADLINE, replaced).await?;
     shop.wait_more_orders(5 * LOAD_RATE).await?;
-    // Appends wait 30 s for the Writer, and a busy machine may take longer to start it.
-    let failed: Vec<_> = shop.failed_appends().await?.into_iter().skip(before).collect();
-    let was_late = failed.first().is_some_and(|first| first.contains("append timed out"));
-    ensure!(failed.is_empty() || was_late, "appends failed: {failed:#?}");
+    check_failed_appends(&shop, before).await?;
     // A new Pod gets the new pusher.
     shop.kubectl(&["rollout", "restart", CONSUMER_DEPLOYMENT]).await?;
     shop.kubectl(&["rollout", "status", CONSUMER_DEPLOYMENT, TIMEOUT_FLAG]).await?;

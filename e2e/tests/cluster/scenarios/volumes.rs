@@ -266,7 +266,7 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     shop.wait_orders(20).await?;
     writer.wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"]).await?;
     ensure!(writer.is_ready().await, "the replica is not ready");
-    let known = "jsonpath={.status.clusterID} {.status.members[*]['id','volumeUid']}";
+    let known = "jsonpath={.status.clusterID} {.status.members[*]['id','volumeUID']}";
     let before = writer.get(known).await?;
     ensure!(before.len() > 40, "{before:?}");
 

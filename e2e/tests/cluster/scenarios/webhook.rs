@@ -231,7 +231,7 @@ impl OperatorHealth {
         Ok(Self {
             bad_requests: PodMetrics::sum_over_operators(
                 cluster,
-                "pyramid_injections_total",
+                "pyramid_operator_injections_total",
                 &BAD_REQUEST,
             )
             .await?,

@@ -20,7 +20,7 @@ const IDLE_IMAGE: &str = "--image=localhost/pyramid-probe:0.1.0";
 /// Returns a Stream manifest.
 fn stream(name: &str, spec: &str) -> String {
     format!(
-        "apiVersion: pyramid.dev/v1alpha1\nkind: Stream\nmetadata: {{name: {name}}}\nspec: \
+        "apiVersion: pyramid.dev/v1\nkind: Stream\nmetadata: {{name: {name}}}\nspec: \
          {{{spec}}}\n"
     )
 }
@@ -29,7 +29,7 @@ fn stream(name: &str, spec: &str) -> String {
 fn subscription(name: &str, streams: &[&str]) -> String {
     let streams = streams.iter().map(|stream| format!("{{name: {stream}}}"));
     format!(
-        "apiVersion: pyramid.dev/v1alpha1\nkind: Subscription\nmetadata: {{name: {name}}}\nspec: \
+        "apiVersion: pyramid.dev/v1\nkind: Subscription\nmetadata: {{name: {name}}}\nspec: \
          {{streams: [{}]}}\n",
         streams.collect::<Vec<_>>().join(", ")
     )
@@ -130,12 +130,11 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
         .await?;
     shop.patch(ORDERS_SUBSCRIPTION, r#"{"spec": {"state": "Active"}}"#).await?;
     let annotation = "annotation of the Pods";
-    shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/NoConsumers", annotation).await?;
+    shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/NoPushers", annotation).await?;
 
     run("deaf", "orders-projector").await?;
     let deaf = "Stream not-delivered/orders in pod deaf: ";
-    shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/ConsumerUnreachable", deaf)
-        .await?;
+    shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/Retrying", deaf).await?;
     let alice = CliUser::new(cluster, shop.namespace).await?;
     let mistaken = "Pods reference the missing Subscription order-projector: mistaken";
     wait_pod_findings(cluster, &alice, &[mistaken]).await?;
@@ -198,10 +197,10 @@ pub(crate) async fn default_writer_follows_the_chart(cluster: &Cluster) -> anyho
     ensure!(before.len() == 32, "the default Writer has no cluster id: {before:?}");
     let moved = format!(
         "helm upgrade pyramid helm/pyramid --namespace {SYSTEM_NAMESPACE} --reset-then-reuse-values \
-         --set defaultWriter.spec.objectStorage.bucket=other 2>&1 || echo failed\n"
+         --set defaultWriter.spec.objectStore.bucket=other 2>&1 || echo failed\n"
     );
     let output = cluster.shell(&moved).await?;
-    let is_refused = output.contains("objectStorage.bucket is immutable");
+    let is_refused = output.contains("objectStore.bucket is immutable");
     ensure!(is_refused && output.trim_end().ends_with("failed"), "{output}");
     let without = format!(
         "helm upgrade pyramid helm/pyramid --namespace {SYSTEM_NAMESPACE} --wait --timeout 600s \
@@ -227,11 +226,11 @@ pub(crate) async fn default_writer_follows_the_chart(cluster: &Cluster) -> anyho
     let usual =
         format!("helm upgrade pyramid <chart> -n {SYSTEM_NAMESPACE} --reset-then-reuse-values ");
     let usual = format!(
-        "{usual}--set defaultWriter.create=true --set defaultWriter.spec.objectStorage.bucket=<bucket>"
+        "{usual}--set defaultWriter.create=true --set defaultWriter.spec.objectStore.bucket=<bucket>"
     );
     let command = named.as_deref().unwrap_or(&usual);
     let command = command.replace("<chart>", "helm/pyramid").replace("<bucket>", "$S3_BUCKET");
-    let storage = "--set defaultWriter.spec.objectStorage";
+    let storage = "--set defaultWriter.spec.objectStore";
     let given = format!(
         "{command} --wait --timeout 600s {storage}.endpoint=$S3_ENDPOINT \
          {storage}.credentialsSecretRef.name=bucket {WRITER_VALUES}\n"

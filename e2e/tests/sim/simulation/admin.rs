@@ -219,7 +219,7 @@ pub(super) fn writer(network: &SimNetwork) -> anyhow::Result<WriterClient<Channe
 }
 
 async fn info(writer: &mut WriterClient<Channel>, stream: &str) -> Option<StreamInfo> {
-    let request = GetStreamRequest { stream: stream.to_owned(), min_next_offset: None };
+    let request = GetStreamRequest { stream: stream.to_owned() };
     writer.get_stream(request).await.ok().map(tonic::Response::into_inner)
 }
 

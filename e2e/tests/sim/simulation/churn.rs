@@ -261,7 +261,7 @@ impl ChurnSimulation {
     }
 
     async fn info(&self, name: &str) -> anyhow::Result<Option<StreamInfo>> {
-        let request = GetStreamRequest { stream: name.to_owned(), min_next_offset: None };
+        let request = GetStreamRequest { stream: name.to_owned() };
         let mut writer = admin::writer(&self.network)?;
         Ok(try_call(writer.get_stream(request)).await.map(tonic::Response::into_inner))
     }

@@ -540,7 +540,7 @@ impl StoreLayer for StoreClient {
 
 fn config(sizes: &WriterSizes) -> anyhow::Result<Config> {
     let line = "pyramid-writer --data-dir data --object-store file:objects --kek-file kek \
-                --memory-bytes-max 201326592 --recovery-window-seconds 10";
+                --max-memory-bytes 201326592 --recovery-window 10s";
     let mut config = Args::try_parse_from(line.split_whitespace())?.replica.into_config()?;
     config.segment_bytes = sizes.segment_bytes;
     config.cache_bytes_max = sizes.cache_bytes;

@@ -88,7 +88,7 @@ impl SimPusher {
             local: None,
             ops: None,
             readiness: Readiness::Local,
-            chunk_directory: None,
+            store_dir: None,
             tls: None,
             object_store_ca: None,
             object_store_http: false,

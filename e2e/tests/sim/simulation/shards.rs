@@ -21,7 +21,7 @@ use pyramid_e2e::history::{HistoryLine, HistoryRecorder, RECORD_KEYS};
 use pyramid_protocol::PositionToken;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::{
-    DeliveryMode, Position, PushState, PutSubscription, Skip, StatusRequest, StreamReport,
+    DeliveryMode, Position, PushState, PutSubscription, Skip, StatusRequest, StreamStatus,
 };
 use pyramid_runtime::net::channel;
 use pyramid_writer::recover::Options;
@@ -369,7 +369,7 @@ impl ShardSimulation {
         let offset = end + self.rng.random_range(0..APPEND_RECORDS_MAX);
         self.application.set_defect(ApplicationDefect::RejectedRecord(offset));
         self.append(APPEND_RECORDS_MAX).await?;
-        let is_halted = |report: &StreamReport| report.state() == PushState::HaltedRejected;
+        let is_halted = |report: &StreamStatus| report.state() == PushState::HaltedRejected;
         self.wait_for_report("the rejection halts", |it| is_halted(it).then_some(())).await?;
         if let Some(pod) = cut_off {
             self.cut_off(pod);
@@ -516,7 +516,8 @@ impl ShardSimulation {
         self.epoch = admin::stream_info(&self.network, ORDERS).await?.epoch;
 
         if disaster == Disaster::PushersSurvive {
-            let is_halted = |report: &StreamReport| report.state() == PushState::HaltedShards;
+            let is_halted =
+                |report: &StreamStatus| report.state() == PushState::HaltedShardMismatch;
             self.wait_for_report("the lost raise halts", |it| is_halted(it).then_some(())).await?;
             self.count(ShardEvent::LostRaise, true);
             self.declare(Vec::new()).await?;
@@ -591,7 +592,7 @@ impl ShardSimulation {
         // Every shard has work now, and must still wait.
         self.append(APPEND_RECORDS_MAX).await?;
         self.advance(QUIET_PERIOD).await?;
-        let suggested_move = |report: &StreamReport| {
+        let suggested_move = |report: &StreamStatus| {
             let skip = parse_move(&report.message)?;
             let (at, end) = (skip.at?, skip.end_offset());
             let is_moved =
@@ -610,7 +611,7 @@ impl ShardSimulation {
     async fn wait_for_report<T>(
         &mut self,
         what: &str,
-        find: impl Fn(&StreamReport) -> Option<T>,
+        find: impl Fn(&StreamStatus) -> Option<T>,
     ) -> anyhow::Result<T> {
         let end = Instant::now() + WAIT_TIMEOUT;
         loop {
@@ -623,12 +624,12 @@ impl ShardSimulation {
     }
 
     /// Returns the status of each shard in each pusher that is running.
-    async fn reports(&self) -> anyhow::Result<Vec<StreamReport>> {
+    async fn reports(&self) -> anyhow::Result<Vec<StreamStatus>> {
         let mut reports = Vec::new();
         for pod in 0..PODS_MAX {
             let channel = channel(self.network.connector(Host::Clients), &local_address(pod))?;
             if let Ok(status) = LocalClient::new(channel).status(StatusRequest {}).await {
-                reports.extend(status.into_inner().streams.into_iter().filter_map(|it| it.report));
+                reports.extend(status.into_inner().streams);
             }
         }
         Ok(reports)

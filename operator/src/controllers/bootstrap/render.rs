@@ -91,7 +91,7 @@ fn address(name: &WriterName, entry: &WriterInfo<'_>, cluster_domain: &str) -> W
         format!("{host}.{cluster_domain}:{CLIENT_PORT}")
     };
     let spec = &entry.writer.spec;
-    let endpoint = spec.object_storage.endpoint.as_deref().unwrap_or_default();
+    let endpoint = spec.object_store.endpoint.as_deref().unwrap_or_default();
     // Until the members match the spec, the leader may have a higher ordinal.
     let members = entry.writer.status.iter().flat_map(|status| &status.members);
     let last = members.filter_map(|member| pod_ordinal(&member.name)).max();
@@ -290,7 +290,7 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
         namespace: "pyramid-system",
         cluster_domain: "k8s.test",
     };
-    const OPEN_WRITER_SPEC: &str = "{objectStorage: {bucket: abc}, allowedStreams: {from: All}}";
+    const OPEN_WRITER_SPEC: &str = "{objectStore: {bucket: abc}, allowedStreams: {from: All}}";
 
     fn spec_bound_to(writer: &str) -> String {
         format!("{{writerRef: {{name: {writer}, namespace: pyramid-system}}}}")
@@ -299,7 +299,7 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
     #[test]
     fn renders_streams_subscriptions_and_writers() {
         let spec = "{replicas: 3, allowedStreams: {from: All},
-            objectStorage: {bucket: abc, endpoint: 'http://s3:8333'}}";
+            objectStore: {bucket: abc, endpoint: 'http://s3:8333'}}";
         let [a, b] = [writer("a", spec), writer("b", OPEN_WRITER_SPEC)];
         let writers = [
             (name("a"), WriterInfo { writer: &a, object_store_ca: None }),
@@ -346,7 +346,7 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
         };
         assert_eq!(named(&writer("a", OPEN_WRITER_SPEC), name("a")), 1);
         assert_eq!(named(&writer("a", OPEN_WRITER_SPEC), name("b")), 0);
-        assert_eq!(named(&writer("a", "{objectStorage: {bucket: abc}}"), name("a")), 0);
+        assert_eq!(named(&writer("a", "{objectStore: {bucket: abc}}"), name("a")), 0);
     }
 
     #[test]

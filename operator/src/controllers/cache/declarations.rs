@@ -132,7 +132,7 @@ impl From<&pb::StreamInfo> for StreamStats {
             has_producers: info.producer_count > 0,
             first_offset: info.first_offset,
             next_offset: info.next_offset,
-            size_bytes: info.chunk_bytes.saturating_add(info.live_bytes),
+            size_bytes: info.shipped_bytes.saturating_add(info.unshipped_bytes),
             recovery_point_ms: info.recovery_point_ms,
         }
     }

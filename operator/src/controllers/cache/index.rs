@@ -128,7 +128,7 @@ fn shared_with(guarded: &DeserializeGuard<Stream>) -> BTreeSet<String> {
 pub(super) fn authorized_namespaces(stream: &Stream) -> BTreeSet<String> {
     let own = stream.namespace().unwrap_or_default();
     let spec = &stream.spec;
-    let lists = [&spec.appenders, &spec.subscribers, &spec.managers];
+    let lists = [&spec.appenders, &spec.readers, &spec.managers];
     let named = lists
         .into_iter()
         .flatten()
@@ -162,13 +162,13 @@ mod tests {
     #[test]
     fn stream_is_visible_in_own_and_listed_namespaces() {
         let index = StreamIndex::default();
-        for list in ["appenders", "managers", "subscribers"] {
+        for list in ["appenders", "managers", "readers"] {
             index.insert(stream("bank", list, &listing(list, "shop")));
         }
         index.insert(stream("shop", "own", &listing("appenders", "shop")));
         index.insert(stream("web", "other", &listing("appenders", "shop2")));
-        assert_eq!(visible(&index, "shop"), ["appenders", "managers", "own", "subscribers"]);
-        assert_eq!(visible(&index, "bank"), ["appenders", "managers", "subscribers"]);
+        assert_eq!(visible(&index, "shop"), ["appenders", "managers", "own", "readers"]);
+        assert_eq!(visible(&index, "bank"), ["appenders", "managers", "readers"]);
         assert_eq!((index.owned_by("shop").len(), index.owned_by("shop2").len()), (1, 0));
     }
 

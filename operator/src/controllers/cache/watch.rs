@@ -414,7 +414,7 @@ fn refers_to(subscription: &Subscription, stream: &ObjectMeta) -> bool {
     let is_named = subscription.spec.streams.iter().flatten().chain(target).any(|reference| {
         stream.name.as_ref() == Some(&reference.name) && reference.namespace_or(own) == namespace
     });
-    let selector = subscription.spec.selector.as_ref().filter(|_| own == namespace);
+    let selector = subscription.spec.stream_selector.as_ref().filter(|_| own == namespace);
     let selector = selector.and_then(|selector| Selector::try_from(selector.clone()).ok());
     is_named || selector.is_some_and(|it| it.matches(&stream.labels.clone().unwrap_or_default()))
 }
@@ -524,7 +524,7 @@ mod tests {
         let writer: Writer = serde_saphyr::from_str(&format!(
             "
 metadata: {{name: w, namespace: shop, uid: u, generation: 1}}
-spec: {{objectStorage: {{bucket: abc}}}}
+spec: {{objectStore: {{bucket: abc}}}}
 status:
   clusterID: 00112233445566778899aabbccddeeff
   streams: {streams}
@@ -556,7 +556,7 @@ status:
         let mut fingerprints = FingerprintMap::default();
         let mut is_enqueued_by = |annotations: &str| {
             let metadata = format!("name: s, namespace: shop, annotations: {{{annotations}}}");
-            let yaml = format!("{{metadata: {{{metadata}}}, spec: {{selector: {{}}}}}}");
+            let yaml = format!("{{metadata: {{{metadata}}}, spec: {{streamSelector: {{}}}}}}");
             let mut subscription = DeserializeGuard(Ok(serde_saphyr::from_str(&yaml).unwrap()));
             strip_subscription(&mut subscription);
             cache.on_subscription(&mut fingerprints, &Event::Apply(subscription));
@@ -575,9 +575,9 @@ status:
         let (subscriptions, mut write_subscriptions) = store();
         let cache = new_cache(streams, subscriptions);
         for (metadata, spec) in [
-            ("name: red, namespace: shop", "selector: {matchLabels: {team: red}}"),
-            ("name: blue, namespace: shop", "selector: {matchLabels: {team: blue}}"),
-            ("name: elsewhere, namespace: web", "selector: {}, streams: [{name: orders}]"),
+            ("name: red, namespace: shop", "streamSelector: {matchLabels: {team: red}}"),
+            ("name: blue, namespace: shop", "streamSelector: {matchLabels: {team: blue}}"),
+            ("name: elsewhere, namespace: web", "streamSelector: {}, streams: [{name: orders}]"),
             ("name: named, namespace: web", "streams: [{name: orders, namespace: shop}]"),
             ("name: parks, namespace: shop", "onReject: {parkTo: {name: orders}}"),
         ] {

@@ -107,7 +107,7 @@ impl WriterAvailability {
         let ready = find(conditions, types::READY);
         // This condition stays Unknown while no replica leads, even if `Ready` flips between
         // False and Unknown.
-        let bucket = find(conditions, types::OBJECT_STORAGE_READY);
+        let bucket = find(conditions, types::OBJECT_STORE_READY);
         let bucket = bucket.filter(|c| c.status == Unknown.as_str());
         let since = ready.into_iter().chain(bucket).map(|c| c.last_transition_time.0).min();
         // A time in the future is caused by clock skew.
@@ -323,7 +323,7 @@ mod tests {
         let writer = writer(
             "metadata: {name: w, namespace: a, annotations: {
   pyramid.dev/approved-namespaces: 'one two,three', pyramid.dev/purge-streams: '7, 8 x 7'}}
-spec: {objectStorage: {bucket: abc}}",
+spec: {objectStore: {bucket: abc}}",
         );
         let approved = ["one", "two", "three", "", "one two", "thre"]
             .map(|uid| approves_namespace(&writer, uid));
@@ -336,7 +336,7 @@ spec: {objectStorage: {bucket: abc}}",
         let with = |members: &str| {
             writer(&format!(
                 "metadata: {{name: w, namespace: a}}
-spec: {{objectStorage: {{bucket: abc}}}}
+spec: {{objectStore: {{bucket: abc}}}}
 status: {{clusterID: 00112233445566778899aabbccddeeff, leader: w-writer-2, members: {members}}}"
             ))
         };
@@ -350,7 +350,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, leader: w-writer-2, membe
     fn writer_with_ready(ready: &str, reason: &str, leader: &str) -> Writer {
         writer(&format!(
             "metadata: {{name: w, namespace: a}}
-spec: {{objectStorage: {{bucket: abc}}}}
+spec: {{objectStore: {{bucket: abc}}}}
 status:
   {leader}
   members: [{{name: w-writer-0, id: '1'}}]
@@ -442,7 +442,7 @@ status:
         // The node is later found to be down, which must not restart the grace period.
         let conditions = &mut writer.status.as_mut().unwrap().conditions;
         let mut bucket = conditions[0].clone();
-        bucket.type_ = types::OBJECT_STORAGE_READY.to_owned();
+        bucket.type_ = types::OBJECT_STORE_READY.to_owned();
         conditions.push(bucket);
         conditions[0].status = "False".to_owned();
         conditions[0].last_transition_time =
@@ -463,7 +463,7 @@ status:
 
     fn stream(name: &str, spec: &Value) -> GuardedStream {
         serde_json::from_value(json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": "Stream",
             "metadata": {"name": name, "namespace": "shop"},
             "spec": spec,

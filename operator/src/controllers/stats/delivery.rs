@@ -29,7 +29,7 @@ type Verdict = (ConditionStatus, &'static str, String);
 /// The statistics in the status of one Subscription. An unknown number is `None`.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct DeliverySummary {
-    connected_pushers: Option<i32>,
+    pusher_count: Option<i32>,
     append_error: Option<String>,
     lag_records: Option<i64>,
     lag_seconds: Option<i64>,
@@ -48,7 +48,7 @@ impl DeliverySummary {
         let has_parked = stats.parked_records > 0;
         let parked_time = Timestamp::from_second(to_seconds(stats.parked_time_ms)).ok();
         Self {
-            connected_pushers: Some(stats.pusher_count.try_into().unwrap_or(i32::MAX)),
+            pusher_count: Some(stats.pusher_count.try_into().unwrap_or(i32::MAX)),
             append_error: (!stats.append_error.is_empty())
                 .then(|| truncate(&stats.append_error, REMOTE_TEXT_BYTES_MAX).to_owned()),
             lag_records: stats.lag_records.map(to_i64),
@@ -73,7 +73,7 @@ impl DeliverySummary {
 
     fn unknown(reason: &'static str, text: &str) -> Self {
         Self {
-            connected_pushers: None,
+            pusher_count: None,
             append_error: None,
             lag_records: None,
             lag_seconds: None,
@@ -122,7 +122,7 @@ impl DeliverySummary {
     /// Returns the fields of the status. `Null` removes a field.
     pub(super) fn fields(&self) -> Vec<(&'static str, Value)> {
         vec![
-            ("connectedPushers", json!(self.connected_pushers)),
+            ("pusherCount", json!(self.pusher_count)),
             ("appendError", json!(self.append_error)),
             ("lagRecords", json!(self.lag_records)),
             ("lagSeconds", json!(self.lag_seconds)),
@@ -161,8 +161,8 @@ fn stream_lag(progress: &pb::StreamProgress) -> Option<StreamLag> {
         record_fails: report.record_fails.then_some(true),
         lag_records: progress.lag_records.map(to_i64),
         lag_seconds: progress.lag_ms.map(to_seconds),
-        active_pod: unless_empty(as_name(&progress.pod)),
-        state: state.map(|state| state.as_str_name().to_owned()),
+        pod: unless_empty(as_name(&progress.pod)),
+        state: state.map(|state| state.name().to_owned()),
         message: unless_empty(truncate(&report.message, REMOTE_TEXT_BYTES_MAX)),
     })
 }
@@ -172,7 +172,7 @@ fn delivering(stats: &pb::SubscriptionStats) -> Verdict {
         return paused();
     }
     if stats.pusher_count == 0 {
-        return no_consumers(False);
+        return no_pushers(False);
     }
     if let Some(failure) = failure(stats) {
         return failure;
@@ -189,7 +189,7 @@ fn delivering(stats: &pb::SubscriptionStats) -> Verdict {
 /// The messages contain no current numbers, which would change them in every round.
 fn caught_up(stats: &pb::SubscriptionStats) -> Verdict {
     if stats.pusher_count == 0 {
-        return no_consumers(Unknown);
+        return no_pushers(Unknown);
     }
     if let Some((status, reason, _)) = failure(stats) {
         return (status, reason, "Delivery is failing; see the condition Delivering".to_owned());
@@ -219,10 +219,10 @@ fn paused() -> Verdict {
     (False, reasons::PAUSED, "spec.state is Paused".to_owned())
 }
 
-fn no_consumers(status: ConditionStatus) -> Verdict {
+fn no_pushers(status: ConditionStatus) -> Verdict {
     let text = "No pusher is connected; add the Subscription to the pyramid.dev/subscriptions \
          annotation of the Pods";
-    (status, reasons::NO_CONSUMERS, text.to_owned())
+    (status, reasons::NO_PUSHERS, text.to_owned())
 }
 
 fn stale() -> Verdict {
@@ -239,9 +239,9 @@ fn failure(stats: &pb::SubscriptionStats) -> Option<Verdict> {
     let worst = stats.streams.first().and_then(|it| Some((&it.pod, it.report.as_ref()?)));
     let Some((pod, report)) = worst else {
         let text = "The Writer reports a failing Stream without details";
-        return Some((False, reasons::CONSUMER_UNREACHABLE, text.to_owned()));
+        return Some((False, reasons::RETRYING, text.to_owned()));
     };
-    let reason = halt_reason(report.state()).unwrap_or(reasons::CONSUMER_UNREACHABLE);
+    let reason = halt_reason(report.state()).unwrap_or(reasons::RETRYING);
     let message = truncate(&report.message, REMOTE_TEXT_BYTES_MAX);
     let cursor = cursor_name(as_name(&report.stream), report.shard);
     let text = format!("Stream {cursor} in pod {}: {message}", as_name(pod));
@@ -251,12 +251,12 @@ fn failure(stats: &pb::SubscriptionStats) -> Option<Verdict> {
 /// Returns the condition reason if `state` is a halt.
 fn halt_reason(state: PushState) -> Option<&'static str> {
     match state {
-        PushState::HaltedStreamReplaced => Some(reasons::STREAM_REPLACED),
+        PushState::HaltedStreamRecreated => Some(reasons::STREAM_RECREATED),
         PushState::HaltedEpochChanged => Some(reasons::EPOCH_CHANGED),
         PushState::HaltedTrimmed => Some(reasons::TRIMMED),
         PushState::HaltedAheadOfStream => Some(reasons::AHEAD_OF_STREAM),
         PushState::HaltedRecordsLost => Some(reasons::RECORDS_LOST),
-        PushState::HaltedShards => Some(reasons::SHARD_MISMATCH),
+        PushState::HaltedShardMismatch => Some(reasons::SHARD_MISMATCH),
         PushState::HaltedRejected => Some(reasons::REJECTED),
         PushState::Unspecified
         | PushState::Asking
@@ -325,9 +325,9 @@ pub(super) mod tests {
         let mut stats = Stats { pusher_count: 0, ..reported(PushState::Unspecified, 10, 61_900) };
         stats.streams[0].pod.clear();
         stats.streams[0].report.as_mut().unwrap().message.clear();
-        let expected = json!({"connectedPushers": 0, "lagRecords": 10, "lagSeconds": 61,
+        let expected = json!({"pusherCount": 0, "lagRecords": 10, "lagSeconds": 61,
             "appendError": null, "parkedRecords": 0, "lastParkedTime": null,
-            "streams": [{"name": "orders", "namespace": "shop", "streamId": 7, "epoch": 1,
+            "streams": [{"name": "orders", "namespace": "shop", "streamID": 7, "epoch": 1,
                 "acceptedOffset": 90, "lagRecords": 10, "lagSeconds": 61}]});
         assert_eq!(Value::from_iter(DeliverySummary::new(&stats).fields()), expected);
     }
@@ -363,7 +363,7 @@ pub(super) mod tests {
     fn conditions_claim_only_what_the_totals_prove() {
         let stale = "Unknown/ReportsStale Unknown/ReportsStale";
         let retrying = Stats { retrying_streams: 1, ..reported(PushState::Retrying, 0, 0) };
-        let failing = "False/ConsumerUnreachable False/ConsumerUnreachable";
+        let failing = "False/Retrying False/Retrying";
         for (stats, expected) in [
             (idle(), "True/Idle True/CaughtUp"),
             (lagging(900, CAUGHT_UP_LAG_MS_MAX), "True/Delivering True/CaughtUp"),
@@ -372,7 +372,7 @@ pub(super) mod tests {
             (Stats { stale_streams: 1, ..idle() }, stale),
             (Stats { lag_records: None, ..idle() }, stale),
             (Stats { stream_count: 0, ..idle() }, stale),
-            (Stats { pusher_count: 0, ..idle() }, "False/NoConsumers Unknown/NoConsumers"),
+            (Stats { pusher_count: 0, ..idle() }, "False/NoPushers Unknown/NoPushers"),
             (Stats { paused: true, ..idle() }, "False/Paused True/CaughtUp"),
             (Stats { paused: true, ..lagging(1, 0) }, "False/Paused False/Paused"),
             (retrying, failing),
@@ -413,7 +413,7 @@ pub(super) mod tests {
             row.report.as_mut().unwrap().shard = Some(pb::Shard { index, count: 32 });
             row
         };
-        let streams = vec![row(PushState::HaltedShards, 5), row(PushState::Pushing, 0)];
+        let streams = vec![row(PushState::HaltedShardMismatch, 5), row(PushState::Pushing, 0)];
         let summary = DeliverySummary::new(&Stats { streams, ..halted() });
         let shards: Vec<_> = summary.streams.iter().map(|it| it.shard.as_deref()).collect();
         assert_eq!(shards, [Some("5/32"), Some("0/32")]);
@@ -434,7 +434,7 @@ pub(super) mod tests {
         });
         assert_eq!(summaries[0], summaries[1]);
         let shown = summaries[0].streams[0].clone();
-        let names = [shown.name, shown.namespace, shown.active_pod.unwrap()];
+        let names = [shown.name, shown.namespace, shown.pod.unwrap()];
         assert_eq!(names.map(|name| name.len()), [DNS_SUBDOMAIN_LEN_MAX; 3]);
         assert_eq!(shown.message.unwrap().len(), REMOTE_TEXT_BYTES_MAX);
     }

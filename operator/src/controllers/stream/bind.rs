@@ -52,7 +52,7 @@ pub(super) fn select_writer(
     WriterSelection::NoDefault(format!(
         "spec.writerRef is not set and there is no default Writer; annotate a Writer in namespace \
          {namespace} or {operator_namespace} with {}={}, or let the chart create one: {} --set \
-         defaultWriter.spec.objectStorage.bucket=<bucket>",
+         defaultWriter.spec.objectStore.bucket=<bucket>",
         annotation::IS_DEFAULT_WRITER,
         annotation::TRUE,
         create_command(operator_namespace)
@@ -118,7 +118,7 @@ mod tests {
     fn writer(namespace: &str, name: &str, created: &str, more: &str, from: &str) -> Arc<Writer> {
         let yaml = format!(
             "metadata: {{name: {name}, namespace: {namespace}, creationTimestamp: '{created}' {more}}}
-spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
+spec: {{objectStore: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
         );
         Arc::new(serde_saphyr::from_str(&yaml).unwrap())
     }

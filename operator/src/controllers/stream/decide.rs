@@ -291,7 +291,7 @@ fn decide_unapproved(
              {approve}, or purge them: {annotate} {}={stream_id}",
             annotation::PURGE_STREAMS
         );
-        rejected_conditions(state, reasons::NAMESPACE_REPLACED, text)
+        rejected_conditions(state, reasons::NAMESPACE_RECREATED, text)
     };
     let step = match left.is_closed() {
         true => StreamAction::Idle,
@@ -427,11 +427,11 @@ fn requires_purge(stream: &Stream) -> bool {
 }
 
 fn has_finalizer(stream: &Stream) -> bool {
-    stream.finalizers().iter().any(|name| name == finalizer::PURGE_STREAM)
+    stream.finalizers().iter().any(|name| name == finalizer::DELETE_RECORDS)
 }
 
 fn known_stream_id(stream: &Stream) -> Option<u64> {
-    stream.status.as_ref()?.stream_id.as_deref()?.parse().ok()
+    stream.status.as_ref()?.stream_id?.try_into().ok()
 }
 
 fn was_reattached(stream: &Stream) -> bool {

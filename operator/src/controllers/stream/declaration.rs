@@ -44,7 +44,7 @@ pub(crate) fn permissions(
     let spec = &stream.spec;
     Ok(StreamPermissions {
         appenders: list("appenders", spec.appenders.as_ref().or(Some(&own_accounts)))?,
-        readers: list("subscribers", spec.subscribers.as_ref().or(Some(&own_accounts)))?,
+        readers: list("readers", spec.readers.as_ref().or(Some(&own_accounts)))?,
         managers: list("managers", spec.managers.as_ref())?,
     })
 }
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn empty_list_grants_nothing() {
-        let stream = stream("{appenders: [], subscribers: [], managers: []}");
+        let stream = stream("{appenders: [], readers: [], managers: []}");
         assert_eq!(permissions(&stream, "td"), Ok(StreamPermissions::default()));
     }
 
@@ -98,7 +98,7 @@ mod tests {
     fn entries_are_sorted_and_deduplicated() {
         let stream = stream(
             "{appenders: [{namespace: web, serviceAccount: '*'}, {namespace: shop, serviceAccount: b},
-              {namespace: '', serviceAccount: b}, {serviceAccount: a}], subscribers: [],
+              {namespace: '', serviceAccount: b}, {serviceAccount: a}], readers: [],
               managers: [{serviceAccount: admin}]}",
         );
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();

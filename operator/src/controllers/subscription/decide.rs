@@ -171,7 +171,8 @@ fn put_request(
     };
     let generation =
         subscription.metadata.generation.and_then(|generation| u64::try_from(generation).ok());
-    let ack_timeout_seconds = u32::try_from(spec.delivery.ack_timeout_seconds).unwrap_or_default();
+    let push_timeout_seconds =
+        u32::try_from(spec.delivery.push_timeout_seconds).unwrap_or_default();
     let skips = rejected::skips(subscription, &streams)?;
     let parking = rejected::parking(subscription, &streams);
     Ok(pb::PutSubscription {
@@ -185,7 +186,7 @@ fn put_request(
         start_from: start_from.into(),
         paused: is_paused(subscription),
         mode: mode.into(),
-        ack_timeout_ms: ack_timeout_seconds.saturating_mul(1_000),
+        push_timeout_ms: push_timeout_seconds.saturating_mul(1_000),
         service_accounts,
         skips,
         retry_token: rejected::retry_token(subscription),
@@ -222,13 +223,13 @@ fn resolved_refs(resolution: &StreamResolution, size_error: Option<String>) -> D
     };
     let count = resolution.streams.len();
     if let Some(text) = &resolution.bad_selector {
-        no(reasons::INVALID_SPEC, format!("spec.selector: {text}"))
+        no(reasons::INVALID_SPEC, format!("spec.streamSelector: {text}"))
     } else if let Some(text) = size_error {
         no(reasons::INVALID_SPEC, text)
     } else if !resolution.forbidden.is_empty() {
         let text = format!(
             "The Subscription is not permitted to read {}; add all service accounts of this \
-             Subscription to spec.subscribers of the Stream",
+             Subscription to spec.readers of the Stream",
             names(&resolution.forbidden)
         );
         no(reasons::REF_NOT_PERMITTED, text)
@@ -242,7 +243,7 @@ fn resolved_refs(resolution: &StreamResolution, size_error: Option<String>) -> D
     } else if !resolution.missing.is_empty() {
         no(reasons::STREAM_NOT_FOUND, format!("Streams not found: {}", names(&resolution.missing)))
     } else if count == 0 {
-        no(reasons::STREAM_NOT_FOUND, "No Stream matches spec.selector".to_owned())
+        no(reasons::STREAM_NOT_FOUND, "No Stream matches spec.streamSelector".to_owned())
     } else {
         let text = format!("Resolved {count} Streams");
         DesiredCondition::new(types::RESOLVED_REFS, True, reasons::RESOLVED_REFS, text)
@@ -293,7 +294,7 @@ mod tests {
     fn writer_target(name: &str) -> WriterTarget {
         let yaml = format!(
             "metadata: {{name: {name}, namespace: a}}
-spec: {{objectStorage: {{bucket: abc}}}}
+spec: {{objectStore: {{bucket: abc}}}}
 status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: '1'}}]}}"
         );
         let writer: Writer = serde_saphyr::from_str(&yaml).unwrap();
@@ -359,7 +360,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             start_from: pb::StartFrom::Latest.into(),
             paused: true,
             mode: pb::DeliveryMode::Exclusive.into(),
-            ack_timeout_ms: 5_000,
+            push_timeout_ms: 5_000,
             shards: 4,
             service_accounts: vec![
                 "spiffe://td/ns/shop/sa/a".into(),
@@ -372,7 +373,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     fn full_subscription() -> Subscription {
         subscription(
         "{streams: [{name: orders}, {name: bills}], startFrom: {position: Latest}, state: Paused,
-          delivery: {mode: Exclusive, shards: 4, ackTimeoutSeconds: 5}, serviceAccounts: [b, a, b]}",
+          delivery: {mode: Exclusive, shards: 4, pushTimeoutSeconds: 5}, serviceAccounts: [b, a, b]}",
     )
     }
 
@@ -427,8 +428,8 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         );
         fixture.is_bootstrap_full = true;
         let when_full = fixture.decide(&full_subscription());
-        assert_eq!(summary(&when_full)[0], ("Ready", "False", "BootstrapFull"));
-        assert_eq!(summary(&when_full)[3], ("Stalled", "True", "BootstrapFull"));
+        assert_eq!(summary(&when_full)[0], ("Ready", "False", "ConfigMapFull"));
+        assert_eq!(summary(&when_full)[3], ("Stalled", "True", "ConfigMapFull"));
     }
 
     #[test]
@@ -468,7 +469,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 .swap_remove(0)
         };
         for halt in [
-            "StreamReplaced",
+            "StreamRecreated",
             "EpochChanged",
             "Trimmed",
             "AheadOfStream",
@@ -478,7 +479,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         ] {
             assert_eq!(ready_with(halt), DesiredCondition::new("Ready", False, halt, "halted"));
         }
-        for other in ["NoConsumers", "ConsumerUnreachable", "Paused", "Pending"] {
+        for other in ["NoPushers", "Retrying", "Paused", "Pending"] {
             let ready = DesiredCondition::new("Ready", True, "Ready", "Pushers can attach");
             assert_eq!(ready_with(other), ready, "{other}");
         }
@@ -496,7 +497,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             start_from: pb::StartFrom::Earliest.into(),
             paused: false,
             mode: pb::DeliveryMode::Broadcast.into(),
-            ack_timeout_ms: 30_000,
+            push_timeout_ms: 30_000,
             service_accounts: vec!["spiffe://td/ns/shop/sa/*".into()],
             ..pb::PutSubscription::default()
         };
@@ -529,7 +530,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     fn missing_parking_target_does_not_stop_delivery() {
         let mut subscription = subscription(
             "{streams: [{name: orders}], onReject: {parkTo: {name: parked}},
-              skips: [{stream: orders, streamId: 7, epoch: 0, offset: 3, reason: bad}]}",
+              skips: [{stream: orders, streamID: 7, epoch: 0, offset: 3, reason: bad}]}",
         );
         subscription.annotations_mut().insert("pyramid.dev/retry".into(), "token".into());
         let step = Fixture::new(two_streams(), empty_lookup()).decide(&subscription).step;
@@ -627,7 +628,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             let streams =
                 (0..count).map(|n| programmed_stream(&format!("s{n}"), BOUND_SPEC)).collect();
             let decision = Fixture::new(streams, empty_lookup())
-                .decide(&subscription("{selector: {matchLabels: {}}}"));
+                .decide(&subscription("{streamSelector: {matchLabels: {}}}"));
             (matches!(decision.step, SubscriptionAction::Put { .. }), summary(&decision)[1].2)
         };
         assert_eq!(count(1_024), (true, "ResolvedRefs"));
@@ -636,7 +637,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
 
     #[test]
     fn selector_that_outgrows_its_shards_is_reported() {
-        let sharded = subscription("{selector: {matchLabels: {}}, delivery: {shards: 64}}");
+        let sharded = subscription("{streamSelector: {matchLabels: {}}, delivery: {shards: 64}}");
         let [fits, outgrown] = [16, 17].map(|count| {
             let streams = (0..count).map(|n| programmed_stream(&format!("s{n}"), BOUND_SPEC));
             Fixture::new(streams.collect(), empty_lookup()).decide(&sharded)

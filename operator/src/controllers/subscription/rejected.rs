@@ -123,10 +123,10 @@ mod tests {
     #[test]
     fn only_skips_of_declared_streams_are_passed() {
         let subscription = subscription(
-            "{skips: [{stream: a, streamId: 7, epoch: 0, offset: 3, toOffset: 6, key: k, reason: bad},
-              {stream: gone, streamId: 8, epoch: 0, offset: 3, reason: bad},
-              {stream: a, namespace: web, streamId: 9, epoch: 1, offset: 4, toOffset: 8, reason: lost,
-               resumeAt: {streamId: 9, epoch: 2, offset: 1}}]}",
+            "{skips: [{stream: a, streamID: 7, epoch: 0, offset: 3, toOffset: 6, key: k, reason: bad},
+              {stream: gone, streamID: 8, epoch: 0, offset: 3, reason: bad},
+              {stream: a, namespace: web, streamID: 9, epoch: 1, offset: 4, toOffset: 8, reason: lost,
+               resumeAt: {streamID: 9, epoch: 2, offset: 1}}]}",
         );
         let at = |stream_id, epoch, offset| Some(pb::Position { stream_id, epoch, offset });
         let skip = |stream: &str, at, resume_at, reason: &str| pb::Skip {

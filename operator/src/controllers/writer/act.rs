@@ -348,9 +348,9 @@ impl ActionExecutor<'_> {
     /// that a recovery is never repeated without the user, whatever crashes.
     async fn use_approval(&self) -> Result<(), Error> {
         let mut status = self.status();
-        let since = status.outage.map_or_else(now, |outage| outage.since);
+        let start_time = status.outage.map_or_else(now, |outage| outage.start_time);
         let token = new_outage_token(self.parent.writer);
-        status.outage = Some(Outage { since, token, recovery_error: None });
+        status.outage = Some(Outage { start_time, token, recovery_error: None });
         write_status(self.context, self.parent, &status).await
     }
 
@@ -433,7 +433,7 @@ impl ActionExecutor<'_> {
         let Some(leader) = self.observed.leader() else { return Ok(()) };
         self.replica(leader.slot.ordinal)?.end_recovery_window(cluster_id.0, ended_index).await?;
         let note = "Ended the recovery window; no recovery can end at an earlier time";
-        self.publish_event(EventType::Normal, "WindowEnded", note).await;
+        self.publish_event(EventType::Normal, "RecoveryWindowEnded", note).await;
         Ok(())
     }
 

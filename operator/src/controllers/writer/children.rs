@@ -36,7 +36,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pyramid_crds::quantity;
-use pyramid_crds::writer::{CA_KEY, ChunkLimits, ObjectStorage, Quota, Quotas, pod_name};
+use pyramid_crds::writer::{CA_KEY, ChunkLimits, ObjectStore, Quota, Quotas, pod_name};
 use pyramid_crds::{Writer, label};
 
 use crate::settings::{NetworkPolicySettings, Settings};
@@ -531,7 +531,7 @@ fn container(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -
             ..SecurityContext::default()
         }),
         termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
-        volume_mounts: Some(mounts(&spec.object_storage)),
+        volume_mounts: Some(mounts(&spec.object_store)),
         ..Container::default()
     }
 }
@@ -572,8 +572,8 @@ fn probe(path: &str, period_seconds: i32, timeout_seconds: i32, failure_threshol
 /// but reject unknown flags, which would break Writers with a pinned image after an operator
 /// upgrade.
 fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> Vec<EnvVar> {
-    let storage = &parent.writer.spec.object_storage;
-    let ObjectStorage {
+    let store = &parent.writer.spec.object_store;
+    let ObjectStore {
         archive_interval_seconds,
         recovery_window_seconds,
         provider: _,
@@ -584,11 +584,11 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         endpoint,
         credentials_secret_ref,
         ca_config_map_ref,
-    } = storage;
+    } = store;
     let prefix = prefix.clone().unwrap_or_else(|| format!("{}/{}", parent.namespace, parent.name));
-    let ChunkLimits { size, max_age_seconds } =
+    let ChunkLimits { max_bytes, max_age_seconds } =
         parent.writer.spec.chunks.clone().unwrap_or_default();
-    let chunk_bytes = size.as_deref().and_then(quantity::bytes);
+    let chunk_bytes = max_bytes.as_deref().and_then(quantity::bytes);
     let wal_bytes = (volume_bytes / 100 * WAL_PERCENT).min(WAL_BYTES_MAX);
     let url_lifetime_seconds = settings.waits.chunk_url_seconds;
     let variables = [
@@ -601,22 +601,22 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         ("TLS", Some(TLS_PATH.to_owned())),
         ("KEK_FILE", Some(KEK_PATH.to_owned())),
         ("CONFIRM_NEW_KEYS", Some("true".to_owned())),
-        ("OBJECT_STORE", Some(storage.url())),
-        ("OBJECT_PREFIX", Some(prefix)),
+        ("OBJECT_STORE", Some(store.url())),
+        ("STORE_PREFIX", Some(prefix)),
         ("STORE_ENDPOINT", endpoint.clone()),
-        ("S3_REGION", region.clone()),
+        ("STORE_REGION", region.clone()),
         (
             "STORE_CREDENTIALS",
             credentials_secret_ref.as_ref().map(|_| STORE_CREDENTIALS_PATH.to_owned()),
         ),
         ("STORE_CA", ca_config_map_ref.as_ref().map(|_| format!("{STORE_CA_PATH}/{CA_KEY}"))),
-        ("ARCHIVE_INTERVAL_MS", archive_interval_seconds.map(|seconds| format!("{seconds}000"))),
-        ("RECOVERY_WINDOW_SECONDS", recovery_window_seconds.map(|seconds| seconds.to_string())),
+        ("ARCHIVE_INTERVAL", archive_interval_seconds.map(|seconds| format!("{seconds}s"))),
+        ("RECOVERY_WINDOW", recovery_window_seconds.map(|seconds| format!("{seconds}s"))),
         ("CHUNK_BYTES", chunk_bytes.map(|bytes| bytes.to_string())),
-        ("CHUNK_AGE_MS", max_age_seconds.map(|seconds| format!("{seconds}000"))),
+        ("CHUNK_AGE", max_age_seconds.map(|seconds| format!("{seconds}s"))),
         ("QUOTA", parent.writer.spec.quotas.as_ref().and_then(quota_setting)),
-        ("WAL_BYTES_MAX", Some(wal_bytes.to_string())),
-        ("URL_LIFETIME_SECONDS", Some(url_lifetime_seconds.to_string())),
+        ("MAX_WAL_BYTES", Some(wal_bytes.to_string())),
+        ("URL_LIFETIME", Some(format!("{url_lifetime_seconds}s"))),
         ("LOG_FORMAT", Some("json".to_owned())),
     ];
     let variables = variables.into_iter().filter(|(_, value)| value.is_some());
@@ -651,7 +651,7 @@ fn quota_setting(quotas: &Quotas) -> Option<String> {
     (!entries.is_empty()).then(|| entries.join(";"))
 }
 
-fn mounts(objects: &ObjectStorage) -> Vec<VolumeMount> {
+fn mounts(objects: &ObjectStore) -> Vec<VolumeMount> {
     let mount = |name: &str, path: &str, is_read_only: bool| VolumeMount {
         name: name.to_owned(),
         mount_path: path.to_owned(),
@@ -692,10 +692,10 @@ fn volumes(parent: ParentWriter<'_>) -> Vec<PodVolume> {
     let names = parent.names();
     let mut volumes =
         vec![secret("tls", &names.tls()), secret(KEK_VOLUME, &parent.kek_secret_name())];
-    if let Some(reference) = &spec.object_storage.credentials_secret_ref {
+    if let Some(reference) = &spec.object_store.credentials_secret_ref {
         volumes.push(secret("store", &reference.name));
     }
-    if let Some(reference) = &spec.object_storage.ca_config_map_ref {
+    if let Some(reference) = &spec.object_store.ca_config_map_ref {
         volumes.push(PodVolume {
             name: "store-ca".to_owned(),
             config_map: Some(ConfigMapVolumeSource {
@@ -711,7 +711,8 @@ fn volumes(parent: ParentWriter<'_>) -> Vec<PodVolume> {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_crds::writer::{Encryption, LocalRef, Resources, Scheduling};
+    use pyramid_crds::writer::pod::PodSettings;
+    use pyramid_crds::writer::{Encryption, LocalRef, Resources};
     use serde_json::{Value, json};
 
     use super::super::fixture::{from, parent, settings, writer};
@@ -744,14 +745,14 @@ mod tests {
         let reference = |name: &str| LocalRef { name: name.to_owned() };
         let spec = &mut writer.spec;
         spec.image = Some("example.com/writer:2".to_owned());
-        spec.object_storage.prefix = Some("events".to_owned());
-        spec.object_storage.region = Some("eu-north-1".to_owned());
-        spec.object_storage.endpoint = Some("https://s3.example.com".to_owned());
-        spec.object_storage.credentials_secret_ref = Some(reference("acme-s3"));
-        spec.object_storage.ca_config_map_ref = Some(reference("acme-ca"));
-        spec.chunks = Some(from::<ChunkLimits>(json!({"size": "1.5Mi", "maxAgeSeconds": 600})));
+        spec.object_store.prefix = Some("events".to_owned());
+        spec.object_store.region = Some("eu-north-1".to_owned());
+        spec.object_store.endpoint = Some("https://s3.example.com".to_owned());
+        spec.object_store.credentials_secret_ref = Some(reference("acme-s3"));
+        spec.object_store.ca_config_map_ref = Some(reference("acme-ca"));
+        spec.chunks = Some(from::<ChunkLimits>(json!({"maxBytes": "1.5Mi", "maxAgeSeconds": 600})));
         spec.encryption = Some(Encryption { key_secret_ref: reference("acme-key") });
-        spec.scheduling = Some(from::<Scheduling>(json!({
+        spec.pod = Some(from::<PodSettings>(json!({
             "nodeSelector": {"disk": "fast"},
             "tolerations": [{"key": "only", "operator": "Exists"}],
         })));
@@ -873,7 +874,7 @@ mod tests {
             let container = &set["spec"]["template"]["spec"]["containers"][0];
             let mut variables = container["env"].as_array().unwrap().iter();
             let bytes =
-                variables.find(|variable| variable["name"] == "PYRAMID_WAL_BYTES_MAX").unwrap();
+                variables.find(|variable| variable["name"] == "PYRAMID_MAX_WAL_BYTES").unwrap();
             bytes["value"].as_str().unwrap().parse::<u64>().unwrap()
         };
         assert_eq!(wal(1000), 600);

@@ -16,7 +16,7 @@ pub(crate) const CLUSTER_ID: &str = "00112233445566778899aabbccddeeff";
 /// Returns the Writer shop/billing.
 pub(crate) fn writer() -> Writer {
     from(json!({
-        "apiVersion": "pyramid.dev/v1alpha1",
+        "apiVersion": "pyramid.dev/v1",
         "kind": "Writer",
         "metadata": {
             "name": "billing", "namespace": "shop", "uid": "w1", "generation": 3,
@@ -25,12 +25,12 @@ pub(crate) fn writer() -> Writer {
         "spec": {
             "replicas": 1,
             "storage": {"size": "10Gi"},
-            "objectStorage": {"bucket": "acme-events"},
+            "objectStore": {"bucket": "acme-events"},
         },
         "status": {
             "clusterID": CLUSTER_ID,
             "epoch": 0,
-            "members": [{"name": "billing-writer-0", "id": "1", "volumeUid": "c1"}],
+            "members": [{"name": "billing-writer-0", "id": "1", "volumeUID": "c1"}],
         },
     }))
 }
@@ -69,7 +69,7 @@ pub(crate) fn stateful_set() -> StatefulSet {
 
 pub(crate) fn owner(uid: &str) -> Value {
     json!({
-        "apiVersion": "pyramid.dev/v1alpha1", "kind": "Writer", "name": "billing", "uid": uid,
+        "apiVersion": "pyramid.dev/v1", "kind": "Writer", "name": "billing", "uid": uid,
         "controller": true, "blockOwnerDeletion": true,
     })
 }

@@ -191,7 +191,7 @@ pub(crate) async fn read(
 fn displayed_stream_count(bound: &StreamBindings, parent: ParentWriter<'_>) -> usize {
     let writer = WriterName { namespace: parent.namespace.into(), name: parent.name.into() };
     bound.count(&writer).unwrap_or_else(|| {
-        let shown = parent.writer.status.as_ref().and_then(|status| status.streams);
+        let shown = parent.writer.status.as_ref().and_then(|status| status.stream_count);
         shown.and_then(|shown| usize::try_from(shown).ok()).unwrap_or_default()
     })
 }
@@ -291,10 +291,10 @@ impl InputReader<'_> {
                 miss(InputKind::Key, text);
             }
         }
-        if let Some(reference) = &writer.spec.object_storage.credentials_secret_ref {
+        if let Some(reference) = &writer.spec.object_store.credentials_secret_ref {
             let name = &reference.name;
             let secret: Option<Secret> = self.get(name).await?;
-            let keys = writer.spec.object_storage.provider.credential_keys();
+            let keys = writer.spec.object_store.provider.credential_keys();
             if !secret.is_some_and(|secret| has_keys(&secret, keys)) {
                 miss(InputKind::Credentials, describe_secret(namespace, name, keys));
             }
@@ -308,7 +308,7 @@ impl InputReader<'_> {
                 miss(InputKind::Variable, describe_secret(namespace, name, &keys));
             }
         }
-        if let Some(reference) = &writer.spec.object_storage.ca_config_map_ref {
+        if let Some(reference) = &writer.spec.object_store.ca_config_map_ref {
             let name = &reference.name;
             let map: Option<ConfigMap> = self.get(name).await?;
             if map.and_then(ca_bundle).is_none() {
@@ -418,14 +418,14 @@ impl LiveObjects {
             streams: self.streams,
         });
         let outage = status.and_then(|status| status.outage.as_ref());
-        let rises_at = status.and_then(|status| status.feature_level_rises_at.as_ref());
+        let raise_time = status.and_then(|status| status.feature_level_raise_time.as_ref());
         let set = self.stateful_set.as_ref();
         let observe_slot =
             |it: &LiveSlot| it.observe(parent, set, self.is_class_missing, self.read_at);
         let state = ObservedState {
             uid: writer.uid().unwrap_or_default(),
             replicas: wanted_replicas(writer),
-            when_deleted: writer.spec.storage.when_deleted,
+            deletion_policy: writer.spec.storage.deletion_policy,
             deletion,
             is_size_readable: self.volume(writer).is_some(),
             has_finalizer: writer
@@ -440,12 +440,12 @@ impl LiveObjects {
             recorded_voters: recorded_voters(writer),
             prefix_approval: outage.and_then(|outage| prefix_approval(writer, &outage.token)),
             wants_drain: annotated(annotation::DRAIN) == Some(annotation::TRUE),
-            window_request: annotated(annotation::END_WINDOW).map(str::to_owned),
+            window_request: annotated(annotation::END_RECOVERY_WINDOW).map(str::to_owned),
             is_outage_long: outage
-                .is_some_and(|it| elapsed(&it.since, self.read_at) >= QUORUM_LOSS_DELAY),
+                .is_some_and(|it| elapsed(&it.start_time, self.read_at) >= QUORUM_LOSS_DELAY),
             approval: outage.and_then(|outage| approval(writer, &outage.token)),
             requested_leader: annotated(annotation::TRANSFER_LEADERSHIP).map(str::to_owned),
-            is_feature_level_due: rises_at.is_some_and(|time| time.0 <= self.read_at),
+            is_feature_level_due: raise_time.is_some_and(|time| time.0 <= self.read_at),
             foreign_child: self.find_foreign_child(parent),
             kek: self.kek_state(writer),
             backed_up_keys: keys::backed_up(writer),

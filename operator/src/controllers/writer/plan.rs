@@ -200,7 +200,7 @@ pub(crate) fn plan(state: &ObservedState) -> WriterAction {
             WriterAction::Stall(StallReason::ForeignChild(foreign.clone()))
         };
     }
-    let needs_finalizer = state.when_deleted == DeletionPolicy::Delete
+    let needs_finalizer = state.deletion_policy == DeletionPolicy::Delete
         || state.is_claim_template_outdated()
         || state.is_recreating_set();
     match (needs_finalizer, state.has_finalizer) {
@@ -366,7 +366,7 @@ fn plan_deletion(state: &ObservedState, deletion: DeletionState) -> WriterAction
             _ => WriterAction::Wait(WaitReason::Deletion),
         };
     }
-    if state.when_deleted == DeletionPolicy::Retain {
+    if state.deletion_policy == DeletionPolicy::Retain {
         return WriterAction::RemoveFinalizer;
     }
     if !state.is_enabled {

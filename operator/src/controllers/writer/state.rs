@@ -20,7 +20,7 @@ pub(crate) struct ObservedState {
     pub(crate) uid: String,
     /// The desired number of replicas.
     pub(crate) replicas: usize,
-    pub(crate) when_deleted: DeletionPolicy,
+    pub(crate) deletion_policy: DeletionPolicy,
     /// The deletion state, if the Writer is being deleted.
     pub(crate) deletion: Option<DeletionState>,
     /// Whether `storage.size` can be parsed. The WAL limit is derived from it.
@@ -368,7 +368,7 @@ impl ObservedState {
 
     /// Returns the token that ends the current recovery window. The end itself changes it, and so
     /// does a recovery or a new Writer object, so an old annotation never matches.
-    pub(crate) fn window_token(&self, leader: &Leader<'_>) -> String {
+    pub(crate) fn recovery_window_token(&self, leader: &Leader<'_>) -> String {
         format!("{}.{}.{}", self.uid, leader.info.epoch, leader.info.window_ended_index)
     }
 

@@ -76,7 +76,7 @@ impl StatusInputs<'_> {
             || self.step == &WriterAction::Stall(StallReason::PrefixInUse);
         let outage = (leader.is_none() && is_due).then(|| {
             let token = new_outage_token(writer);
-            let new = Outage { since: now.clone(), token, recovery_error: None };
+            let new = Outage { start_time: now.clone(), token, recovery_error: None };
             Outage {
                 recovery_error: self.recovery_error(),
                 ..previous.outage.clone().unwrap_or(new)
@@ -89,15 +89,17 @@ impl StatusInputs<'_> {
             ready_replicas: Some(count(self.healthy_count())),
             selector: Some(children::selector_text(self.parent.name)),
             leader: leader.as_ref().map(|leader| leader.slot.pod_name.clone()),
-            streams: Some(count(self.live.streams)),
+            stream_count: Some(count(self.live.streams)),
             keys: leader.as_ref().map(|it| keys(&it.info.keks, &previous.keys)).unwrap_or_default(),
             tenants: leader
                 .as_ref()
                 .map(|it| tenants(&it.info.tenant_shares, &previous.tenants))
                 .unwrap_or_default(),
-            window_token: leader.as_ref().map(|leader| self.observed.window_token(leader)),
+            recovery_window_token: leader
+                .as_ref()
+                .map(|leader| self.observed.recovery_window_token(leader)),
             conditions: self.conditions(&context, &members, token),
-            feature_level_rises_at: self.feature_level_rises_at(&previous, now),
+            feature_level_raise_time: self.feature_level_raise_time(&previous, now),
             feature_level: leader
                 .as_ref()
                 .map(|it| it.info.feature_level.into())
@@ -127,9 +129,10 @@ impl StatusInputs<'_> {
     }
 
     /// Returns when the feature level rises. The delay starts once an update has finished, and again
-    /// after the next one.
-    fn feature_level_rises_at(&self, previous: &WriterStatus, now: &Time) -> Option<Time> {
-        let planned = previous.feature_level_rises_at.clone();
+    /// after the next one. New chart values restart it too, because they may set another delay.
+    fn feature_level_raise_time(&self, previous: &WriterStatus, now: &Time) -> Option<Time> {
+        let has_same_settings = previous.observed_settings == self.settings.checksum;
+        let planned = previous.feature_level_raise_time.clone().filter(|_| has_same_settings);
         match self.observed.leader().map(|leader| leader.next_feature_level()) {
             Some(None) => None,
             _ if self.is_rolling() => None,
@@ -184,7 +187,7 @@ impl StatusInputs<'_> {
             (types::DEGRADED, Some(self.degraded_condition())),
             (types::PROGRESSING, Some(self.progressing_condition(members))),
             (types::STORAGE_READY, Some(self.storage_condition(stall.clone()))),
-            (types::OBJECT_STORAGE_READY, Some(self.object_storage_condition())),
+            (types::OBJECT_STORE_READY, Some(self.object_store_condition())),
             (types::REPLICAS_SPREAD, spread_condition(members, &self.live.zones)),
             (types::KEY_BACKED_UP, self.backup_condition()),
             (types::DRAINED, self.drained_condition()),
@@ -396,7 +399,7 @@ impl StatusInputs<'_> {
             return (False, reason, message);
         }
         // A new claim that stays pending explains why the others are not replaced.
-        let last = [reasons::VOLUME_TERMINATING, reasons::EXPANSION_UNSUPPORTED];
+        let last = [reasons::VOLUME_REPLACEMENT_PENDING, reasons::EXPANSION_UNSUPPORTED];
         let problems = self.observed.wanted_slots().iter().filter_map(|it| self.volume_problem(it));
         match problems.min_by_key(|(reason, _)| last.iter().position(|it| it == reason)) {
             Some((reason, message)) => (False, reason, message),
@@ -428,19 +431,19 @@ impl StatusInputs<'_> {
                 "is on a node that is unavailable; see the Degraded condition",
             ),
             _ if moves && !claim.is_terminating && self.observed.replicas == 1 => describe(
-                reasons::VOLUME_TERMINATING,
+                reasons::VOLUME_REPLACEMENT_PENDING,
                 &format!(
                     "holds the only replica; to move it to StorageClass {class}, set spec.replicas \
                      to 3 until it is replaced"
                 ),
             ),
             _ if slot.is_marked_for_replacement() && self.observed.replicas == 1 => describe(
-                reasons::VOLUME_TERMINATING,
+                reasons::VOLUME_REPLACEMENT_PENDING,
                 "is to be deleted, but holds the only replica; do not delete the Pod, and set \
                  spec.replicas to 3 to move the log to new volumes",
             ),
             _ if slot.is_marked_for_replacement() => describe(
-                reasons::VOLUME_TERMINATING,
+                reasons::VOLUME_REPLACEMENT_PENDING,
                 "is to be deleted; do not delete the Pod, because the operator replaces one volume \
                  at a time",
             ),
@@ -457,7 +460,7 @@ impl StatusInputs<'_> {
         }
     }
 
-    fn object_storage_condition(&self) -> ConditionValue {
+    fn object_store_condition(&self) -> ConditionValue {
         let inputs = [InputKind::Credentials, InputKind::CaBundle];
         let missing =
             self.live.missing_inputs.iter().find(|missing| inputs.contains(&missing.input));
@@ -472,11 +475,11 @@ impl StatusInputs<'_> {
         }
         match self.observed.leader().map(|leader| &*leader.info.shipping_error) {
             None => (Unknown, reasons::PENDING, "No replica is the leader".to_owned()),
-            Some("") => (True, reasons::REACHABLE, String::new()),
+            Some("") => (True, reasons::UPLOADING, String::new()),
             Some(error) => {
                 let error = truncate_detail(error);
                 let message = format!("Uploads are failing and will be retried: {error}");
-                (False, reasons::UNREACHABLE, message)
+                (False, reasons::UPLOADS_FAILING, message)
             }
         }
     }
@@ -528,8 +531,9 @@ fn tenants(shares: &[pb::TenantShare], previous: &[TenantStatus]) -> Vec<TenantS
 fn keys(keks: &[pb::KekInfo], previous: &[KeyStatus]) -> Vec<KeyStatus> {
     let status = |key: &pb::KekInfo| {
         let id = truncate_detail(&key.id).to_owned();
-        let shown = previous.iter().find(|it| it.id == id).and_then(|it| it.needed_until.clone());
-        let needed_until = key.needed_until_ms.and_then(log_time).map(|estimate| {
+        let shown =
+            previous.iter().find(|it| it.id == id).and_then(|it| it.needed_until_time.clone());
+        let needed_until_time = key.needed_until_ms.and_then(log_time).map(|estimate| {
             let is_close = |it: &Time| it.0.duration_since(estimate.0).abs() <= ESTIMATE_DRIFT_MAX;
             shown.filter(is_close).unwrap_or(estimate)
         });
@@ -538,8 +542,8 @@ fn keys(keks: &[pb::KekInfo], previous: &[KeyStatus]) -> Vec<KeyStatus> {
             active: key.active,
             unused: key.unused,
             stream_count: i64::try_from(key.stream_count).unwrap_or(i64::MAX),
-            waiting: Some(truncate_detail(&key.waiting).to_owned()).filter(|it| !it.is_empty()),
-            needed_until,
+            message: Some(truncate_detail(&key.waiting).to_owned()).filter(|it| !it.is_empty()),
+            needed_until_time,
         }
     };
     keks.iter().skip(keks.len().saturating_sub(KEYS_MAX)).map(status).collect()
@@ -561,7 +565,7 @@ fn recovery_progress(slot: &Slot) -> String {
 /// Warns if the failure of one node or zone would stop a Writer that has several replicas.
 fn spread_condition(members: &[Member], zones: &Zones) -> Option<ConditionValue> {
     let voters = members.iter().filter(|member| member.role != Role::Learner);
-    let nodes: Vec<Option<&str>> = voters.map(|voter| voter.node.as_deref()).collect();
+    let nodes: Vec<Option<&str>> = voters.map(|voter| voter.node_name.as_deref()).collect();
     if nodes.len() < 3 {
         return None;
     }

@@ -57,8 +57,8 @@ impl AccessList {
     fn from_stream(stream: Stream) -> Self {
         let spec = stream.spec;
         // An omitted `managers` list grants no access, unlike the other two.
-        let has_own_namespace = spec.appenders.is_none() || spec.subscribers.is_none();
-        let lists = [spec.appenders, spec.subscribers, spec.managers];
+        let has_own_namespace = spec.appenders.is_none() || spec.readers.is_none();
+        let lists = [spec.appenders, spec.readers, spec.managers];
         Self { has_own_namespace, accounts: lists.into_iter().flatten().flatten().collect() }
     }
 
@@ -187,7 +187,7 @@ mod tests {
 
     fn stream(spec: &Value) -> Stream {
         serde_json::from_value(json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": "Stream",
             "metadata": {"namespace": "shop", "name": "orders"},
             "spec": spec,
@@ -197,7 +197,7 @@ mod tests {
 
     fn subscription(spec: &Value) -> Subscription {
         serde_json::from_value(json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": "Subscription",
             "metadata": {"namespace": "shop", "name": "projector"},
             "spec": spec,
@@ -207,22 +207,22 @@ mod tests {
 
     #[test]
     fn omitted_list_allows_the_streams_own_namespace() {
-        let empty = json!({"appenders": [], "subscribers": []});
+        let empty = json!({"appenders": [], "readers": []});
         for (spec, named) in [
             (json!({}), "shop/web shop/other"),
             (empty.clone(), ""),
-            (json!({"appenders": [{"serviceAccount": "web"}], "subscribers": []}), "shop/web"),
-            (json!({"appenders": [], "subscribers": [{"serviceAccount": "web"}]}), "shop/web"),
+            (json!({"appenders": [{"serviceAccount": "web"}], "readers": []}), "shop/web"),
+            (json!({"appenders": [], "readers": [{"serviceAccount": "web"}]}), "shop/web"),
             (
-                json!({"appenders": [], "subscribers": [{"namespace": "bank", "serviceAccount": "web"}]}),
+                json!({"appenders": [], "readers": [{"namespace": "bank", "serviceAccount": "web"}]}),
                 "bank/web",
             ),
             (
-                json!({"appenders": [{"namespace": "bank", "serviceAccount": "*"}], "subscribers": []}),
+                json!({"appenders": [{"namespace": "bank", "serviceAccount": "*"}], "readers": []}),
                 "bank/web bank/other",
             ),
             (
-                json!({"appenders": [], "subscribers": [], "managers": [{"serviceAccount": "web"}]}),
+                json!({"appenders": [], "readers": [], "managers": [{"serviceAccount": "web"}]}),
                 "shop/web",
             ),
         ] {
@@ -261,7 +261,7 @@ mod tests {
         let (access, mut watch) = AccessCache::new(store);
         let named = |account: &str| {
             let accounts = json!([{"serviceAccount": account}]);
-            DeserializeGuard(Ok(stream(&json!({"appenders": accounts, "subscribers": []}))))
+            DeserializeGuard(Ok(stream(&json!({"appenders": accounts, "readers": []}))))
         };
         let allows = |account| access.allows("shop", account);
         watch.apply(Event::InitDone);

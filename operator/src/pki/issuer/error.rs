@@ -43,7 +43,7 @@ pub(super) enum Error {
     /// The service account is in no access list, and its Pod does not request a pusher.
     #[error(
         "no Stream or Subscription grants access to service account {namespace}/{account}; add it \
-         to spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
+         to spec.appenders or spec.readers of a Stream, or annotate the pod with \
          pyramid.dev/subscriptions or pyramid.dev/append"
     )]
     NotAuthorized { namespace: String, account: String },

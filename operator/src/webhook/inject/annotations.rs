@@ -3,23 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pyramid_crds::annotation::{
-    APP_PORT, APPEND, FALSE, INJECT, INJECTED_BY, PUSHER_CPU_LIMIT as CPU_LIMIT,
+    APPEND, FALSE, INJECT, INJECTED_BY, PUSHER_CPU_LIMIT as CPU_LIMIT,
     PUSHER_CPU_REQUEST as CPU_REQUEST, PUSHER_MEMORY_LIMIT as MEMORY_LIMIT,
     PUSHER_MEMORY_REQUEST as MEMORY_REQUEST, READINESS, SUBSCRIPTIONS, TRUE,
 };
 use pyramid_crds::quantity::Quantity;
 use strsim::levenshtein;
 
-use super::refusal::{APPEND_STREAMS_MAX, InjectionRefusal, RESERVED_PORTS, SUBSCRIPTIONS_MAX};
+use super::refusal::{APPEND_STREAMS_MAX, InjectionRefusal, SUBSCRIPTIONS_MAX};
 
 /// The prefix of all Pyramid annotations.
 pub(super) const PREFIX: &str = "pyramid.dev/";
 /// The annotations that users may set.
-pub(super) const KNOWN_ANNOTATIONS: [&str; 9] = [
+pub(super) const KNOWN_ANNOTATIONS: [&str; 8] = [
     SUBSCRIPTIONS,
     APPEND,
     INJECT,
-    APP_PORT,
     READINESS,
     CPU_REQUEST,
     CPU_LIMIT,
@@ -54,8 +53,6 @@ pub(super) struct InjectionRequest {
     pub(super) subscriptions: Vec<String>,
     /// The unique Streams as `name` or `namespace/name` in annotation order, or just `*`.
     pub(super) append: Vec<String>,
-    /// The port that all Subscriptions push to. With `None`, each Subscription's own port applies.
-    pub(super) app_port: Option<u16>,
     pub(super) readiness: Readiness,
     pub(super) cpu: ResourceOverride,
     pub(super) memory: ResourceOverride,
@@ -120,7 +117,6 @@ impl InjectionRequest {
         let requested = Self {
             subscriptions: read_subscriptions(subscriptions.unwrap_or_default())?,
             append: read_append(append.unwrap_or_default())?,
-            app_port: value(APP_PORT).map(read_port).transpose()?,
             readiness: value(READINESS).map_or(Ok(Readiness::default()), read_readiness)?,
             cpu: ResourceOverride {
                 request: value(CPU_REQUEST).map(|text| read_cpu(CPU_REQUEST, text)).transpose()?,
@@ -248,19 +244,6 @@ fn name_error(name: &str) -> Option<&'static str> {
     }
 }
 
-fn read_port(text: &str) -> Result<u16, InjectionRefusal> {
-    let hint = "use the application's port, a number from 1 to 65535";
-    // `parse` alone would accept a leading `+`.
-    let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
-    let port = text.parse().ok().filter(|port| is_number && *port != 0);
-    let port: u16 = port.ok_or_else(|| refusal(APP_PORT, text, hint))?;
-    if RESERVED_PORTS.contains(&port.into()) {
-        let hint = "the pusher reserves this port; use a different one";
-        return Err(refusal(APP_PORT, text, hint));
-    }
-    Ok(port)
-}
-
 fn read_readiness(text: &str) -> Result<Readiness, InjectionRefusal> {
     let all = [Readiness::Local, Readiness::Connected, Readiness::CaughtUp];
     let named = all.into_iter().find(|readiness| readiness.name() == text);
@@ -358,7 +341,7 @@ mod tests {
     fn either_annotation_requests_injection() {
         assert_eq!(read(&[]), Ok(InjectionMode::Disabled));
         assert_eq!(
-            read(&[(APP_PORT, "nonsense"), (INJECT, "nonsense")]),
+            read(&[(READINESS, "nonsense"), (INJECT, "nonsense")]),
             Ok(InjectionMode::Disabled)
         );
         let subscriptions =
@@ -490,21 +473,6 @@ mod tests {
     }
 
     #[test]
-    fn app_port_must_be_valid_and_unreserved() {
-        for port in [1, 7409, 7412, 65_535] {
-            assert_eq!(parse_with(APP_PORT, &port.to_string()).unwrap().app_port, Some(port));
-        }
-        for text in ["", "0", "65536", "+1", "-1", "1.0", "http"] {
-            let hint = "use the application's port, a number from 1 to 65535";
-            assert_eq!(parse_with(APP_PORT, text), invalid_value(APP_PORT, text, hint));
-        }
-        for text in ["7410", "7411"] {
-            let hint = "the pusher reserves this port; use a different one";
-            assert_eq!(parse_with(APP_PORT, text), invalid_value(APP_PORT, text, hint));
-        }
-    }
-
-    #[test]
     fn readiness_is_parsed_by_name() {
         assert_eq!(parse_with(INJECT, "true").unwrap().readiness, Readiness::Local);
         for readiness in [Readiness::Local, Readiness::Connected, Readiness::CaughtUp] {
@@ -588,7 +556,7 @@ mod tests {
         for (typo, suggested) in [
             ("subscription", "subscriptions"),
             ("appendxyz", "append"),
-            ("appport", "app-port"),
+            ("readyness", "readiness"),
             ("pusher-memory-limits", "pusher-memory-limit"),
         ] {
             let expected = format!(
@@ -598,7 +566,7 @@ mod tests {
             assert_eq!(unknown_annotation_warning(&format!("pyramid.dev/{typo}")), expected);
         }
         let all = "annotation pyramid.dev/appendwxyz is unknown and ignored; valid names: \
-             subscriptions, append, inject, app-port, readiness, pusher-cpu-request, \
+             subscriptions, append, inject, readiness, pusher-cpu-request, \
              pusher-cpu-limit, pusher-memory-request, pusher-memory-limit";
         assert_eq!(unknown_annotation_warning("pyramid.dev/appendwxyz"), all);
     }

@@ -13,8 +13,8 @@ use super::annotations::{InjectionRequest, ResourceOverride};
 use super::refusal::{APPEND_PORT, InjectionRefusal, OPS_PORT, PUSHER_CONTAINER};
 use crate::settings;
 
-/// The URL at which the application appends.
-pub(super) const APPEND_ENDPOINT: &str = "http://127.0.0.1:7410";
+/// The URL at which the application reaches the pusher.
+pub(super) const PUSHER_URL: &str = "http://127.0.0.1:7410";
 /// The Kubernetes default for `terminationGracePeriodSeconds`.
 pub(super) const DEFAULT_GRACE_SECONDS: u64 = 30;
 
@@ -180,7 +180,6 @@ fn env(requested: &InjectionRequest, grace_seconds: u64, log_level: &str) -> Vec
     let values = [
         ("PYRAMID_SUBSCRIPTIONS", list(&requested.subscriptions)),
         ("PYRAMID_APPEND_STREAMS", list(&requested.append)),
-        ("PYRAMID_APP_PORT", requested.app_port.map(|port| port.to_string())),
         ("PYRAMID_LOCAL_LISTEN", Some(format!("127.0.0.1:{APPEND_PORT}"))),
         ("PYRAMID_OPS_LISTEN", Some(format!("[::]:{OPS_PORT}"))),
         ("PYRAMID_GRACE_SECONDS", Some(grace_seconds.to_string())),

@@ -234,7 +234,7 @@ const POD_KEYWORDS: [&str; 24] = [
     "terminationGracePeriodSeconds",
     "pyramid.dev/subscriptions",
     "pyramid.dev/append",
-    "pyramid.dev/app-port",
+    "pyramid.dev/readiness",
     "pyramid.dev/injected-by",
     "pyramid-pusher",
 ];
@@ -279,7 +279,7 @@ fn object(members: Vec<(&'static str, Option<Value>)>) -> Value {
 }
 
 fn container() -> impl Strategy<Value = Value> {
-    let variables = select(&["PYRAMID_APPEND_ENDPOINT", "PYRAMID_APP_PORT", "HOME"][..]);
+    let variables = select(&["PYRAMID_PUSHER", "HOME"][..]);
     let env = vec(variables.prop_map(|name| json!({ "name": name, "value": "x" })), 0..3);
     let native = prop_oneof![Just(None), Just(Some(json!("Always"))), Just(Some(json!("Never")))];
     let name = prop_oneof!["[a-z]{1,5}".prop_map(|name| Some(json!(name))), Just(None)];
@@ -307,7 +307,7 @@ fn annotated_pod() -> impl Strategy<Value = Value> {
     ];
     let annotations = prop_oneof![
         Just(json!({ "pyramid.dev/subscriptions": "orders-projector,more" })),
-        Just(json!({ "pyramid.dev/append": "*", "pyramid.dev/app-port": "80" })),
+        Just(json!({ "pyramid.dev/append": "*", "pyramid.dev/readiness": "CaughtUp" })),
         Just(json!({ "pyramid.dev/append": "a", "pyramid.dev/injected-by": "x", "other": "y" })),
     ];
     let lists = (
@@ -661,12 +661,6 @@ fn invalid_annotations_are_refused() {
     let message = "annotation pyramid.dev/inject is \"no\"; use \"false\" to opt out, or remove \
                    the annotation";
     check("inject", "no", message);
-    let message = "annotation pyramid.dev/app-port is \"http\"; use the application's port, a \
-        number from 1 to 65535";
-    check("app-port", "http", message);
-    let message = "annotation pyramid.dev/app-port is \"7410\"; the pusher reserves this port; \
-                   use a different one";
-    check("app-port", "7410", message);
     let message = "annotation pyramid.dev/readiness is \"Yes\"; use Local, Connected or CaughtUp";
     check("readiness", "Yes\n", message);
     let message = "annotation pyramid.dev/pusher-cpu-limit is \"a\\\"b\"; use a CPU quantity such \

@@ -36,7 +36,7 @@ impl Installation {
             let annotations = json!({"note": text, "pyramid.dev/purge-streams": text});
             let writer = json!({
                 "metadata": {"name": format!("large-{number}"), "annotations": annotations},
-                "spec": {"objectStorage": {"bucket": "events"}},
+                "spec": {"objectStore": {"bucket": "events"}},
             });
             self.post(&collection("tenant", "writers"), &typed("Writer", writer)).await;
         }
@@ -48,15 +48,15 @@ impl Installation {
         let data = json!({"ca.crt": "x".repeat(CA_BUNDLE_BYTES)});
         self.env.create::<ConfigMap>(json!({"metadata": {"name": "ca"}, "data": data})).await;
         let storage = json!({"bucket": "events", "caConfigMapRef": {"name": "ca"}});
-        let writer = json!({"metadata": {"name": "bundle"}, "spec": {"objectStorage": storage}});
+        let writer = json!({"metadata": {"name": "bundle"}, "spec": {"objectStore": storage}});
         self.post(&collection(SYSTEM_NAMESPACE, "writers"), &typed("Writer", writer)).await;
         let victims: Vec<_> = (0..VICTIMS).map(|number| format!("victim-{number}")).collect();
-        let mut subscribers = Vec::new();
+        let mut readers = Vec::new();
         for namespace in &victims {
             self.create_namespace(namespace).await;
-            subscribers.push(json!({"namespace": namespace, "serviceAccount": "*"}));
+            readers.push(json!({"namespace": namespace, "serviceAccount": "*"}));
         }
-        let spec = json!({"writerRef": {"name": "bundle"}, "subscribers": subscribers});
+        let spec = json!({"writerRef": {"name": "bundle"}, "readers": readers});
         let stream = typed("Stream", json!({"metadata": {"name": "shared"}, "spec": spec}));
         self.post(&collection(SYSTEM_NAMESPACE, "streams"), &stream).await;
         let mut largest = 0;
@@ -77,7 +77,7 @@ impl Installation {
         let is_reported = async || {
             let status = self.env.get::<Writer>("bundle").await.and_then(|writer| writer.status);
             let conditions = status.map(|status| status.conditions).unwrap_or_default();
-            Ok(find(&conditions, types::OBJECT_STORAGE_READY).is_some_and(|it| {
+            Ok(find(&conditions, types::OBJECT_STORE_READY).is_some_and(|it| {
                 it.reason == reasons::INPUT_MISSING && it.message.ends_with("of at most 16 KiB")
             }))
         };

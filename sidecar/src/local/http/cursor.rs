@@ -12,14 +12,17 @@ pub(super) const HEADER: &str = "pyramid-cursor";
 
 /// Returns the update in the headers. Its limits are not checked.
 pub(super) fn from_headers(headers: &HeaderMap) -> Result<Option<pb::CursorUpdate>, Problem> {
-    let (base, next) = (text(headers, "pyramid-base")?, text(headers, "pyramid-next")?);
+    let (base, next) =
+        (text(headers, "pyramid-cursor-base")?, text(headers, "pyramid-cursor-next")?);
     match text(headers, HEADER)? {
         Some(name) => {
             let (base, next) = (base.unwrap_or_default(), next.unwrap_or_default());
             Ok(Some(pb::CursorUpdate { name, base, next, ..pb::CursorUpdate::default() }))
         }
         None if base.is_none() && next.is_none() => Ok(None),
-        None => Err(Problem::invalid("Pyramid-Base and Pyramid-Next need Pyramid-Cursor")),
+        None => {
+            Err(Problem::invalid("Pyramid-Cursor-Base and Pyramid-Cursor-Next need Pyramid-Cursor"))
+        }
     }
 }
 
@@ -56,18 +59,21 @@ mod tests {
 
     #[test]
     fn missing_value_is_empty() {
-        let (name, next) = ((HEADER, "a%23%C3%A9"), ("pyramid-next", "1%25+"));
+        let (name, next) = ((HEADER, "a%23%C3%A9"), ("pyramid-cursor-next", "1%25+"));
         assert_eq!(parsed(&[]).unwrap(), "");
         assert_eq!(parsed(&[name]).unwrap(), "a#é||");
-        assert_eq!(parsed(&[name, ("pyramid-base", ""), next]).unwrap(), "a#é||1%+");
-        assert_eq!(parsed(&[name, ("pyramid-base", "0"), next]).unwrap(), "a#é|0|1%+");
+        assert_eq!(parsed(&[name, ("pyramid-cursor-base", ""), next]).unwrap(), "a#é||1%+");
+        assert_eq!(parsed(&[name, ("pyramid-cursor-base", "0"), next]).unwrap(), "a#é|0|1%+");
     }
 
     #[test]
     fn ambiguous_headers_are_refused() {
-        for header in
-            [("pyramid-base", ""), ("pyramid-next", "1"), (HEADER, "50%"), (HEADER, "%ff")]
-        {
+        for header in [
+            ("pyramid-cursor-base", ""),
+            ("pyramid-cursor-next", "1"),
+            (HEADER, "50%"),
+            (HEADER, "%ff"),
+        ] {
             assert_eq!(parsed(&[header]), Err(400), "{header:?}");
         }
         assert_eq!(parsed(&[(HEADER, "a"), (HEADER, "a")]), Err(400));

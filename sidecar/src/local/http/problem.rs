@@ -53,7 +53,7 @@ impl Problem {
             Some(Detail::WaitFor(at)) => {
                 Some(("wait_for", json!(token(at.stream_id, at.epoch, at.offset))))
             }
-            Some(Detail::CursorValue(value)) => Some(("position", cursor::to_json(value))),
+            Some(Detail::CursorValue(value)) => Some(("cursor_value", cursor::to_json(value))),
             Some(Detail::NewStreamId(_) | Detail::LeaderAddress(_)) | None => None,
         };
         if let Some(((name, value), fields)) = detail.zip(problem.as_object_mut()) {
@@ -123,27 +123,29 @@ fn status(refusal: &Refusal) -> StatusCode {
         Reason::Denied => StatusCode::FORBIDDEN,
         Reason::NotFound | Reason::UnknownProducer => StatusCode::NOT_FOUND,
         Reason::Trimmed => StatusCode::GONE,
-        Reason::BeyondNext => StatusCode::RANGE_NOT_SATISFIABLE,
+        Reason::AheadOfStream => StatusCode::RANGE_NOT_SATISFIABLE,
         Reason::WrongOffset
         | Reason::KeyChanged
         | Reason::StreamRecreated
         | Reason::EpochChanged
-        | Reason::Foreign => StatusCode::PRECONDITION_FAILED,
+        | Reason::EpochAhead => StatusCode::PRECONDITION_FAILED,
         Reason::Closed
-        | Reason::Fenced
+        | Reason::ProducerFenced
         | Reason::OutOfOrder
-        | Reason::Recovered
+        | Reason::WriterRecovered
         | Reason::TooManyProducers
         | Reason::WrongCursor
         | Reason::TooManyCursors
         | Reason::CursorsLost
+        | Reason::WrongCluster
+        | Reason::StaleTerm
         | Reason::AlreadyExists => StatusCode::CONFLICT,
         Reason::ResourceExhausted | Reason::WalFull => StatusCode::TOO_MANY_REQUESTS,
-        Reason::NotLeader
-        | Reason::Unavailable
-        | Reason::Dropped
-        | Reason::StaleRevision
-        | Reason::SessionBroken => StatusCode::SERVICE_UNAVAILABLE,
+        Reason::NotLeader | Reason::Unavailable | Reason::Dropped | Reason::SessionBroken => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
+        // A newer Writer may return a reason that this pusher does not know.
+        Reason::Unspecified if refusal.retry => StatusCode::SERVICE_UNAVAILABLE,
         Reason::Unspecified | Reason::Damaged | Reason::Internal | Reason::Unimplemented => {
             StatusCode::INTERNAL_SERVER_ERROR
         }
@@ -161,6 +163,14 @@ mod tests {
             let response = Problem::from(lost.clone().for_append(has_producer)).into_response();
             let invites_retry = response.headers().contains_key(RETRY_AFTER);
             assert_eq!((response.status().as_u16(), invites_retry), expected);
+        }
+    }
+
+    #[test]
+    fn unknown_reason_keeps_its_retry() {
+        for (retry, expected) in [(true, 503), (false, 500)] {
+            let refusal = Refusal { reason: 999, retry, ..Refusal::new(Reason::Invalid, "new") };
+            assert_eq!(Problem::from(refusal).status.as_u16(), expected);
         }
     }
 }

@@ -171,7 +171,6 @@ impl TestEnv {
             pod_uid: "1".to_owned(),
             subscriptions: subscriptions.iter().map(|name| (*name).to_owned()).collect(),
             append: vec!["orders".to_owned()],
-            app_port: None,
             local: ANY_PORT,
             ops: ANY_PORT,
             readiness: Readiness::CaughtUp,

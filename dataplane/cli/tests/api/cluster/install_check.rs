@@ -21,7 +21,7 @@ pub(super) async fn check(fixture: &DataPathFixture) {
     cluster.create_service_account("default").await;
     fixture.serve(&cluster, STREAM).await;
     install_operator(&cluster).await;
-    let object = json!({"metadata": {"name": "own"}, "spec": {"objectStorage": {"bucket": "abc"}}});
+    let object = json!({"metadata": {"name": "own"}, "spec": {"objectStore": {"bucket": "abc"}}});
     create::<Writer>(&cluster, cluster.namespace, object).await;
     let start = || {
         let mut command = cluster.command(&["install-check", "--wait=10m", "--round-trip"]);
@@ -32,13 +32,13 @@ pub(super) async fn check(fixture: &DataPathFixture) {
     // The status of the previous operator does not count, and a stall ends the wait.
     report(&cluster, "old", "Stable").await;
     let timed_out = cluster.run(&["install-check", "--wait=0s"]);
-    assert_eq!(timed_out.code, Some(1), "{timed_out:?}");
+    assert_eq!(timed_out.code, Some(3), "{timed_out:?}");
     let mut waiting = start();
     let notices = OutputLines::new(waiting.stderr.take().unwrap());
     assert_eq!(notices.next(), "waiting: checked/own: the operator has not seen the latest change");
     report(&cluster, "new", "Stalled").await;
     let stalled = finish(waiting);
-    assert_eq!(stalled.code, Some(1), "{stalled:?}");
+    assert_eq!(stalled.code, Some(3), "{stalled:?}");
     assert!(
         stalled.stdout.contains("FAILED  update         checked/own: Stalled\n"),
         "{stalled:?}"
@@ -63,7 +63,7 @@ pub(super) async fn check(fixture: &DataPathFixture) {
     let root = json!({"metadata": {"name": "pyramid-ca", "annotations": annotations}});
     create::<Secret>(&cluster, "pyramid-system", root).await;
     let refused = cluster.run(&["install-check"]);
-    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert_eq!(refused.code, Some(3), "{refused:?}");
     assert!(refused.stdout.contains("FAILED  root           Refused: why.\n"), "{refused:?}");
 }
 

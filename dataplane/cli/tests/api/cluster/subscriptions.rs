@@ -49,17 +49,17 @@ pub(super) async fn check(cluster: &TestCluster) {
 }
 
 async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
-    let spec = json!({"selector": {"matchLabels": {"team": "a"}}});
+    let spec = json!({"streamSelector": {"matchLabels": {"team": "a"}}});
     let object = |name: &str| json!({"metadata": {"name": name}, "spec": spec});
     create::<Subscription>(cluster, cluster.namespace, object("projector")).await;
     create::<Subscription>(cluster, "pyramid-system", object("new")).await;
     let stream = json!({
-        "name": "orders", "namespace": "shop", "streamId": id, "epoch": epoch, "acceptedOffset": 1,
-        "lagRecords": 2, "lagSeconds": 90, "activePod": "web-0", "state": "HALTED_REJECTED",
+        "name": "orders", "namespace": "shop", "streamID": id, "epoch": epoch, "acceptedOffset": 1,
+        "lagRecords": 2, "lagSeconds": 90, "pod": "web-0", "state": "HALTED_REJECTED",
         "message": "no such item\u{1b}[2J", "furthestOffset": 3,
     });
     let status = Patch::Merge(json!({"status": {
-        "streamCount": 3, "connectedPushers": 1, "lagRecords": 2, "lagSeconds": 90,
+        "streamCount": 3, "pusherCount": 1, "lagRecords": 2, "lagSeconds": 90,
         "parkedRecords": 0, "streams": [stream],
         "conditions": [{
             "type": "Ready", "status": "True", "reason": "Ready", "message": "",
@@ -68,7 +68,7 @@ async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
     }}));
     api(cluster).patch_status("projector", &PatchParams::default(), &status).await.unwrap();
     let expected = json!({
-        "name": "projector", "namespace": "shop", "state": "HALTED", "paused": false,
+        "name": "shop/projector", "state": "HALTED", "paused": false,
         "stream_count": 3, "pushers": 1, "lag_records": 2, "lag_seconds": 90, "message": "",
         "parked_records": 0, "parked_time_ms": null, "shards": 1,
         "park_to": null, "skips": [], "streams_omitted": 2,
@@ -179,7 +179,7 @@ async fn check_permissions(cluster: &TestCluster, id: u64, epoch: u64) {
 
 fn entry(id: u64, epoch: u64, offset: u64) -> Value {
     json!({
-        "stream": "orders", "streamId": id, "epoch": epoch, "offset": offset, "key": "",
+        "stream": "orders", "streamID": id, "epoch": epoch, "offset": offset, "key": "",
         "reason": "x",
     })
 }
@@ -206,7 +206,7 @@ async fn check_skips(cluster: &TestCluster, id: u64, epoch: u64) {
         sub(cluster, &format!("move projector --stream orders {positions} --reason x --yes"));
     assert!(moved.stderr.contains("warning: no application is reported as halted"), "{moved:?}");
     let mut expected = entry(id, epoch, 9);
-    expected["resumeAt"] = json!({"streamId": id, "epoch": epoch, "offset": 3});
+    expected["resumeAt"] = json!({"streamID": id, "epoch": epoch, "offset": 3});
     assert_eq!(spec(cluster).await["skips"], json!([expected]));
 
     let others: Vec<_> = (101..200).map(|offset| entry(id, epoch, offset)).collect();

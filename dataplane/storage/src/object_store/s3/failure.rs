@@ -225,17 +225,21 @@ fn other_region(response: &ErrorResponse, context: &FailureContext<'_>) -> Optio
         region.len() <= 64
             && region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     })?;
-    Some(format!("the bucket {} is in region {region}; set --s3-region {region}", context.bucket))
+    Some(format!(
+        "the bucket {} is in region {region}; set --store-region {region}",
+        context.bucket
+    ))
 }
 
 fn unknown_region(context: &FailureContext<'_>) -> String {
     let FailureContext { bucket, server, has_endpoint, .. } = *context;
     if has_endpoint {
         format!(
-            "the bucket {bucket} is not served at {server}; check --store-endpoint and --s3-region"
+            "the bucket {bucket} is not served at {server}; check --store-endpoint and \
+             --store-region"
         )
     } else {
-        format!("the bucket {bucket} is not in this region; change --s3-region")
+        format!("the bucket {bucket} is not in this region; change --store-region")
     }
 }
 
@@ -529,7 +533,7 @@ mod tests {
             (
                 "301 PermanentRedirect, 400 IllegalLocationConstraintException, 400 InvalidRegion",
                 "the bucket chunks is not served at https://s3; check --store-endpoint and \
-                 --s3-region",
+                 --store-region",
             ),
             ("400 EntityTooLarge", "the object is too large for https://s3; reduce the chunk size"),
         ] {
@@ -703,12 +707,12 @@ mod tests {
             let source = CredentialSource::Ambient;
             reason(classify(&failure, &FailureContext { has_endpoint, ..context("get", &source) }))
         };
-        let expected_text = "400 InvalidRegion: the bucket chunks is in region eu-west-1; set --s3-region eu-west-1";
+        let expected_text = "400 InvalidRegion: the bucket chunks is in region eu-west-1; set --store-region eu-west-1";
         assert_eq!(reported(Some("eu-west-1"), None, false), expected_text);
         let message = "the region 'us-east-1' is wrong; expecting 'eu-west-1'";
         assert_eq!(reported(None, Some(message), false), expected_text);
         let unknown =
-            "400 InvalidRegion: the bucket chunks is not in this region; change --s3-region";
+            "400 InvalidRegion: the bucket chunks is not in this region; change --store-region";
         assert_eq!(reported(None, Some("the region is wrong"), false), unknown);
         assert_eq!(reported(Some("eu west; rm -r"), None, false), unknown);
         assert_eq!(reported(None, None, false), unknown);

@@ -395,7 +395,7 @@ async fn error_responses_are_parsed_and_classified() {
         (
             CannedResponse::s3_error(301, "PermanentRedirect", "")
                 .with_header("x-amz-bucket-region", "eu-west-1"),
-            "set --s3-region eu-west-1",
+            "set --store-region eu-west-1",
         ),
         (
             CannedResponse::s3_error(
@@ -403,7 +403,7 @@ async fn error_responses_are_parsed_and_classified() {
                 "AuthorizationHeaderMalformed",
                 "<Region>eu-west-1</Region>",
             ),
-            "set --s3-region eu-west-1",
+            "set --store-region eu-west-1",
         ),
         (
             CannedResponse::s3_error(500, "InternalError", ""),

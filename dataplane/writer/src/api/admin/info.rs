@@ -94,7 +94,6 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
         wal_bytes: usage.used_bytes,
         wal_bytes_max: usage.max_bytes,
         smallest_wal_budget: consensus.smallest_budget(),
-        free_disk_bytes: member.free_disk_bytes(),
         open_seals: u64::try_from(state.open_seal_count()).unwrap_or(u64::MAX),
         shipping_error: member.shipper.last_error(),
         keks: kek_infos(member, &state),

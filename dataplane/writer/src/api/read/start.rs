@@ -73,7 +73,7 @@ fn check_range(stream: &StreamState, offset: Offset) -> Result<(), Refusal> {
     }
     if offset > stream.next {
         return Err(Refusal::new(
-            Reason::BeyondNext,
+            Reason::AheadOfStream,
             format!("offset {offset} is beyond the end of the stream at {}", stream.next),
         )
         .with_detail(Detail::NextOffset(stream.next.get())));

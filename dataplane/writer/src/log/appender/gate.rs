@@ -49,7 +49,6 @@ impl EntryClass {
             Command::DeleteStream(_)
             | Command::SetClosed(_)
             | Command::ChunkCommitted(_)
-            | Command::SealAbandoned(_)
             | Command::StreamKeyStored(_)
             | Command::StreamObjectsDeleted(_)
             | Command::GarbageDeleted(_)

@@ -38,7 +38,7 @@ impl Consensus {
         is_too_small.then(|| {
             format!(
                 "its WAL budget of {max_bytes} bytes is too small for the current log; raise its \
-                 --wal-bytes-max or the size of its volume (--wal-bytes-max {enough_bytes} is \
+                 --max-wal-bytes or the size of its volume (--max-wal-bytes {enough_bytes} is \
                  enough)"
             )
         })
@@ -56,7 +56,7 @@ impl Consensus {
         usage.is_over_budget().then(|| {
             format!(
                 "the log has filled the WAL budget of replica {node_id}, so raise its \
-                 --wal-bytes-max and restart it"
+                 --max-wal-bytes and restart it"
             )
         })
     }

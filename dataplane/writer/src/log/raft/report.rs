@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_protocol::pb::v1::{FaultKind, Fence, ReplicaFault, ReplicaReport};
+use pyramid_protocol::pb::stored::v1::Fence;
+use pyramid_protocol::pb::v1::{FaultKind, ReplicaFault, ReplicaReport};
 use tokio::sync::watch;
 
 use crate::log::raft::Consensus;

@@ -15,10 +15,10 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
 use parking_lot::Mutex;
-use prost::Message as _;
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::pb::v1::raft_server::{Raft, RaftServer};
 use pyramid_protocol::pb::v1::{self as pb, RaftHeader, ReplicaId};
+use pyramid_protocol::stored::{DecodeError, decode};
 use pyramid_protocol::{LogId, SpiffeId};
 use pyramid_runtime::net::{self, Accept, Peer};
 use pyramid_wal::{AvailableSpace, Wal};
@@ -227,8 +227,15 @@ impl Raft for RaftService {
     ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
         let pb::InstallSnapshotRequest { header, vote, descriptor } = request.into_inner();
         let sender = self.receive(header)?;
-        let descriptor = SnapshotDescriptor::decode(descriptor)
-            .map_err(|_| Status::invalid_argument("the snapshot descriptor is malformed"))?;
+        let descriptor =
+            decode::<SnapshotDescriptor>(&descriptor).map_err(|error| match error {
+                DecodeError::Malformed(_) => {
+                    Status::invalid_argument("the snapshot descriptor is malformed")
+                }
+                DecodeError::Unknown => Status::failed_precondition(
+                    "the snapshot was written by a newer version; upgrade this replica",
+                ),
+            })?;
         let vote =
             self.installer.install(&self.raft, &self.peers, wire::decode_vote(vote)?, descriptor);
         let vote = Some(wire::encode_vote(&vote.await?));

@@ -108,6 +108,8 @@ pub(super) struct LogStore {
     node_id: u64,
     /// Whether to treat the whole log as committed, for a replica that only serves reads.
     pub(super) commits_all: bool,
+    /// Receives the error if an entry is too new for this program.
+    pub(super) unsupported: Arc<OnceLock<entry::Error>>,
 }
 
 /// What the log and the rest of Raft know of each other.
@@ -123,15 +125,26 @@ impl LogStore {
     /// Returns the store, and a watch on the stamp of the newest flushed appender entry.
     pub(super) fn new(wal: Wal, node_id: u64) -> (Self, watch::Receiver<Stamp>) {
         let (flushed, newest) = watch::channel(Stamp::default());
-        let (wal, shared) = (Arc::new(wal), Arc::default());
-        (Self { wal, flushed, shared, node_id, commits_all: false }, newest)
+        let (wal, shared, unsupported) = (Arc::new(wal), Arc::default(), Arc::default());
+        (Self { wal, flushed, shared, node_id, commits_all: false, unsupported }, newest)
     }
 
     /// Reads the entries in `start..end`, or a prefix of about `bytes_max`.
     fn read(&self, start: u64, end: u64, bytes_max: u64) -> io::Result<Vec<EntryOf>> {
         // This blocks on the disk only during startup, when no request is waiting. Later entries are
         // applied from the cache.
-        self.wal.entries(start..end, Some(bytes_max))?.into_iter().map(from_wal).collect()
+        self.convert(self.wal.entries(start..end, Some(bytes_max))?)
+    }
+
+    /// Converts entries for openraft, which passes on only the text of an error.
+    fn convert(&self, entries: Vec<wal::LogEntry>) -> io::Result<Vec<EntryOf>> {
+        let converted: io::Result<Vec<EntryOf>> = entries.into_iter().map(from_wal).collect();
+        converted.inspect_err(|error| {
+            let cause = error.get_ref().and_then(|it| it.downcast_ref::<entry::Error>());
+            if let Some(cause) = cause.filter(|it| it.is_from_newer_version()) {
+                self.unsupported.get_or_init(|| cause.clone());
+            }
+        })
     }
 
     fn bounds(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
@@ -210,7 +223,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         match entries {
             // The entries were purged during the read, and this replication is ending.
             Err(ReadError::Moved { .. }) => Ok(Vec::new()),
-            entries => entries?.into_iter().map(from_wal).collect(),
+            entries => self.convert(entries?),
         }
     }
 }
@@ -352,7 +365,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 // Skipping an undecodable entry would make this replica diverge from the others.
                 EntryPayload::Normal(Payload(bytes)) => {
                     Entry::decode_up_to(&bytes, self.feature_level_max).map_err(|error| {
-                        if !matches!(error, entry::Error::Malformed { .. }) {
+                        if error.is_from_newer_version() {
                             self.unsupported.get_or_init(|| error.clone());
                         }
                         io::Error::other(format!("log index {}: {error}", at.index))

@@ -17,8 +17,8 @@ fn declaration(name: &str, streams: &[&str]) -> Subscription {
         object: object(1),
         name: name.into(),
         streams: streams.iter().map(|name| (*name).to_owned()).collect(),
-        start_from: StoredStartFrom::Earliest.into(),
-        mode: StoredDeliveryMode::Broadcast.into(),
+        start_from: StartFrom::Earliest.into(),
+        mode: DeliveryMode::Broadcast.into(),
         ..Subscription::default()
     }
 }
@@ -163,7 +163,7 @@ fn new_subscription_lags_from_its_start() {
     assert_eq!(lag(&log, &[]), (Some(10), Some(10), PositionSource::Start));
     log.command(trim(ORDERS, 4));
     assert_eq!(lag(&log, &[]), (Some(6), Some(6), PositionSource::Start));
-    let start_from = StoredStartFrom::Latest.into();
+    let start_from = StartFrom::Latest.into();
     declare(&mut log, Subscription { start_from, ..declaration("s", &["orders"]) });
     assert_eq!(lag(&log, &[]), (None, None, PositionSource::Unspecified));
     log.command(trim(ORDERS, 10));
@@ -193,7 +193,7 @@ fn standby_and_replaced_attachments_do_not_count() {
     let reconnected = [pusher("s", "p", [at(1)]), pusher("s", "p", [at(10)])];
     let found = stats(&snapshot(&log, &reconnected), "s");
     assert_eq!((found.pusher_count, found.lag_records), (1, Some(0)));
-    let mode = StoredDeliveryMode::Exclusive.into();
+    let mode = DeliveryMode::Exclusive.into();
     declare(&mut log, Subscription { mode, ..declaration("s", &["orders"]) });
     for other in [PushState::Standby, PushState::Paused].map(no_position) {
         let reports = [other, at(10)];
@@ -283,7 +283,7 @@ fn records_expire_in_the_last_fifth_of_their_retention() {
     ] {
         let log = log.recovered(|image| {
             let settings =
-                pb::StreamSettings { retention_ms, retention_bytes, ..Default::default() };
+                stored::StreamSettings { retention_ms, retention_bytes, ..Default::default() };
             image.streams[0].settings = Some(settings);
         });
         let found = [expiring(&log), expiring(&paged(&log))];
@@ -308,7 +308,7 @@ async fn unreadable_stream_reveals_nothing_and_is_not_remembered() {
             let readers = vec![reader.to_owned()];
             image.streams[0].name = "bank/orders".into();
             image.streams[0].permissions =
-                Some(pb::StreamPermissions { readers, ..Default::default() });
+                Some(stored::StreamPermissions { readers, ..Default::default() });
         });
         let service_accounts = vec![account.to_owned()];
         declare(
@@ -529,7 +529,7 @@ async fn vanished_pod_makes_a_broadcast_lag_unknown() {
     let (mut log, caught_up) = (ten_records(), (1, Some(0), 0, "p".to_owned()));
     assert_eq!(shown(&log, "uid"), (1, None, 1, "gone".to_owned()));
     assert_eq!(shown(&log, "earlier object"), caught_up);
-    let mode = StoredDeliveryMode::Exclusive.into();
+    let mode = DeliveryMode::Exclusive.into();
     declare(&mut log, Subscription { mode, ..declaration("s", &["orders"]) });
     assert_eq!(shown(&log, "uid"), caught_up);
 }
@@ -551,7 +551,7 @@ fn rows(stats: &pb::SubscriptionStats) -> Vec<String> {
 fn stream_lags_as_much_as_its_slowest_shard() {
     let mut log = ten_records();
     declare(&mut log, Subscription { shards: 4, ..declaration("s", &["orders"]) });
-    let halted = |offset| in_state(PushState::HaltedShards, at(offset));
+    let halted = |offset| in_state(PushState::HaltedShardMismatch, at(offset));
     let parked = |offset| pb::StreamReport { parked_records: 2, ..at(offset) };
     let reports = [parked(10), halted(9), parked(4), halted(8)];
     let reports = (0..).zip(reports).map(|(index, report)| of_shard(index, 4, report));

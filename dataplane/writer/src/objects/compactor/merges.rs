@@ -7,8 +7,7 @@
 
 use std::ops::Range;
 
-use pyramid_protocol::pb::stored::v1::ChunkRef;
-use pyramid_protocol::pb::v1::StreamSettings;
+use pyramid_protocol::pb::stored::v1::{ChunkRef, StreamSettings};
 use pyramid_storage::chunk::is_placeholder;
 
 use crate::objects::settings::{ShipperSettings, chunk_bytes};

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use pyramid_storage::key_object::OpenError;
 use pyramid_storage::{ObjectKey, archive_object, object_store};
 
 use super::claim::FileOwner;
@@ -63,14 +64,22 @@ impl BucketParts {
             let (cluster_id, keks) = (self.chunks.names.cluster_id(), self.chunks.keks.loaded());
             let (wal, name) = (self.wal.clone(), object.name);
             let comparing = self.chunks.threads.spawn_blocking(move || {
-                let content = archive_object::open("", &bytes, cluster_id, &name, &keks).ok()?;
-                let last = Archive::decode(&name, content).ok()??.entries.pop()?;
+                let content = match archive_object::open("", &bytes, cluster_id, &name, &keks) {
+                    Err(OpenError::Unsupported { .. }) => return Some(Err(())),
+                    opened => opened.ok()?,
+                };
+                let last = match Archive::decode(&name, content) {
+                    Ok(archive) => archive?.entries.pop()?,
+                    Err(error) => return error.is_from_newer_version().then_some(Err(())),
+                };
                 let own = wal.entries(name.last..name.last + 1, None).ok()?.pop()?;
                 let own = archive::digest(own.id.term, &own.payload);
-                Some(own == archive::digest(last.id.term, &last.head))
+                Some(Ok(own == archive::digest(last.id.term, &last.head)))
             });
-            if let Ok(Some(is_match)) = comparing.await {
-                return Ok(Some(is_match));
+            match comparing.await.ok().flatten() {
+                Some(Ok(is_match)) => return Ok(Some(is_match)),
+                Some(Err(())) => return Err(Error::Unsupported { key }),
+                None => {}
             }
         }
         tracing::warn!(%key, "skipping an archive object that cannot be compared with the log");

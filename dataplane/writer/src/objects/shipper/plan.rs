@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use pyramid_protocol::Offset;
-use pyramid_protocol::pb::stored::v1::OpenSeal;
-use pyramid_protocol::pb::v1::StreamSettings;
+use pyramid_protocol::pb::stored::v1::{OpenSeal, StreamSettings};
 use pyramid_runtime::millis;
 use pyramid_state::Stream;
 use pyramid_state::live_index::UnsealedTail;

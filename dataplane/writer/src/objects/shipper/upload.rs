@@ -320,7 +320,7 @@ impl ChunkUploader {
         // There is no timeout here, because the log may be full for hours, and a retry would upload
         // the chunk again.
         self.commit(commit).await?;
-        self.metrics.upload_latency.observe(started.elapsed());
+        self.metrics.upload_duration.observe(started.elapsed());
         Ok(true)
     }
 

@@ -21,7 +21,7 @@ use crate::machine::Machine;
 use crate::store::{STORE_DOWN, names};
 
 /// An interval that no test waits for.
-pub(super) const LONG_INTERVAL: [&str; 2] = ["--archive-interval-ms", "600000"];
+pub(super) const LONG_INTERVAL: [&str; 2] = ["--archive-interval", "10m"];
 
 /// Returns whether any archive object has this text, as someone with the key file sees it.
 pub(super) fn is_in_archive(machine: &Machine, text: &str) -> bool {
@@ -170,7 +170,7 @@ async fn drain_stops_appends_and_archives_the_rest() {
 
 #[tokio::test(start_paused = true)]
 async fn snapshot_waits_for_the_archive() {
-    let flags = [&FLAGS[..], &["--archive-interval-ms", "60000"]].concat();
+    let flags = [&FLAGS[..], &["--archive-interval", "1m"]].concat();
     let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
     writer.append("a", &["0"]).await;
     wait_until("a snapshot", async || !snapshots(&machine.store).is_empty()).await;
@@ -244,7 +244,7 @@ async fn deleted_stream_is_erased_from_the_archive() {
 #[tokio::test(start_paused = true)]
 async fn lost_archive_object_is_uploaded_again() {
     let (mut machine, mut writer) =
-        Machine::with_stream_a(&[Archiver], &["--orphan-age-seconds", "240"]).await;
+        Machine::with_stream_a(&[Archiver], &["--orphan-age", "4m"]).await;
     writer.append("a", &["only once"]).await;
     archived(&writer, &machine.store).await;
     machine.store.lose(&archive(&machine.store).pop().unwrap());

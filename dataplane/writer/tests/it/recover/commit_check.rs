@@ -69,12 +69,12 @@ async fn read_from_before_an_upload_does_not_allow_its_commit() {
     writer.seal_only("b").await;
     // This chunk was stored before the fence, so the recovery finds it.
     writer.wait_until_shipped("a").await;
-    let request = pb::GetStreamRequest { stream: "b".to_owned(), min_next_offset: None };
+    let request = pb::GetStreamRequest { stream: "b".to_owned() };
     while let Ok(info) = writer.calls.get_stream(request.clone()).await {
         assert_eq!(info.into_inner().shipped_offset, 1);
         sleep(POLL_INTERVAL).await;
     }
-    assert_eq!(writer.wait_for_exit().await.unwrap_err().exit_code(), 77);
+    assert_eq!(writer.wait_for_exit().await.unwrap_err().exit_code(), 83);
 }
 
 #[tokio::test(start_paused = true)]

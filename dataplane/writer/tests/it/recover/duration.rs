@@ -87,7 +87,7 @@ async fn ten_million_objects_are_recovered_in_two_minutes() {
     for count in [1, 1_000_u64] {
         let mut lost = replacement_machine(&killed_after_snapshot().await);
         recover(&lost, TAKE_OVER).await.unwrap();
-        let flags = ["--chunk-age-ms", "600000", "--recovery-window-seconds", "3600"];
+        let flags = ["--chunk-age", "10m", "--recovery-window", "1h"];
         let mut writer = lost.start(&flags).await;
         let streams: Vec<_> = (0..count).map(|number| format!("s{number}")).collect();
         for part in streams.chunks(250) {

@@ -9,7 +9,7 @@ use pyramid_protocol::{Batch, Offset, StreamId};
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
 use pyramid_storage::object_names::{ArchiveName, ChunkName};
-use pyramid_writer::recover::{Error, Loss, Options, Recovery, RecoveryReport};
+use pyramid_writer::recover::{Error, Loss, Options, Recovery, RecoveryReport, UndoneChange};
 use pyramid_writer::task::Task::{Archiver, Compactor, KeyRotation, Shipper};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -25,7 +25,7 @@ use crate::machine::Machine;
 use crate::ops::wait_for_metric;
 use crate::store::{chunk_bases, names};
 
-fn until(time_ms: u64) -> Options {
+pub(super) fn until(time_ms: u64) -> Options {
     Options { until_ms: Some(time_ms), ..TAKE_OVER }
 }
 
@@ -271,6 +271,10 @@ async fn export_names_a_gap_in_the_archive() {
     }
 }
 
+fn undone(stream: Option<&str>, message: &str) -> UndoneChange {
+    UndoneChange { stream: stream.map(str::to_owned), message: message.to_owned() }
+}
+
 #[tokio::test(start_paused = true)]
 async fn export_has_the_retained_records_of_a_deleted_stream() {
     let (machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
@@ -282,9 +286,11 @@ async fn export_has_the_retained_records_of_a_deleted_stream() {
     writer.delete_stream("a").await;
     writer.stop().await;
     assert_eq!(export(&machine, "a", until(time_ms)).await.unwrap(), [1, 2, 3]);
+    let message =
+        "the deletion of stream a is undone, and any records from offset 4 on are left out";
     assert_eq!(
         plan(&machine, until(time_ms)).await.unwrap().warnings,
-        ["the deletion of stream a is undone, and any records from offset 4 on are left out"]
+        [undone(Some("a"), message)]
     );
     let refusal = export(&machine, "a", TAKE_OVER).await;
     assert!(matches!(refusal, Err(Error::NoStream { .. })), "{refusal:?}");
@@ -306,8 +312,11 @@ async fn until_warns_of_an_undone_rotation_and_revocation() {
     assert_eq!(
         plan(&machine, until(time_ms)).await.unwrap().warnings,
         [
-            "a key rotation is undone: keep the old key, and watch `pyramid keys status`",
-            "a revocation on stream a is undone: repeat it",
+            undone(
+                None,
+                "a key rotation is undone: keep the old key, and watch `pyramid keys status`"
+            ),
+            undone(Some("a"), "a revocation on stream a is undone: repeat it"),
         ]
     );
 }

@@ -81,7 +81,7 @@ fn ignored(report: &RecoveryReport) -> BTreeSet<&ObjectKey> {
 /// This test covers invariant I11 of `docs/internals/security.md`.
 #[tokio::test(start_paused = true)]
 async fn leaked_keys_open_no_chunk_after_a_rotation() {
-    let flags = ["--url-lifetime-seconds", "1"];
+    let flags = ["--url-lifetime", "1s"];
     let (machine, mut writer) = Machine::with_stream_a(ROTATION_TASKS, &flags).await;
     writer.ship("a", "0").await;
     let (_, leaked) = key_objects(&machine).remove(0);
@@ -169,7 +169,7 @@ async fn recovery_ignores_forged_chunks() {
     let newest = names().parse_archive(&super::archive(&machine.store).pop().unwrap()).unwrap();
     let name = ArchiveName { first: newest.last + 1, last: newest.last + 1, ..newest };
     let entries =
-        vec![ArchivedEntry { term: name.term, head: Entry::Blank.encode(), stream_ids: vec![] }];
+        vec![ArchivedEntry { term: name.term, head: Entry::Blank.encode(), ..Default::default() }];
     let index = ArchiveIndex { entries, ..ArchiveIndex::default() }.encode_to_vec();
     let mut sections = Sections::default();
     sections.write(&[&u32::try_from(index.len()).unwrap().to_le_bytes()[..], &index].concat());

@@ -13,6 +13,7 @@ use pyramid_writer::recover::{Error, Loss, Options};
 use pyramid_writer::task::Task::{self, Archiver, Shipper};
 use tokio::time::sleep;
 
+use super::end::plan;
 use super::{
     ALLOW_LOSS, ARCHIVED, FLAGS, FROM_CHUNKS, TAKE_OVER, TASKS, all_chunks, archive, archived,
     assert_serves, copy_objects, keep_only_newest_snapshot, killed_after_snapshot,
@@ -24,7 +25,7 @@ use crate::machine::Machine;
 use crate::store::{chunk_bases, names};
 
 /// The orphan age is also the time for which a recovered Writer deletes nothing.
-const SHORT_HOLD: [&str; 4] = ["--chunk-age-ms", "3000", "--orphan-age-seconds", "24"];
+const SHORT_HOLD: [&str; 4] = ["--chunk-age", "3s", "--orphan-age", "24s"];
 
 /// Returns the losses for which the drill and the recovery both stop, without changing anything.
 pub(super) async fn refused(machine: &Machine, options: Options) -> Vec<Loss> {
@@ -281,6 +282,25 @@ async fn two_recoveries_of_one_epoch_are_two_histories() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn archive_of_another_recovery_is_never_applied() {
+    let lost = killed_after_snapshot().await;
+    let (own, other) = (with_copy_of_store(&lost), with_copy_of_store(&lost));
+    for machine in [&own, &other] {
+        recover(machine, TAKE_OVER).await.unwrap();
+    }
+    let mut writer = other.start(&[]).await;
+    writer.append("a", &["other"]).await;
+    writer.stop().await;
+    // These objects start right after the snapshot, and no digest links them to their own.
+    let mut objects = other.store.objects();
+    objects.retain(|(key, _)| names().parse_archive(key).is_some());
+    objects.into_iter().for_each(|(key, bytes)| own.store.tamper(&key, bytes));
+    let report = plan(&own, TAKE_OVER).await.unwrap();
+    assert!(matches!(report.losses[0], Loss::OtherHistory { epoch: 1, .. }), "{report:?}");
+    assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn backlog_of_the_old_writer_is_reported_and_kept() {
     let mut machine = Machine::new(TASKS);
     let mut writer = ship_past_snapshot(&machine).await;
@@ -339,7 +359,7 @@ async fn newer_epoch_after_a_gap_is_a_loss_however_short() {
 
 #[tokio::test(start_paused = true)]
 async fn recovered_writer_trims_and_deletes_nothing_for_the_orphan_age() {
-    let waits = ["--url-lifetime-seconds", "1", "--orphan-age-seconds", "100"];
+    let waits = ["--url-lifetime", "1s", "--orphan-age", "100s"];
     let flags = [&FLAGS[..], &waits].concat();
     let mut machine = Machine::new(TASKS);
     let mut writer = ship_past_snapshot(&machine).await;

@@ -8,8 +8,11 @@ use pyramid_writer::task::Task::{self, Archiver, Shipper, StoreMonitor};
 use tokio::time::sleep;
 
 use super::archive::set_drained;
+use super::outcomes::open_index;
 use super::uploads::{record, with_gap};
-use super::{DEFAULT, archived, assert_serves, recover, replacement_machine, safe_offset, values};
+use super::{
+    DEFAULT, archived, assert_serves, recover, replacement_machine, safe_offset, state, values,
+};
 use crate::harness::{CLUSTER, Writer, eventually, refusal};
 use crate::machine::Machine;
 use crate::store::{STORE_DOWN, names};
@@ -32,7 +35,7 @@ async fn continue_from(writer: &Writer, allow_loss: bool) -> pb::Recovery {
 /// Asserts that the replica on this machine is refused, and starts it as the message advises.
 async fn start_refused(machine: &Machine) -> Writer {
     let started = machine.try_start(machine.dir.config(&[])).await.map(drop);
-    assert_eq!(started.expect_err("the replica is refused").exit_code(), 77);
+    assert_eq!(started.expect_err("the replica is refused").exit_code(), 83);
     machine.start(&["--read-only"]).await
 }
 
@@ -61,6 +64,13 @@ async fn assert_continues(machine: &Machine, expected: &[&str], safe: u64) {
     writer.stop().await;
     let next = replacement_machine(machine);
     recover(&next, DEFAULT).await.unwrap();
+    // This includes the objects that were uploaded before the log had the new epoch.
+    let ids = [0, state(&next).epoch_starts()[0].history_id];
+    for (key, object) in machine.store.objects() {
+        let Some(name) = names().parse_archive(&key) else { continue };
+        let (index, _) = open_index(machine, &name, &object);
+        assert_eq!(index.history_id, ids[name.epoch as usize], "{key}");
+    }
     assert_serves(&next, &[expected, &["new"][..]].concat()).await;
 }
 

@@ -224,7 +224,7 @@ async fn is_purged(writer: &Writer, index: u64) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn no_snapshot_and_no_purge_passes_a_gap() {
-    let flags = ["--chunk-age-ms", "1000"];
+    let flags = ["--chunk-age", "1s"];
     let (machine, mut writer, link) =
         start_with(Link::default(), MEMORY_BYTES, TASKS, &flags).await;
     link.held.send_replace(vec![1]);

@@ -67,8 +67,8 @@ async fn damage_to_each_kind_of_object_is_a_finding() {
 
 #[tokio::test(start_paused = true)]
 async fn window_is_what_the_log_retains() {
-    for (seconds, is_retained) in [("86400", true), ("100", false)] {
-        let flags = [FLAGS[0], FLAGS[1], "--recovery-window-seconds", seconds];
+    for (window, is_retained) in [("1d", true), ("100s", false)] {
+        let flags = [FLAGS[0], FLAGS[1], "--recovery-window", window];
         let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
         // This copy gets no deletions.
         let copy = with_copy_of_store(&machine);
@@ -102,7 +102,7 @@ async fn window_that_the_writer_has_not_shortened_is_a_finding() {
     let expired = with_copy_of_store(&machine);
 
     // An idle Writer with a shorter window deletes the same objects, and publishes nothing.
-    let writer = machine.start(&["--recovery-window-seconds", "1"]).await;
+    let writer = machine.start(&["--recovery-window", "1s"]).await;
     sleep(Duration::from_secs(5)).await;
     machine.kill(writer).await;
     assert_eq!(snapshots(&machine.store).len(), 2);
@@ -157,7 +157,7 @@ async fn chunk_that_only_until_needs_is_a_finding() {
 #[tokio::test(start_paused = true)]
 async fn erasure_by_a_running_writer_is_no_finding() {
     let tasks: &'static [Task] = &[Archiver, Shipper, Checkpointer, Cleaner];
-    let waits = ["--url-lifetime-seconds", "1", "--recovery-window-seconds", "20"];
+    let waits = ["--url-lifetime", "1s", "--recovery-window", "20s"];
     let (machine, mut writer) =
         Machine::with_stream_a(tasks, &[FLAGS.as_slice(), &waits].concat()).await;
     writer.ship("a", "0").await;

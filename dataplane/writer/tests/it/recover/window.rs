@@ -30,9 +30,9 @@ const WINDOW: Duration = Duration::from_secs(100);
 const ERASURE_TIME_MAX: Duration = Duration::from_secs(320);
 
 /// Returns flags with which only the window delays a deletion.
-fn flags(chunk_age_ms: &'static str) -> Vec<&'static str> {
-    let waits = ["--url-lifetime-seconds", "1", "--orphan-age-seconds", "1"];
-    [&waits[..], &["--recovery-window-seconds", "100", "--chunk-age-ms", chunk_age_ms]].concat()
+fn flags(chunk_age: &'static str) -> Vec<&'static str> {
+    let waits = ["--url-lifetime", "1s", "--orphan-age", "1s"];
+    [&waits[..], &["--recovery-window", "100s", "--chunk-age", chunk_age]].concat()
 }
 
 fn keys(store: &MemoryStore) -> BTreeSet<ObjectKey> {
@@ -67,7 +67,7 @@ async fn keep_busy(writer: &mut Writer, stream: &str, time: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn copy_that_gets_only_the_deletions_of_a_window_recovers() {
-    let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &flags("1000")).await;
+    let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &flags("1s")).await;
     writer.put_streams(&["busy".to_owned(), "trimmed".to_owned()]).await;
     writer.ship("a", "0").await;
     writer.ship("trimmed", "0").await;
@@ -81,7 +81,7 @@ async fn copy_that_gets_only_the_deletions_of_a_window_recovers() {
     // The window moves on in the running time of the next process.
     machine.kill(writer).await;
     machine.set_clock_ahead(100 * WINDOW);
-    let mut writer = machine.start(&flags("1000")).await;
+    let mut writer = machine.start(&flags("1s")).await;
     keep_busy(&mut writer, "busy", 3 * SECOND).await;
     writer.stop().await;
     let count = snapshots(&machine.store).len();
@@ -98,7 +98,7 @@ async fn copy_that_gets_only_the_deletions_of_a_window_recovers() {
 
 #[tokio::test(start_paused = true)]
 async fn longer_window_keeps_what_the_old_one_still_had() {
-    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("1000")).await;
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("1s")).await;
     writer.put_streams(&["busy".to_owned(), "trimmed".to_owned()]).await;
     writer.ship("a", "0").await;
     writer.ship("trimmed", "0").await;
@@ -114,7 +114,7 @@ async fn longer_window_keeps_what_the_old_one_still_had() {
     kept.extend(archive(&machine.store));
     kept.insert(snapshots(&machine.store).remove(0).0);
 
-    let longer = flags("1000").into_iter().map(|it| if it == "100" { "3600" } else { it });
+    let longer = flags("1s").into_iter().map(|it| if it == "100s" { "1h" } else { it });
     let mut writer = machine.start(&longer.collect::<Vec<_>>()).await;
     keep_busy(&mut writer, "busy", WINDOW).await;
     assert_eq!(kept.difference(&keys(&machine.store)).next(), None);
@@ -123,8 +123,8 @@ async fn longer_window_keeps_what_the_old_one_still_had() {
 
 #[tokio::test(start_paused = true)]
 async fn erasure_and_retirement_are_bounded_whatever_the_chunk_age() {
-    for (chunk_age_ms, is_busy) in [("86400000", true), ("86400000", false), ("1000", true)] {
-        let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags(chunk_age_ms)).await;
+    for (chunk_age, is_busy) in [("1d", true), ("1d", false), ("1s", true)] {
+        let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags(chunk_age)).await;
         let settings = pb::StreamSettings { chunk_age_ms: 86_400_000, ..Default::default() };
         writer.put_stream_with("slow", settings).await;
         writer.ship("slow", "0").await;
@@ -161,8 +161,8 @@ async fn erasure_and_retirement_are_bounded_whatever_the_chunk_age() {
 
 #[tokio::test(start_paused = true)]
 async fn deletion_during_a_retirement_starts_its_wait_again() {
-    for chunk_age_ms in ["1000", "86400000"] {
-        let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags(chunk_age_ms)).await;
+    for chunk_age in ["1s", "1d"] {
+        let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags(chunk_age)).await;
         writer.ship("a", "0").await;
         rotate(&machine, &writer, "kek-2").await;
         sleep(WINDOW - 10 * SECOND).await;
@@ -179,7 +179,7 @@ async fn deletion_during_a_retirement_starts_its_wait_again() {
 
 #[tokio::test(start_paused = true)]
 async fn trimmed_chunk_does_not_wait_for_a_slow_stream() {
-    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("50000")).await;
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("50s")).await;
     let settings = pb::StreamSettings { chunk_age_ms: 86_400_000, ..Default::default() };
     writer.put_stream_with("slow", settings).await;
     writer.ship("a", "0").await;
@@ -197,7 +197,7 @@ async fn trimmed_chunk_does_not_wait_for_a_slow_stream() {
 
 #[tokio::test(start_paused = true)]
 async fn ending_the_window_retires_a_key_at_once_and_only_once() {
-    let flags = ["--recovery-window-seconds", "3600"];
+    let flags = ["--recovery-window", "1h"];
     let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
     writer.ship("a", "0").await;
     writer.append("a", &["1"]).await;
@@ -228,7 +228,7 @@ async fn ending_the_window_retires_a_key_at_once_and_only_once() {
 
 #[tokio::test(start_paused = true)]
 async fn ended_window_keeps_a_key_only_until_the_end_of_the_hold() {
-    let flags = ["--orphan-age-seconds", "200"];
+    let flags = ["--orphan-age", "200s"];
     let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
     writer.ship("a", "0").await;
     writer.stop().await;
@@ -253,7 +253,7 @@ async fn ended_window_keeps_a_key_only_until_the_end_of_the_hold() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_without_deletions_is_clean_without_the_old_key() {
-    let flags = ["--chunk-age-ms", "10000", "--recovery-window-seconds", "3600"];
+    let flags = ["--chunk-age", "10s", "--recovery-window", "1h"];
     let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
     let path = machine.dir.path().join("kek");
     let old = fs::read_to_string(&path).unwrap();
@@ -272,7 +272,7 @@ async fn copy_without_deletions_is_clean_without_the_old_key() {
 
 #[tokio::test(start_paused = true)]
 async fn old_archive_that_cannot_be_deleted_delays_nothing() {
-    let flags = ["--chunk-age-ms", "1000"];
+    let flags = ["--chunk-age", "1s"];
     let tasks: &'static [Task] = &[Archiver, Shipper, Checkpointer];
     let (mut machine, mut writer) = Machine::with_stream_a(tasks, &flags).await;
     for _ in 0..3 {
@@ -315,7 +315,7 @@ async fn old_archive_that_cannot_be_deleted_delays_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn thinned_snapshot_that_cannot_be_deleted_delays_nothing() {
-    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("1000")).await;
+    let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("1s")).await;
     keep_busy(&mut writer, "a", WINDOW + 20 * SECOND).await;
     let newest = snapshots(&machine.store).pop().unwrap().1;
     let locked = names().snapshot(newest.epoch, newest.index - 1, newest.term, 7);

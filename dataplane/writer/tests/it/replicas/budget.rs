@@ -9,11 +9,10 @@ use tokio::time::sleep;
 use super::objects::{MIB, RECORD_BYTES};
 use super::{BASE_TASKS, Cluster, SNAPSHOT_TASKS, node_id};
 use crate::harness::{append, wait_until};
-use crate::ops::wait_for_metric;
 use crate::store::STORE_DOWN;
 
 /// Flags with which a leader on its own would neither seal nor publish during these tests.
-const LARGE_LOG: [&str; 4] = ["--wal-bytes-max", "256MiB", "--chunk-bytes", "64MiB"];
+const LARGE_LOG: [&str; 4] = ["--max-wal-bytes", "256MiB", "--chunk-bytes", "64MiB"];
 
 impl Cluster {
     /// Returns a cluster that replica 0 leads, and in which replica 2 has this budget. Appends may use
@@ -65,8 +64,7 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn log_stays_within_the_smallest_voter() {
     let mut cluster = Cluster::with_third_budget(32 * MIB).await;
-    let series = "wal_smallest_budget_bytes{replica=\"3\"}";
-    wait_for_metric(&cluster[0], series, (30 * MIB) as f64).await;
+    cluster.wait_for_budget(0, Some(WalBudget { node_id: 3, bytes: 30 * MIB })).await;
     cluster[0].put_stream("quiet").await;
     for _ in 0..40 {
         cluster[0].append("quiet", &["x"]).await;
@@ -151,7 +149,7 @@ async fn learner_that_is_too_small_for_the_log_does_not_vote() {
     cluster.append_bytes(13 * MIB).await;
     cluster.restart_with_budget(1, 16 * MIB).await;
     let problem = "its WAL budget of 14680064 bytes is too small for the current log; raise its \
-                   --wal-bytes-max or the size of its volume (--wal-bytes-max 268435456 is enough)";
+                   --max-wal-bytes or the size of its volume (--max-wal-bytes 268435456 is enough)";
     let error = cluster.change(&[0, 1], &[]).await.unwrap_err();
     assert_eq!(error, format!("replica 2 cannot join: {problem}"));
     let refusal = cluster.step(Step::ChangeVoters(vec![1, 2])).await.unwrap_err();

@@ -18,6 +18,7 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{
     self as pb, Effect, Reason, Refusal, attach_request, attach_response,
 };
+use pyramid_storage::chunk::READABLE_VERSIONS;
 use pyramid_writer::member::leases::LEASE_DURATION;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -73,7 +74,7 @@ async fn read_to(reader: &mut Reader, end: u64) {
 }
 
 fn get(stream: &str) -> pb::GetStreamRequest {
-    pb::GetStreamRequest { stream: stream.to_owned(), min_next_offset: None }
+    pb::GetStreamRequest { stream: stream.to_owned() }
 }
 
 #[track_caller]
@@ -176,12 +177,8 @@ async fn open_calls_end_with_the_address_of_the_new_leader() {
     let mut idle = leader.session().await;
     let request = pb::ReadRequest { follow: true, ..read("a", 0) };
     let following = leader.calls.read(request).await.unwrap().into_inner();
-    let request = pb::ReadRequest { min_next_offset: Some(9), ..read("a", 0) };
-    let waiting = leader.calls.read(request).await.unwrap().into_inner();
     let request = pb::WatchRequest { streams: vec!["a".to_owned()] };
     let mut watch = leader.calls.watch(request).await.unwrap().into_inner();
-    let request = pb::WatchStatsRequest::default();
-    let mut stats = leader.admin.watch_stats(request).await.unwrap().into_inner();
     let mut pusher = Pusher::attach(leader, "pod").await.unwrap();
     pusher.renew().await.unwrap();
 
@@ -189,12 +186,9 @@ async fn open_calls_end_with_the_address_of_the_new_leader() {
     cluster.transfer(old, node_id(new)).await.unwrap();
     assert_redirects(&final_refusal(&mut idle.responses).await, new);
     assert_redirects(&final_refusal(&mut watch).await, new);
-    assert_redirects(&final_refusal(&mut stats).await, new);
     assert_redirects(&pusher.hold().await.1, new);
-    for call in [following, waiting] {
-        let items = call.map(|response| response.unwrap().item.unwrap()).collect::<Vec<_>>();
-        assert_redirects(refusal_of(&timeout(DEADLINE, items).await.unwrap()), new);
-    }
+    let items = following.map(|response| response.unwrap().item.unwrap()).collect::<Vec<_>>();
+    assert_redirects(refusal_of(&timeout(DEADLINE, items).await.unwrap()), new);
 }
 
 #[tokio::test(start_paused = true)]
@@ -218,7 +212,6 @@ async fn follower_redirects_and_does_not_respond_from_its_state() {
         follower.calls.check_leader(pb::CheckLeaderRequest {}).await.unwrap_err(),
         follower.admin.get_stream_config(config).await.unwrap_err(),
         follower.admin.list_config(pb::ListConfigRequest::default()).await.unwrap_err(),
-        follower.admin.watch_stats(pb::WatchStatsRequest::default()).await.unwrap_err(),
         follower.admin.set_closed(close).await.unwrap_err(),
     ];
     for status in statuses {
@@ -316,7 +309,7 @@ async fn history_is_readable_without_a_majority() {
     assert!(!items.iter().any(|item| matches!(item, Item::CaughtUp(_))), "{items:?}");
     assert_names_missing(&refusal_of(&items).message, survivor);
 
-    let located = pb::ReadRequest { want_locations: true, ..read("a", 0) };
+    let located = pb::ReadRequest { chunk_versions: READABLE_VERSIONS.to_vec(), ..read("a", 0) };
     let items = cluster[survivor].read(located).await;
     assert!(matches!(items[1], Item::Chunk(_)), "{items:?}");
     let tail = pb::ReadRequest { start: Some(Start::LastRecords(1)), ..read("a", 0) };
@@ -334,7 +327,6 @@ async fn replica_without_a_leader_never_claims_an_end() {
         read("unknown", 0),
         pb::ReadRequest { stream_id: Some(1), ..read("a", 0) },
         pb::ReadRequest { epoch: Some(1), ..read("a", 0) },
-        pb::ReadRequest { min_next_offset: Some(3), ..read("a", 0) },
         pb::ReadRequest { start: Some(Start::TimeMs(u64::MAX)), ..read("a", 0) },
         pb::ReadRequest { start: Some(Start::LastRecords(1)), max_records: 1, ..read("a", 0) },
     ] {

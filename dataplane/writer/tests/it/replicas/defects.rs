@@ -116,7 +116,7 @@ async fn copy_of_the_store_receives_no_chunk() {
     cluster[2].append("a", &["1"]).await;
     let leader = cluster.leader_among(&[0, 1]).await;
     cluster[leader].wait_until_shipped("a").await;
-    cluster.wait_for_report(2, "--object-prefix").await;
+    cluster.wait_for_report(2, "--store-prefix").await;
     assert_eq!(cluster.texts().await, ["0", "1"]);
     cluster.assert_running();
 }

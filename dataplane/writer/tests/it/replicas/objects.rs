@@ -28,10 +28,10 @@ const FAST_CLAIM_MAX: Duration = Duration::from_secs(10);
 
 /// Flags with which records are shipped, and garbage is deleted, within seconds.
 pub(super) const SHORT_AGES: [&str; 6] =
-    ["--chunk-age-ms", "1000", "--url-lifetime-seconds", "1", "--orphan-age-seconds", "1"];
+    ["--chunk-age", "1s", "--url-lifetime", "1s", "--orphan-age", "1s"];
 
 /// Flags for a log of which appends may use 14 MiB.
-pub(super) const SMALL_LOG: [&str; 4] = ["--wal-bytes-max", "16777216", "--chunk-age-ms", "1000"];
+pub(super) const SMALL_LOG: [&str; 4] = ["--max-wal-bytes", "16777216", "--chunk-age", "1s"];
 
 /// The size of the records that fill a log.
 pub(super) const RECORD_BYTES: u64 = 128 << 10;
@@ -268,12 +268,12 @@ async fn copy_of_all_volumes_is_refused() {
     copy.make_leader(other_replicas(first)[0]).await;
 
     let (code, text) = copy.first_failure().await;
-    assert!(code == 77 && text.contains("another Writer uses these objects"), "{code}: {text}");
+    assert!(code == 83 && text.contains("another Writer uses these objects"), "{code}: {text}");
     sleep(Duration::from_secs(60)).await;
     // The last replica has no leader, and finds the refusal in its log.
     for replica in ALL_REPLICAS {
         if copy.running[replica].is_some() {
-            assert_eq!(copy.failure_of(replica).await.0, 77);
+            assert_eq!(copy.failure_of(replica).await.0, 83);
         }
     }
     assert_eq!(cluster.cluster_file().await, owner);
@@ -325,7 +325,7 @@ async fn failover_does_not_hide_a_rollback_of_all_volumes() {
     cluster.make_leader(other_replicas(first)[0]).await;
     cluster.store().clear_faults();
     let (code, text) = cluster.first_failure().await;
-    assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+    assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -360,7 +360,7 @@ async fn absent_replica_catches_up_from_a_followers_log() {
 
 #[tokio::test(start_paused = true)]
 async fn long_recovery_window_delays_no_purge() {
-    let flags = [&SMALL_LOG[..], &["--recovery-window-seconds", "2592000"]].concat();
+    let flags = [&SMALL_LOG[..], &["--recovery-window", "30d"]].concat();
     let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &flags).await;
     cluster.fill(0, 24 * MIB).await;
     for replica in ALL_REPLICAS {
@@ -387,7 +387,7 @@ async fn slow_follower_is_left_behind_before_the_log_fills() {
 #[tokio::test(start_paused = true)]
 async fn follower_with_a_full_disk_catches_up_later() {
     let mut cluster =
-        Cluster::with_stream_a(SNAPSHOT_TASKS, &["--wal-bytes-max", "33554432"]).await;
+        Cluster::with_stream_a(SNAPSHOT_TASKS, &["--max-wal-bytes", "33554432"]).await;
     let leader = cluster.leader().await;
     let full = other_replicas(leader)[0];
     cluster.machines[full].disk.set_capacity(Some(0));
@@ -427,7 +427,7 @@ async fn full_disk_of_a_follower_is_reported_until_it_has_space() {
 
 #[tokio::test(start_paused = true)]
 async fn absent_replica_catches_up_after_a_followers_disk_was_full() {
-    let flags = ["--wal-bytes-max", "67108864", "--chunk-age-ms", "1000"];
+    let flags = ["--max-wal-bytes", "67108864", "--chunk-age", "1s"];
     let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &flags).await;
     let old = cluster.leader().await;
     let [full, absent] = other_replicas(old);
@@ -454,7 +454,7 @@ async fn absent_replica_catches_up_after_a_followers_disk_was_full() {
 async fn without_cache() -> Cluster {
     let mut cluster = Cluster::new(
         &[StoreMonitor, KeyRotation, Shipper, Checkpointer],
-        &["--wal-bytes-max", "268435456", "--chunk-bytes", "33554432"],
+        &["--max-wal-bytes", "268435456", "--chunk-bytes", "33554432"],
     );
     cluster.configs.iter_mut().for_each(|config| config.cache_bytes_max = 0);
     cluster.start_with_stream_a().await;
@@ -487,14 +487,14 @@ async fn leader_exits_if_a_follower_needs_a_damaged_block() {
         let expected = damage_log(&cluster.machines[damaged], offset);
         cluster.start(absent).await;
         let (code, text) = cluster.failure_of(damaged).await;
-        assert!(code == 75 && text.starts_with(&expected), "{code}: {text}");
+        assert!(code == 81 && text.starts_with(&expected), "{code}: {text}");
 
         assert_eq!(cluster.leader().await, intact);
         cluster.wait_until_caught_up(absent).await;
         let series = |replica| format!("peer_acknowledging{{peer=\"{}\"}}", node_id(replica));
         wait_for_metric(&cluster[intact], &series(damaged), 0.0).await;
         wait_for_metric(&cluster[intact], &series(absent), 1.0).await;
-        wait_for_metric(&cluster[intact], "replicas_acknowledging", 2.0).await;
+        wait_for_metric(&cluster[intact], "voters_acknowledging", 2.0).await;
         // Startup does not need the damaged block.
         cluster.start(damaged).await;
         cluster[intact].append("a", &["x"]).await;
@@ -510,7 +510,7 @@ async fn next_leader_ships_records_that_are_damaged_on_the_last() {
     let expected = damage_log(&cluster.machines[damaged], 5_000);
     cluster[damaged].seal_only("a").await;
     let (code, text) = cluster.failure_of(damaged).await;
-    assert!(code == 75 && text.starts_with(&expected), "{code}: {text}");
+    assert!(code == 81 && text.starts_with(&expected), "{code}: {text}");
     let next = cluster.leader().await;
     assert_eq!(cluster[next].wait_until_shipped("a").await.next_offset, 2 * MIB / RECORD_BYTES);
 }
@@ -539,7 +539,7 @@ async fn leader_makes_room_on_followers_that_are_fuller() {
     // On its own, the leader would neither seal nor publish during this test.
     let mut cluster = Cluster::new(
         SNAPSHOT_TASKS,
-        &["--wal-bytes-max", "268435456", "--chunk-bytes", "33554432"],
+        &["--max-wal-bytes", "268435456", "--chunk-bytes", "33554432"],
     );
     for follower in other_replicas(0) {
         cluster.configs[follower].wal_bytes_max = Some(8 * MIB);

@@ -157,7 +157,7 @@ async fn adopted_replica_never_founds_a_cluster() {
     assert_eq!((info.node_id, info.term, info.leader_id, info.applied_index), (2, 0, 0, 0));
     assert_eq!(cluster[1].admin.adopt(request.clone()).await.unwrap().into_inner(), adopted);
     let other = cluster[1].admin.adopt(pb::AdoptRequest { node_id: 3, ..request }).await;
-    assert_eq!(refusal(other.unwrap_err()).reason(), Reason::Foreign);
+    assert_eq!(refusal(other.unwrap_err()).reason(), Reason::WrongCluster);
 }
 
 #[tokio::test(start_paused = true)]
@@ -192,7 +192,7 @@ async fn empty_disk_does_not_return_under_its_old_id() {
         cluster.machines[lost].disk = SimDisk::new();
         cluster.start(lost).await;
         let repeated = cluster.bootstrap().await.map_err(|status| refusal(status).reason());
-        assert_eq!(repeated, Err(Reason::Foreign));
+        assert_eq!(repeated, Err(Reason::WrongCluster));
         assert_eq!(cluster[lost].get_info().await.data_state(), DataState::Empty);
     }
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_response::Item;
+use pyramid_storage::chunk::READABLE_VERSIONS;
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::{Fault, StoreOperation};
 use pyramid_writer::log::raft::RaftTiming;
@@ -87,7 +88,8 @@ impl Cluster {
         if calls.append(tokio_stream::empty::<pb::AppendRequest>()).await.is_ok() {
             return true;
         }
-        let request = pb::ReadRequest { want_locations: true, ..read("a", 0) };
+        let request =
+            pb::ReadRequest { chunk_versions: READABLE_VERSIONS.to_vec(), ..read("a", 0) };
         let Ok(items) = calls.read(request).await else { return false };
         let first = items.into_inner().next().await.and_then(Result::ok);
         matches!(first.and_then(|response| response.item), Some(Item::Start(_)))
@@ -135,7 +137,7 @@ async fn hiccups_neither_cancel_nor_repeat_an_upload() {
 
 #[tokio::test(start_paused = true)]
 async fn hiccups_do_not_drop_the_snapshot_candidate() {
-    let flags = ["--chunk-age-ms", "1000"];
+    let flags = ["--chunk-age", "1s"];
     let mut cluster = Box::pin(Cluster::without_last_leader(SNAPSHOT_TASKS, &flags)).await;
     cluster.ship_and_publish(1, "1").await;
     sleep(10 * SECOND).await;
@@ -150,7 +152,7 @@ async fn hiccups_do_not_drop_the_snapshot_candidate() {
 
 #[tokio::test(start_paused = true)]
 async fn hiccups_do_not_restart_the_orphan_age() {
-    let flags = ["--chunk-age-ms", "1000", "--orphan-age-seconds", "20"];
+    let flags = ["--chunk-age", "1s", "--orphan-age", "20s"];
     let mut cluster = Box::pin(Cluster::without_last_leader(CLEANUP_TASKS, &flags)).await;
     cluster.ship_and_publish(1, "1").await;
     let chunk = cluster.object_keys().iter().find_map(|key| names().parse_chunk(key)).unwrap();
@@ -161,7 +163,7 @@ async fn hiccups_do_not_restart_the_orphan_age() {
 
 #[tokio::test(start_paused = true)]
 async fn hiccups_do_not_turn_back_the_running_time() {
-    let flags = ["--url-lifetime-seconds", "10"];
+    let flags = ["--url-lifetime", "10s"];
     let mut cluster = Box::pin(Cluster::without_last_leader(CLEANUP_TASKS, &flags)).await;
     cluster[1].ship("a", "1").await;
     // The Writer logs nothing, and so no time, while the chunks wait for their readers.
@@ -228,7 +230,7 @@ async fn restored_volumes_serve_nothing_and_stay_refused() {
         assert!(exited.len() >= 2, "{exited:?}");
         for &replica in &exited {
             let (code, text) = cluster.failure_of(replica).await;
-            assert!(code == 77 && text.contains(reason), "{code}: {text}");
+            assert!(code == 83 && text.contains(reason), "{code}: {text}");
         }
 
         cluster.store().fail_at_random(STORE_DOWN, 1);
@@ -238,7 +240,7 @@ async fn restored_volumes_serve_nothing_and_stay_refused() {
         cluster.assert_silent(&ALL_REPLICAS, 15 * SECOND).await;
         // The votes of the fenced replicas let the last one commit the entry that fences it.
         for replica in ALL_REPLICAS.into_iter().filter(|it| !exited.contains(it)) {
-            assert_eq!(cluster.failure_of(replica).await.0, 77);
+            assert_eq!(cluster.failure_of(replica).await.0, 83);
         }
     }
 }
@@ -282,7 +284,7 @@ async fn restored_volumes_without_cluster_file_are_refused() {
         assert!(exited.len() >= 2, "{exited:?}");
         for replica in exited {
             let (code, text) = cluster.failure_of(replica).await;
-            assert!(code == 77 && text.contains("the volume was rolled back"), "{code}: {text}");
+            assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
         }
     }
 }
@@ -322,7 +324,7 @@ async fn volumes_of_another_history_do_not_restore_the_file() {
     let exited: Vec<_> = ALL_REPLICAS.into_iter().filter(has_exited).collect();
     assert!(exited.len() >= 2, "{exited:?}");
     for replica in exited {
-        assert_eq!(cluster.failure_of(replica).await.0, 77);
+        assert_eq!(cluster.failure_of(replica).await.0, 83);
     }
 }
 

@@ -26,7 +26,7 @@ impl Cluster {
     }
 
     /// Continues from `replica` once it has noticed that it has no leader, and returns the summary.
-    pub(super) async fn survive(&mut self, replica: usize) -> pb::Recovery {
+    pub(crate) async fn survive(&mut self, replica: usize) -> pb::Recovery {
         wait_until("the request", async || self.request_survival(replica).await.is_ok()).await;
         self.survival_result(replica).await
     }
@@ -55,8 +55,8 @@ async fn survivor_keeps_its_whole_log_and_marks_what_is_uncertain() {
     let loss = "offsets 2 to 3 (exclusive) are kept, but may never have been acknowledged";
     assert_eq!((&*summary.error, &*summary.streams[0].loss), ("", loss));
     assert_eq!(cluster.texts().await, ["shipped", "committed", "uncertain"]);
-    let stale =
-        pb::AppendRequest { epoch: 0, expected_next_offset: Some(3), ..append("a", &["x"]) };
+    let expected_next = Some(pb::Position { epoch: 0, ..cluster[0].position("a", 3).await });
+    let stale = pb::AppendRequest { expected_next, ..append("a", &["x"]) };
     let refused = cluster[0].session().await.append(stale).await.unwrap_err();
     assert_eq!(refused.detail, Some(pb::refusal::Detail::SafeOffset(2)));
 

@@ -8,7 +8,7 @@ use crate::writer_client::AdminError;
 
 const WRITER_YAML: &str = "
 metadata: {name: w, namespace: pyramid-system}
-spec: {objectStorage: {bucket: abc}, allowedStreams: {from: All}}
+spec: {objectStore: {bucket: abc}, allowedStreams: {from: All}}
 status:
   clusterID: 00112233445566778899aabbccddeeff
   leader: w-writer-0
@@ -177,8 +177,8 @@ fn ready_requires_a_bootstrap_entry() {
     );
     fixture.is_bootstrap_full = true;
     let decision = fixture.decide(&stream("", BOUND_SPEC, ""));
-    assert_eq!(summary(&decision)[0], ("Ready", "False", "BootstrapFull"));
-    assert_eq!(summary(&decision)[3], ("Stalled", "True", "BootstrapFull"));
+    assert_eq!(summary(&decision)[0], ("Ready", "False", "ConfigMapFull"));
+    assert_eq!(summary(&decision)[3], ("Stalled", "True", "ConfigMapFull"));
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn writer_outage_affects_ready_but_not_programmed() {
     let no_response = (Unknown, "AdminUnreachable");
     assert_eq!(ready_of(down(), failed_lookup()).1, [not_ready, accepted, no_response]);
     let refused = DeclarationLookup::Failed(AdminError::Invalid { message: "no".into() });
-    assert_eq!(ready_of(down(), refused).1[0], (False, "RejectedByWriter"));
+    assert_eq!(ready_of(down(), refused).1[0], (False, "RefusedByWriter"));
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn stream_of_a_full_tenant_names_the_limit() {
     let full = DeclarationLookup::Failed(AdminError::ShareExhausted { message: text.into() });
     let decision = Fixture::new(full).decide(&stream("", BOUND_SPEC, ""));
     assert_eq!(decision.step, StreamAction::Retry);
-    assert_eq!(summary(&decision)[0], ("Ready", "False", "RejectedByWriter"));
+    assert_eq!(summary(&decision)[0], ("Ready", "False", "RefusedByWriter"));
     assert_eq!(decision.desired[0].message, text);
 }
 
@@ -347,10 +347,10 @@ fn rejection_stalls_and_timeout_is_unknown() {
     assert_eq!(
         summary(&refused),
         [
-            ("Ready", "False", "RejectedByWriter"),
+            ("Ready", "False", "RefusedByWriter"),
             ("Accepted", "True", "Accepted"),
-            ("Programmed", "False", "RejectedByWriter"),
-            ("Stalled", "True", "RejectedByWriter")
+            ("Programmed", "False", "RefusedByWriter"),
+            ("Stalled", "True", "RefusedByWriter")
         ]
     );
 }
@@ -369,14 +369,14 @@ fn stream_waits_for_a_default_writer() {
             ("Programmed", "Unknown", "Pending")
         ]
     );
-    let values = "--set defaultWriter.create=true --set defaultWriter.spec.objectStorage.bucket=";
+    let values = "--set defaultWriter.create=true --set defaultWriter.spec.objectStore.bucket=";
     assert!(decision.desired[0].message.contains(values));
 }
 
 #[test]
 fn finalizer_follows_the_deletion_policy() {
     let fixture = Fixture::new(empty_lookup());
-    let finalizer = ", finalizers: [pyramid.dev/purge-stream]";
+    let finalizer = ", finalizers: [pyramid.dev/delete-records]";
     let delete = "deletionPolicy: Delete";
     assert_eq!(fixture.decide(&stream("", delete, "")).step, StreamAction::AddFinalizer);
     assert_eq!(
@@ -388,7 +388,7 @@ fn finalizer_follows_the_deletion_policy() {
 }
 
 const DELETION_METADATA: &str =
-    ", deletionTimestamp: '2030-01-01T00:00:00Z', finalizers: [pyramid.dev/purge-stream]";
+    ", deletionTimestamp: '2030-01-01T00:00:00Z', finalizers: [pyramid.dev/delete-records]";
 
 fn terminating_stream(more: &str, status: &str) -> Stream {
     stream(
@@ -401,7 +401,7 @@ fn terminating_stream(more: &str, status: &str) -> Stream {
 #[test]
 fn deleted_stream_is_released_once_it_is_purged() {
     let mut fixture = Fixture::new(DeclarationLookup::Pending);
-    let stream = terminating_stream("", "streamID: '7'");
+    let stream = terminating_stream("", "streamID: 7");
     assert_eq!(fixture.decide(&stream).step, StreamAction::LookUp(writer_target()));
     fixture.lookup = declared_lookup("mine", 1, false);
     let purge = fixture.decide(&stream);
@@ -464,8 +464,8 @@ fn adoption_across_namespaces_needs_approval() {
     fixture.lookup = declared_lookup("other", 2, true);
     let refused = fixture.decide(&bound);
     assert_eq!((refused.step.clone(), refused.stream_id), (StreamAction::Idle, None));
-    assert_eq!(summary(&refused)[1], ("Accepted", "False", "NamespaceReplaced"));
-    assert_eq!(summary(&refused)[3], ("Stalled", "True", "NamespaceReplaced"));
+    assert_eq!(summary(&refused)[1], ("Accepted", "False", "NamespaceRecreated"));
+    assert_eq!(summary(&refused)[3], ("Stalled", "True", "NamespaceRecreated"));
     let text = &refused.desired[1].message;
     let commands = ["w -n pyramid-system", "approved-namespaces=new", "purge-streams=7"];
     assert!(commands.iter().all(|command| text.contains(command)), "{text}");
@@ -483,7 +483,7 @@ fn adoption_across_namespaces_needs_approval() {
 
 #[test]
 fn stream_whose_id_would_change_stalls() {
-    let had = |id: u64| stream("", BOUND_SPEC, &format!("streamID: '{id}'"));
+    let had = |id: u64| stream("", BOUND_SPEC, &format!("streamID: {id}"));
     let others = [RECOVERED_UID, "other", "mine"].map(|uid| declared_lookup(uid, 2, false));
     for lookup in others.into_iter().chain([empty_lookup()]) {
         let lost = Fixture::new(lookup).decide(&had(6));
@@ -516,7 +516,7 @@ fn purge_annotation_spares_recovered_streams() {
     for uid in [RECOVERED_UID, UNKNOWN_UID] {
         let mut fixture = Fixture::new(declared_lookup(uid, 0, true));
         fixture.writers = vec![writer(&WRITER_YAML.replace("pyramid-system}\nspec", annotated))];
-        let own = fixture.decide(&stream("", BOUND_SPEC, "streamID: '7'"));
+        let own = fixture.decide(&stream("", BOUND_SPEC, "streamID: 7"));
         assert!(matches!(own.step, StreamAction::Put { .. }), "{own:?}");
     }
 }
@@ -535,7 +535,7 @@ fn recovered_records_are_adopted_without_approval() {
 fn rescued_records_are_never_offered_for_purging() {
     let mut fixture = Fixture::new(declared_lookup(UNKNOWN_UID, 0, true));
     fixture.namespace_uid = Some("new");
-    let own = fixture.decide(&stream("", BOUND_SPEC, "streamID: '7'"));
+    let own = fixture.decide(&stream("", BOUND_SPEC, "streamID: 7"));
     assert!(matches!(own.step, StreamAction::Put { .. }), "{own:?}");
 
     let without_status = stream("", BOUND_SPEC, "");
@@ -552,7 +552,7 @@ fn rescued_records_are_never_offered_for_purging() {
 
 #[test]
 fn records_of_another_stream_are_never_purged() {
-    let stream = terminating_stream("", "streamID: '7'");
+    let stream = terminating_stream("", "streamID: 7");
     assert!(matches!(
         Fixture::new(declared_lookup("mine", 2, false)).decide(&stream).step,
         StreamAction::Purge { .. }
@@ -608,13 +608,13 @@ mod any_state {
         ) {
             let deletion = if is_deleting { ", deletionTimestamp: '2030-01-01T00:00:00Z'" } else { "" };
             let finalizer =
-                if has_finalizer { ", finalizers: [pyramid.dev/purge-stream]" } else { "" };
+                if has_finalizer { ", finalizers: [pyramid.dev/delete-records]" } else { "" };
             let policy = if wants_purge { "Delete" } else { "Retain" };
             let bound = if is_bound { BOUND_SPEC } else { "" };
             let stream = stream(
                 &format!("{deletion}{finalizer}"),
                 &format!("deletionPolicy: {policy}, {bound}"),
-                if has_id { "streamID: '7'" } else { "" },
+                if has_id { "streamID: 7" } else { "" },
             );
             let mut fixture = Fixture::new(lookup.clone());
             fixture.is_purged = is_purged;

@@ -1,4 +1,4 @@
-//! Adds `spec.pod` and `spec.scheduling` of a Writer to the Pod template that the operator builds.
+//! Adds `spec.pod` of a Writer to the Pod template that the operator builds.
 //! The CRD refuses the values that would be unsafe.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pyramid_crds::writer::pod::{PodSettings, SecuritySettings, Variable};
-use pyramid_crds::writer::{Provider, Scheduling, WriterSpec};
+use pyramid_crds::writer::{Provider, WriterSpec};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
@@ -26,7 +26,7 @@ pub(super) fn metadata(spec: &WriterSpec, own_labels: BTreeMap<String, String>) 
         spec.pod.clone().unwrap_or_default();
     let mut labels = labels.unwrap_or_default();
     labels.extend(own_labels);
-    let storage = &spec.object_storage;
+    let storage = &spec.object_store;
     if storage.provider == Provider::Azure && storage.credentials_secret_ref.is_none() {
         labels.insert(AZURE_IDENTITY_LABEL.to_owned(), "true".to_owned());
     }
@@ -39,10 +39,9 @@ pub(super) fn metadata(spec: &WriterSpec, own_labels: BTreeMap<String, String>) 
 
 /// Adds the Writer's settings to `pod`.
 pub(super) fn apply(parent: ParentWriter<'_>, pod: &mut PodSpec) {
-    let spec = &parent.writer.spec;
-    apply_scheduling(parent.name, spec.scheduling.clone().unwrap_or_default(), pod);
-    let PodSettings { service_account_name, env, security_context, .. } =
-        spec.pod.clone().unwrap_or_default();
+    let settings = parent.writer.spec.pod.clone().unwrap_or_default();
+    apply_scheduling(parent.name, &settings, pod);
+    let PodSettings { service_account_name, env, security_context, .. } = settings;
     if service_account_name.is_some() {
         pod.service_account_name = service_account_name;
     }
@@ -55,15 +54,15 @@ pub(super) fn apply(parent: ParentWriter<'_>, pod: &mut PodSpec) {
     }
 }
 
-fn apply_scheduling(writer: &str, scheduling: Scheduling, pod: &mut PodSpec) {
-    pod.node_selector = scheduling.node_selector;
-    pod.tolerations = scheduling.tolerations;
-    pod.priority_class_name = scheduling.priority_class_name;
-    let affinity = pod.affinity.insert(scheduling.affinity.unwrap_or_default());
+fn apply_scheduling(writer: &str, settings: &PodSettings, pod: &mut PodSpec) {
+    pod.node_selector.clone_from(&settings.node_selector);
+    pod.tolerations.clone_from(&settings.tolerations);
+    pod.priority_class_name.clone_from(&settings.priority_class_name);
+    let affinity = pod.affinity.insert(settings.affinity.clone().unwrap_or_default());
     let terms = affinity.pod_anti_affinity.get_or_insert_default();
     let preferred = &mut terms.preferred_during_scheduling_ignored_during_execution;
     preferred.get_or_insert_default().push(anti_affinity(writer));
-    if let Some(mut constraints) = scheduling.topology_spread_constraints {
+    if let Some(mut constraints) = settings.topology_spread_constraints.clone() {
         for constraint in &mut constraints {
             if constraint.label_selector.is_none() {
                 let selector = label_selector(writer);
@@ -118,7 +117,7 @@ mod tests {
 
     #[test]
     fn empty_settings_do_not_change_the_pod() {
-        let empty = json!({"pod": {"securityContext": {}}, "scheduling": {"affinity": {}}});
+        let empty = json!({"pod": {"securityContext": {}, "affinity": {}}});
         assert_eq!(template(&empty), template(&json!({})));
     }
 
@@ -145,7 +144,7 @@ mod tests {
                 None,
             ),
         ] {
-            let template = template(&json!({"objectStorage": storage}));
+            let template = template(&json!({"objectStore": storage}));
             let env = template["spec"]["containers"][0]["env"].as_array().unwrap();
             assert!(env.contains(&json!({"name": "PYRAMID_OBJECT_STORE", "value": url})), "{url}");
             assert_eq!(template["metadata"]["labels"][AZURE_IDENTITY_LABEL].as_str(), label);
@@ -176,8 +175,6 @@ mod tests {
                 "serviceAccountName": "events",
                 "env": env,
                 "securityContext": {"runAsUser": 1, "runAsGroup": 2, "supplementalGroups": [3]},
-            },
-            "scheduling": {
                 "priorityClassName": "high",
                 "affinity": {"podAntiAffinity": {preferred: [term]}},
                 "topologySpreadConstraints": [spread],

@@ -185,7 +185,7 @@ impl LiveSlot {
             is_from_set: selector(parent.name).iter().all(has_label),
             is_bound: self.is_bound(),
             is_terminating: claim.metadata.deletion_timestamp.is_some(),
-            is_replacement_approved: split_annotation(parent.writer, annotation::REPLACE)
+            is_replacement_approved: split_annotation(parent.writer, annotation::REPLACE_VOLUMES)
                 .any(|it| it == uid),
             size,
             uid,

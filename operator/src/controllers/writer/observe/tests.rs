@@ -236,9 +236,9 @@ fn deletion_includes_stream_count_and_force() {
 #[test]
 fn disallowed_stream_does_not_block_deletion() {
     let mut writer = writer();
-    let stream = |namespace: &str, named: Option<&str>, stream_id: Option<&str>| {
+    let stream = |namespace: &str, named: Option<&str>, stream_id: Option<i64>| {
         from::<DeserializeGuard<Stream>>(json!({
-            "apiVersion": "pyramid.dev/v1alpha1",
+            "apiVersion": "pyramid.dev/v1",
             "kind": "Stream",
             "metadata": {"name": "orders", "namespace": namespace},
             "spec": {"writerRef": {"name": "billing", "namespace": named}},
@@ -246,9 +246,9 @@ fn disallowed_stream_does_not_block_deletion() {
         }))
     };
     let own = stream("shop", None, None);
-    let elsewhere = stream("web", None, Some("7"));
+    let elsewhere = stream("web", None, Some(7));
     let foreign = stream("web", Some("shop"), None);
-    let taken_before = stream("web", Some("shop"), Some("7"));
+    let taken_before = stream("web", Some("shop"), Some(7));
     let streams = [own, elsewhere, foreign, taken_before];
     let mut keep = |allowed| {
         writer.spec.allowed_streams.from = allowed;
@@ -299,7 +299,7 @@ fn approval_needs_the_token_of_the_outage() {
         let mut three = Deployment::new(3);
         three.annotate(key, value);
         let outage =
-            token.map(|token| from(json!({"since": "2030-01-01T00:00:00Z", "token": token})));
+            token.map(|token| from(json!({"startTime": "2030-01-01T00:00:00Z", "token": token})));
         three.writer.status.as_mut().unwrap().outage = outage;
         three.observe().approval
     };
@@ -324,7 +324,7 @@ fn approval_needs_the_token_of_the_outage() {
 fn prefix_approval_needs_the_token_and_prefers_a_recovery() {
     let approval = |recover: &str, start_empty: &str| {
         let mut one = Deployment::new(1);
-        let outage = json!({"since": "2030-01-01T00:00:00Z", "token": "w1.7"});
+        let outage = json!({"startTime": "2030-01-01T00:00:00Z", "token": "w1.7"});
         one.writer.status.as_mut().unwrap().outage = Some(from(outage));
         one.annotate(annotation::RECOVER, recover);
         one.annotate(annotation::START_EMPTY, start_empty);
@@ -342,7 +342,7 @@ fn prefix_approval_needs_the_token_and_prefers_a_recovery() {
 #[test]
 fn outage_is_long_after_thirty_seconds() {
     let mut three = Deployment::new(3);
-    let outage = json!({"since": "2030-01-01T00:00:00Z", "token": "7"});
+    let outage = json!({"startTime": "2030-01-01T00:00:00Z", "token": "7"});
     three.writer.status.as_mut().unwrap().outage = Some(from(outage));
     for (now, is_long) in [("2030-01-01T00:00:29Z", false), ("2030-01-01T00:00:30Z", true)] {
         three.live.read_at = now.parse().unwrap();
@@ -368,17 +368,17 @@ fn only_some_failures_are_blamed_on_the_volume() {
     };
     let (damaged, stranded) = (Some(PodFailure::Damaged), Some(PodFailure::Stranded));
     for (code, expected) in [
-        (75, damaged),
-        (76, damaged),
-        (77, Some(PodFailure::Fenced)),
+        (81, damaged),
+        (82, damaged),
+        (83, Some(PodFailure::Fenced)),
         (74, None),
-        (79, None),
+        (84, None),
         (137, None),
     ] {
         assert_eq!(failure(&|one| one.crash(0, code)), expected, "{code}");
     }
     let has_started_since = |one: &mut Deployment| {
-        one.crash(0, 75);
+        one.crash(0, 81);
         one.live.slots[0].response = Some(Ok(fixture::info(0, 1)));
     };
     assert_eq!(failure(&has_started_since), None);

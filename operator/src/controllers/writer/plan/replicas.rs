@@ -56,7 +56,7 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
     if state.wants_drain == (leader.info.drain_state() == pb::DrainState::Unspecified) {
         return WriterAction::SetDrained { cluster_id, drained: state.wants_drain };
     }
-    if state.window_request == Some(state.window_token(&leader)) {
+    if state.window_request == Some(state.recovery_window_token(&leader)) {
         return WriterAction::EndWindow { cluster_id, ended_index: leader.info.window_ended_index };
     }
     if let Some(fingerprint) = key_to_confirm(state, &leader) {

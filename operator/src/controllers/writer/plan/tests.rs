@@ -345,9 +345,9 @@ fn volume_is_expanded_if_possible() {
 }
 
 #[test]
-fn finalizer_follows_when_deleted() {
+fn finalizer_follows_deletion_policy() {
     assert_eq!(
-        plan_with(|state| state.when_deleted = DeletionPolicy::Delete),
+        plan_with(|state| state.deletion_policy = DeletionPolicy::Delete),
         WriterAction::AddFinalizer
     );
     assert_eq!(plan_with(|state| state.has_finalizer = true), WriterAction::RemoveFinalizer);
@@ -358,7 +358,7 @@ fn claim_is_deleted_after_streams_set_and_pod() {
     let deletion = DeletionState { is_namespace_terminating: false, is_forced: false, streams: 0 };
     let deleting = |deletion: DeletionState, change: fn(&mut ObservedState)| {
         plan_with(|state| {
-            state.when_deleted = DeletionPolicy::Delete;
+            state.deletion_policy = DeletionPolicy::Delete;
             state.has_finalizer = true;
             state.deletion = Some(deletion);
             change(state);
@@ -367,7 +367,7 @@ fn claim_is_deleted_after_streams_set_and_pod() {
     let keep = |_: &mut ObservedState| {};
     assert_eq!(deleting(deletion, |state| state.has_finalizer = false), WriterAction::Deleted);
     assert_eq!(
-        deleting(deletion, |state| state.when_deleted = DeletionPolicy::Retain),
+        deleting(deletion, |state| state.deletion_policy = DeletionPolicy::Retain),
         WriterAction::RemoveFinalizer
     );
     assert_eq!(

@@ -38,26 +38,26 @@ impl StatusInputs<'_> {
         let own = member
             .slot
             .filter(|slot| leader.member_in(slot).is_some_and(|it| it.node_id == member.node_id));
-        let (node, image) = self.placement(own);
+        let (node_name, image) = self.placement(own);
         Member {
             name: member.slot.map(|slot| slot.pod_name.clone()).unwrap_or_default(),
             id: member.node_id.to_string(),
             volume_uid: own.and_then(|slot| Some(slot.claim.as_ref()?.uid.clone())),
             role,
-            node,
+            node_name,
             image,
-            lag: lag.and_then(|lag| i64::try_from(lag).ok()),
-            problem: (!member.is_healthy()).then(|| self.member_problem(member, own)),
+            lag_entries: lag.and_then(|lag| i64::try_from(lag).ok()),
+            message: (!member.is_healthy()).then(|| self.member_problem(member, own)),
         }
     }
 
     fn member_without_leader(&self, previous: &Member) -> Member {
         let slot = pod_ordinal(&previous.name).and_then(|at| self.observed.slots.get(at));
-        let (node, image) = self.placement(slot);
+        let (node_name, image) = self.placement(slot);
         let problem = slot.and_then(|slot| self.replica_problem(slot));
-        let role = if previous.role == Role::Learner { Role::Learner } else { Role::Follower };
-        let problem = Some(problem.unwrap_or_else(|| "it has no leader".to_owned()));
-        Member { role, node, image, lag: None, problem, ..previous.clone() }
+        let role = if previous.role == Role::Leader { Role::Follower } else { previous.role };
+        let message = Some(problem.unwrap_or_else(|| "it has no leader".to_owned()));
+        Member { role, node_name, image, lag_entries: None, message, ..previous.clone() }
     }
 
     /// Returns the node and the image of a slot's Pod.

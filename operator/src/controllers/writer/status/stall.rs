@@ -38,7 +38,7 @@ impl StatusInputs<'_> {
                 ),
             ),
             StallReason::Refused(detail) => (
-                reasons::REFUSED_BY_SERVER,
+                reasons::REFUSED_BY_API_SERVER,
                 format!(
                     "The API server rejected a change, which will be retried; fix the spec or the \
                      policy that forbids it: {}",
@@ -251,7 +251,7 @@ impl StatusInputs<'_> {
         } else {
             ""
         };
-        let command = self.annotate_command(annotation::REPLACE, &uids.join(","));
+        let command = self.annotate_command(annotation::REPLACE_VOLUMES, &uids.join(","));
         format!(
             "; {alternative}replace the volume, since the other replicas have all records: `{command}`"
         )

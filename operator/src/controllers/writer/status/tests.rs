@@ -72,8 +72,8 @@ fn serving_writer_has_a_complete_status() {
     let member = |ordinal: usize, role: &str| {
         json!({
             "name": format!("billing-writer-{ordinal}"), "id": (ordinal + 1).to_string(),
-            "volumeUid": format!("c{}", ordinal + 1), "role": role,
-            "node": format!("node-{ordinal}"), "image": "running:1", "lag": 0,
+            "volumeUID": format!("c{}", ordinal + 1), "role": role,
+            "nodeName": format!("node-{ordinal}"), "image": "running:1", "lagEntries": 0,
         })
     };
     let expected = json!({
@@ -82,10 +82,10 @@ fn serving_writer_has_a_complete_status() {
         "readyReplicas": 3,
         "selector": "app.kubernetes.io/instance=billing,app.kubernetes.io/name=pyramid-writer",
         "leader": "billing-writer-0",
-        "streams": 2,
+        "streamCount": 2,
         "clusterID": CLUSTER_ID,
         "epoch": 0,
-        "windowToken": "w1.0.0",
+        "recoveryWindowToken": "w1.0.0",
         "featureLevel": 1,
         "observedSettings": "c0ffee",
         "members": [member(0, "Leader"), member(1, "Follower"), member(2, "Follower")],
@@ -94,7 +94,7 @@ fn serving_writer_has_a_complete_status() {
             condition("Degraded", "False", "ReplicasHealthy", "3 of 3 replicas are healthy"),
             condition("Progressing", "False", "Stable", ""),
             condition("StorageReady", "True", "VolumesBound", ""),
-            condition("ObjectStorageReady", "True", "Reachable", ""),
+            condition("ObjectStoreReady", "True", "Uploading", ""),
             condition("ReplicasSpread", "True", "Spread", ""),
         ],
     });
@@ -150,7 +150,7 @@ fn dead_node_degrades_but_leaves_the_writer_ready() {
     let problem = "its node node-2 does not respond";
     let member = &status.members[2];
     assert_eq!(
-        (status.ready_replicas, member.lag, member.problem.as_deref()),
+        (status.ready_replicas, member.lag_entries, member.message.as_deref()),
         (Some(2), Some(3000), Some(problem))
     );
     let text = message(&status, "Degraded");
@@ -158,14 +158,14 @@ fn dead_node_degrades_but_leaves_the_writer_ready() {
         text.starts_with(&format!("2 of 3 replicas are healthy; billing-writer-2: {problem};")),
         "{text}"
     );
-    assert!(text.ends_with(&format!("`{ANNOTATE}/replace=c3`")), "{text}");
+    assert!(text.ends_with(&format!("`{ANNOTATE}/replace-volumes=c3`")), "{text}");
 }
 
 #[test]
 fn damaged_volume_stalls_with_its_remedy() {
     let mut three = Deployment::new(3);
     three.reconcile();
-    three.crash(1, 75);
+    three.crash(1, 81);
     assert_eq!(three.reconcile(), ["VolumeDamaged!", "ReplicasUnhealthy!"]);
     let status = three.status();
     assert_eq!(
@@ -174,7 +174,8 @@ fn damaged_volume_stalls_with_its_remedy() {
     );
     let text = message(&status, "Stalled");
     assert!(
-        text.contains("code 75: last words") && text.ends_with(&format!("`{ANNOTATE}/replace=c2`")),
+        text.contains("code 81: last words")
+            && text.ends_with(&format!("`{ANNOTATE}/replace-volumes=c2`")),
         "{text}"
     );
 }
@@ -188,13 +189,12 @@ fn lost_quorum_names_the_ways_out() {
     assert_eq!(three.reconcile(), ["QuorumLost!", "ReplicasUnhealthy!"]);
     three.writer.metadata.resource_version = Some("11".to_owned());
     let status = three.status();
-    assert_eq!(json!(status.outage), json!({"since": NOW, "token": "w1.10"}));
+    assert_eq!(json!(status.outage), json!({"startTime": NOW, "token": "w1.10"}));
     assert_eq!((state(&status, "Ready"), &status.leader), ("False/QuorumLost".to_owned(), &None));
     assert!(
-        status
-            .members
-            .iter()
-            .all(|it| it.role == Role::Follower && it.lag.is_none() && it.problem.is_some())
+        status.members.iter().all(|it| it.role == Role::Follower
+            && it.lag_entries.is_none()
+            && it.message.is_some())
     );
     let commands: Vec<_> = message(&status, "Stalled").split('`').skip(1).step_by(2).collect();
     assert_eq!(
@@ -212,11 +212,11 @@ fn lost_quorum_names_the_ways_out() {
 #[test]
 fn intact_majority_is_offered_no_destructive_way_out() {
     let mut three = Deployment::new(3);
-    let outage = from(json!({"since": "1960-01-01T00:00:00Z", "token": "7"}));
+    let outage = from(json!({"startTime": "1960-01-01T00:00:00Z", "token": "7"}));
     three.writer.status.as_mut().unwrap().outage = Some(outage);
     three.stop(0, json!({}));
     three.live.slots[0].pod = None;
-    three.crash(1, 75);
+    three.crash(1, 81);
     let stalled = |three: &Deployment| {
         let mut observed = ObservedState { pod_refusal: Some("why".to_owned()), ..three.observe() };
         if let WriterAction::ApplyChildren(scale) = plan(&observed) {
@@ -242,7 +242,7 @@ fn intact_majority_is_offered_no_destructive_way_out() {
 fn only_replica_without_its_volume_offers_the_bucket() {
     let (mut empty, mut damaged) = (Deployment::new(1), Deployment::new(1));
     empty.wipe(0);
-    damaged.crash(0, 75);
+    damaged.crash(0, 81);
     for (one, expected) in [(empty, "False/VolumeLost"), (damaged, "False/VolumeDamaged")] {
         let status = one.status();
         assert_eq!([state(&status, "Ready"), state(&status, "StorageReady")], [expected; 2]);
@@ -254,8 +254,8 @@ fn only_replica_without_its_volume_offers_the_bucket() {
 #[test]
 fn refused_only_replica_is_offered_to_continue() {
     let mut one = Deployment::new(1);
-    one.crash(0, 77);
-    let outage = from(json!({"since": "1960-01-01T00:00:00Z", "token": "7"}));
+    one.crash(0, 83);
+    let outage = from(json!({"startTime": "1960-01-01T00:00:00Z", "token": "7"}));
     one.writer.status.as_mut().unwrap().outage = Some(outage);
     let status = one.status();
     let commands: Vec<_> = message(&status, "Stalled").split('`').skip(1).step_by(2).collect();
@@ -353,7 +353,7 @@ fn stall_has_advice_and_leaves_a_serving_writer_ready() {
     for (stall, reason, advice) in [
         (StallReason::NamespaceNotEnabled, "NamespaceNotEnabled", "writerNamespaces"),
         (StallReason::SizeUnreadable, "InvalidSpec", "storage.size 10Gi is not supported"),
-        (StallReason::Refused(long), "RefusedByServer", "policy that forbids it: xxx"),
+        (StallReason::Refused(long), "RefusedByAPIServer", "policy that forbids it: xxx"),
         (
             StallReason::ForeignChild(foreign),
             "ForeignChild",
@@ -573,11 +573,14 @@ fn retirement_of_a_key_is_reported_without_churn() {
     one.reconcile();
     let first = one.status();
     let expected = json!([
-        {"id": "1", "active": false, "unused": false, "streamCount": 0, "neededUntil": "2030-01-01T00:00:00Z"},
+        {"id": "1", "active": false, "unused": false, "streamCount": 0, "neededUntilTime": "2030-01-01T00:00:00Z"},
         {"id": "2", "active": true, "unused": false, "streamCount": 2},
-        {"id": "3", "active": false, "unused": false, "streamCount": 0, "waiting": "why"},
+        {"id": "3", "active": false, "unused": false, "streamCount": 0, "message": "why"},
     ]);
-    assert_eq!((json!(first.keys), first.window_token.as_deref()), (expected, Some("w1.0.0")));
+    assert_eq!(
+        (json!(first.keys), first.recovery_window_token.as_deref()),
+        (expected, Some("w1.0.0"))
+    );
     for (until_ms, is_same) in [
         (Some(UNTIL_MS + 300_000), true),
         (Some(UNTIL_MS + 301_000), false),
@@ -592,7 +595,7 @@ fn retirement_of_a_key_is_reported_without_churn() {
     let newest = one.status().keys;
     assert_eq!((newest.len(), &*newest[0].id), (16, "2"));
     one.crash(0, 1);
-    assert_eq!((one.status().keys, one.status().window_token), (Vec::new(), None));
+    assert_eq!((one.status().keys, one.status().recovery_window_token), (Vec::new(), None));
 }
 
 /// Returns a new Writer whose replica has found this many clusters. It lacks the key of the second.
@@ -703,10 +706,10 @@ fn bucket_errors_do_not_affect_readiness() {
     one.info(0).shipping_error = "connection refused".to_owned();
     let status = one.status();
     assert_eq!(
-        [state(&status, "Ready"), state(&status, "ObjectStorageReady")],
-        ["True/Ready", "False/Unreachable"]
+        [state(&status, "Ready"), state(&status, "ObjectStoreReady")],
+        ["True/Ready", "False/UploadsFailing"]
     );
-    assert!(message(&status, "ObjectStorageReady").ends_with(": connection refused"));
+    assert!(message(&status, "ObjectStoreReady").ends_with(": connection refused"));
 }
 
 #[test]
@@ -715,7 +718,7 @@ fn missing_credentials_are_reported() {
     let text = "Secret shop/acme-s3".to_owned();
     one.live.missing_inputs.push(MissingInput { input: InputKind::Credentials, text });
     let states =
-        |status: &WriterStatus| ["Ready", "ObjectStorageReady"].map(|r#type| state(status, r#type));
+        |status: &WriterStatus| ["Ready", "ObjectStoreReady"].map(|r#type| state(status, r#type));
     let status = one.status_after(&WriterAction::Wait(WaitReason::MissingInput));
     assert_eq!(states(&status), ["True/Ready", "False/CredentialsMissing"]);
     assert_eq!(state(&status, "Progressing"), "True/InputMissing");
@@ -767,16 +770,28 @@ fn new_settings_are_observed_at_once_and_stable_at_the_end() {
 #[test]
 fn feature_level_is_due_a_day_after_the_last_update() {
     let mut one = Deployment::new(1);
-    assert_eq!(one.status().feature_level_rises_at, None);
+    assert_eq!(one.status().feature_level_raise_time, None);
     one.info(0).feature_level_max = 2;
     one.reconcile();
-    assert_eq!(json!(one.status().feature_level_rises_at), "2026-03-02T00:00:00Z");
+    assert_eq!(json!(one.status().feature_level_raise_time), "2026-03-02T00:00:00Z");
     for (now, is_due) in [("2026-03-01T23:59:59Z", false), ("2026-03-02T00:00:00Z", true)] {
         one.live.read_at = now.parse().unwrap();
         assert_eq!(one.observe().is_feature_level_due, is_due);
     }
     one.live.slots[0].pod.as_mut().unwrap().metadata.labels = None;
-    assert_eq!(one.status().feature_level_rises_at, None);
+    assert_eq!(one.status().feature_level_raise_time, None);
+}
+
+#[test]
+fn new_chart_values_restart_the_feature_level_delay() {
+    let mut one = Deployment::new(1);
+    one.info(0).feature_level_max = 2;
+    one.reconcile();
+    let planned = "2026-03-09T00:00:00Z";
+    one.writer.status.as_mut().unwrap().feature_level_raise_time = Some(from(json!(planned)));
+    assert_eq!(json!(one.status().feature_level_raise_time), planned);
+    one.writer.status.as_mut().unwrap().observed_settings = Some("old".to_owned());
+    assert_eq!(json!(one.status().feature_level_raise_time), "2026-03-02T00:00:00Z");
 }
 
 #[test]
@@ -799,7 +814,7 @@ fn volume_warnings_do_not_affect_readiness() {
     one.writer.spec.storage.size = "20Gi".to_owned();
     assert_eq!(states(&one), ["True/Ready", "False/ExpansionUnsupported"]);
     one.live.slots[0].claim.as_mut().unwrap().metadata.deletion_timestamp = Some(from(json!(NOW)));
-    assert_eq!(states(&one), ["True/Ready", "False/VolumeTerminating"]);
+    assert_eq!(states(&one), ["True/Ready", "False/VolumeReplacementPending"]);
 }
 
 #[test]

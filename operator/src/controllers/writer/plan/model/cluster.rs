@@ -53,7 +53,7 @@ pub(super) enum ModelEvent {
 struct WriterObject {
     uid: u64,
     version: u64,
-    when_deleted: DeletionPolicy,
+    deletion_policy: DeletionPolicy,
     is_deleting: bool,
     is_forced: bool,
     has_finalizer: bool,
@@ -287,7 +287,7 @@ impl ClusterModel {
         let set = self.set.as_ref();
         Some(ObservedState {
             replicas: self.replicas,
-            when_deleted: writer.when_deleted,
+            deletion_policy: writer.deletion_policy,
             deletion: writer.is_deleting.then_some(DeletionState {
                 is_namespace_terminating: false,
                 is_forced: writer.is_forced,
@@ -375,7 +375,7 @@ impl ClusterModel {
                 if let Some(deletion) = state.deletion =>
             {
                 let has_pods = state.set.is_some() || self.pods.iter().any(Option::is_some);
-                (deletion.streams, deletion.is_forced, state.when_deleted)
+                (deletion.streams, deletion.is_forced, state.deletion_policy)
                     == (0, false, DeletionPolicy::Delete)
                     && !(has_pods && matches!(step, WriterAction::DeleteClaim { .. }))
             }
@@ -663,7 +663,7 @@ impl ClusterModel {
             ModelEvent::ChangeTemplate => self.template = 2 * uid,
             ModelEvent::BreakTemplate => self.template = 2 * uid + 1,
             ModelEvent::SetPolicy(policy) => {
-                self.change_writer(|writer| writer.when_deleted = policy);
+                self.change_writer(|writer| writer.deletion_policy = policy);
             }
             ModelEvent::Scale(replicas) => self.replicas = replicas,
             ModelEvent::Bind => self.streams += 1,

@@ -174,7 +174,7 @@ fn refused_template_stops_no_replica() {
         |_| {},
         |three| outdate(three, &[0, 1, 2]),
         |three| delete_claim(three, 1),
-        |three| three.annotate(annotation::REPLACE, "c2"),
+        |three| three.annotate(annotation::REPLACE_VOLUMES, "c2"),
         |three| {
             outdate(three, &[1]);
             three.crash(1, 78);
@@ -207,7 +207,7 @@ fn without_quorum_only_stuck_pods_are_replaced() {
     three.strand(0);
     three.strand(1);
     three.live.slots[2].pod.as_mut().unwrap().status.as_mut().unwrap().conditions = None;
-    three.annotate(annotation::REPLACE, "c1,c2");
+    three.annotate(annotation::REPLACE_VOLUMES, "c1,c2");
     assert_eq!(next(&three), WAIT);
     let long = ObservedState { is_outage_long: true, ..three.observe() };
     assert_eq!(plan_applied(long), WriterAction::Stall(StallReason::QuorumLost));
@@ -218,10 +218,10 @@ fn without_quorum_only_stuck_pods_are_replaced() {
 #[test]
 fn damaged_volume_needs_one_approval() {
     let mut three = Deployment::new(3);
-    three.crash(1, 75);
-    three.annotate(annotation::REPLACE, "an-earlier-claim");
+    three.crash(1, 81);
+    three.annotate(annotation::REPLACE_VOLUMES, "an-earlier-claim");
     assert_eq!(next(&three), WriterAction::Stall(StallReason::VolumeDamaged { ordinal: 1 }));
-    three.annotate(annotation::REPLACE, "c2");
+    three.annotate(annotation::REPLACE_VOLUMES, "c2");
     assert_eq!(next(&three), WriterAction::DeleteClaim { ordinal: 1 });
     delete_claim(&mut three, 1);
     assert_eq!(next(&three), evict(1, Eviction::ReleaseClaim));
@@ -310,7 +310,7 @@ fn lost_majority_takes_the_approved_way_out() {
 #[test]
 fn recovery_gets_a_spare_volume_instead_of_a_used_one() {
     let mut one = Deployment::new(1);
-    one.crash(0, 75);
+    one.crash(0, 81);
     assert_eq!(
         (pods(&one.observe()), next(&one)),
         (1, WriterAction::Stall(StallReason::QuorumLost))
@@ -487,7 +487,7 @@ fn window_ends_once_per_token() {
     let mut asked = Deployment::new(3);
     asked.info(0).window_ended_index = 7;
     assert_eq!(next(&asked), WriterAction::Stable);
-    asked.annotate(annotation::END_WINDOW, "w1.0.7");
+    asked.annotate(annotation::END_RECOVERY_WINDOW, "w1.0.7");
     assert_eq!(next(&asked), WriterAction::EndWindow { cluster_id: CLUSTER_ID, ended_index: 7 });
 
     let (mut ended, mut recovered, mut rebuilt) = (asked.clone(), asked.clone(), asked.observe());
@@ -541,7 +541,7 @@ fn damaged_voter_in_another_slot_is_not_deleted() {
     *swapped.info(2) = fixture::info(1, 3);
     swapped.info(0).peers[0].raft_address = "h2:7401".to_owned();
     swapped.info(0).peers[0].writer_address = "h2:7400".to_owned();
-    swapped.crash(1, 75);
+    swapped.crash(1, 81);
     assert!(is_waiting(&next(&swapped)), "{:?}", next(&swapped));
 }
 

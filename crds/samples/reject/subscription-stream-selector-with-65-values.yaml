@@ -1,10 +1,10 @@
-# rejected by the schema: spec.selector.matchExpressions[0].values: Too many
-apiVersion: pyramid.dev/v1alpha1
+# rejected by the schema: spec.streamSelector.matchExpressions[0].values: Too many
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
 spec:
-  selector:
+  streamSelector:
     matchExpressions:
       - key: team
         operator: In

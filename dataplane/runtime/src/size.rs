@@ -19,6 +19,9 @@ const UNITS: [(&str, u64); 13] = [
     ("KB", 1_000),
 ];
 
+const EXPECTED: &str = "expected a whole number of bytes, or one with a unit (KiB, MiB, GiB, TiB, \
+                        kB, MB, GB or TB), such as 512MiB";
+
 /// Parses a whole number with an optional unit. Returns `None` if it is malformed or overflows.
 #[must_use]
 pub fn parse(text: &str) -> Option<u64> {
@@ -30,7 +33,7 @@ pub fn parse(text: &str) -> Option<u64> {
 /// Returns the value parser of a flag that accepts the sizes in `range`.
 pub fn within(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
     move |text| match parse(text) {
-        None => Err("expected a whole number of bytes, or a size such as 512MiB or 2GB".to_owned()),
+        None => Err(EXPECTED.to_owned()),
         Some(bytes) if bytes < *range.start() => Err(format!("must be at least {}", range.start())),
         Some(bytes) if bytes > *range.end() => Err(format!("must be at most {}", range.end())),
         Some(bytes) => Ok(bytes),

@@ -1,10 +1,10 @@
-# rejected by the schema: spec.selector.matchExpressions: Too many
-apiVersion: pyramid.dev/v1alpha1
+# rejected by the schema: spec.streamSelector.matchExpressions: Too many
+apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:
   name: orders-projector
 spec:
-  selector:
+  streamSelector:
     matchExpressions:
       - {key: team-0, operator: Exists}
       - {key: team-1, operator: Exists}

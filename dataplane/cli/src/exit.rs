@@ -1,0 +1,17 @@
+//! The errors that any command can return to get its own exit code.
+
+/// The exit code for invalid usage, as in `clap`.
+pub(crate) const EXIT_USAGE: u8 = 2;
+
+/// The exit code of a check that has run and found problems.
+pub(crate) const EXIT_PROBLEMS: u8 = 3;
+
+/// The flags are valid one by one, but are probably a mistake.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct UsageError(pub(crate) String);
+
+/// A check has run, and has found problems.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct ProblemsError(pub(crate) String);

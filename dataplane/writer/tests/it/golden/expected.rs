@@ -1,0 +1,239 @@
+//! The content of `expected.json`: what was appended to a golden Writer, and how it was configured.
+//!
+//! These types must read the files of all releases, so a field may be added but never renamed.
+
+use std::collections::BTreeMap;
+
+use pyramid_protocol::pb::v1 as pb;
+use serde::{Deserialize, Serialize};
+
+/// The uid of the namespace of all declaring objects.
+const NAMESPACE_UID: &str = "uid of the namespace";
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Expected {
+    /// The size of a WAL segment in the data directories.
+    pub(super) segment_bytes: u64,
+    pub(super) epoch: u32,
+    pub(super) streams: BTreeMap<String, Stream>,
+    pub(super) subscriptions: BTreeMap<String, Subscription>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Stream {
+    pub(super) id: u64,
+    /// The generation of the object that has declared the stream.
+    pub(super) generation: u64,
+    pub(super) closed: bool,
+    pub(super) chunk_bytes: u64,
+    pub(super) chunk_age_ms: u64,
+    pub(super) retention_ms: u64,
+    pub(super) retention_bytes: u64,
+    pub(super) appenders: Vec<String>,
+    pub(super) readers: Vec<String>,
+    pub(super) managers: Vec<String>,
+    pub(super) first_offset: u64,
+    /// At least the records below this offset are in chunks.
+    pub(super) shipped_offset: u64,
+    pub(super) next_offset: u64,
+    /// The number of records at the end that only the data directory has.
+    pub(super) unarchived_records: u64,
+    /// The highest valid position of epoch 0, if that epoch has ended.
+    pub(super) safe_offset: Option<u64>,
+    /// The records whose loss was accepted.
+    pub(super) lost_offsets: Vec<u64>,
+    pub(super) producers: BTreeMap<String, Producer>,
+    pub(super) removed_producers: Vec<String>,
+    pub(super) cursors: BTreeMap<String, Cursor>,
+    /// The records that are neither trimmed nor lost.
+    pub(super) records: Vec<Record>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Record {
+    pub(super) offset: u64,
+    /// The time of the append, unless it was never acknowledged.
+    pub(super) time_ms: Option<u64>,
+    pub(super) key: String,
+    pub(super) headers: BTreeMap<String, String>,
+    /// The value is `text`, followed by this many dots.
+    pub(super) text: String,
+    pub(super) dots: usize,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Producer {
+    pub(super) id: u64,
+    pub(super) next_sequence: u64,
+    pub(super) written_crc32c: u32,
+    /// The offset of its last append, which has one record.
+    pub(super) last_offset: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Cursor {
+    pub(super) value: String,
+    pub(super) owner: String,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Subscription {
+    pub(super) streams: Vec<String>,
+    pub(super) starts_at_latest: bool,
+    pub(super) paused: bool,
+    pub(super) exclusive: bool,
+    pub(super) push_timeout_ms: u32,
+    pub(super) service_accounts: Vec<String>,
+    pub(super) skips: Vec<Skip>,
+    pub(super) retry_token: String,
+    /// The parking stream, and how many records may be parked in a row.
+    pub(super) parking: Option<(String, u32)>,
+    pub(super) shards: u32,
+    /// The position that a pusher has reported for each shard of the first stream.
+    pub(super) positions: BTreeMap<u32, Position>,
+    pub(super) parked_records: u64,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Skip {
+    pub(super) stream: String,
+    pub(super) at: Position,
+    pub(super) resume_at: Option<Position>,
+    pub(super) to_offset: u64,
+    pub(super) key: String,
+    pub(super) reason: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Position {
+    pub(super) stream_id: u64,
+    pub(super) epoch: u32,
+    pub(super) offset: u64,
+}
+
+fn object(name: &str, generation: u64) -> pb::ObjectRef {
+    let (uid, namespace_uid) = (format!("uid of {name}"), NAMESPACE_UID.to_owned());
+    pb::ObjectRef { uid, generation, namespace_uid }
+}
+
+impl Expected {
+    #[track_caller]
+    pub(super) fn stream(&mut self, name: &str) -> &mut Stream {
+        self.streams.get_mut(name).expect("the stream is declared")
+    }
+
+    /// Starts the next epoch, in which all positions up to the current ends stay valid.
+    pub(super) fn start_epoch(&mut self) {
+        self.epoch += 1;
+        for stream in self.streams.values_mut() {
+            stream.safe_offset.get_or_insert(stream.next_offset);
+        }
+    }
+
+    /// Returns what a recovery from the bucket restores.
+    pub(super) fn after_recovery(mut self) -> Self {
+        for stream in self.streams.values_mut() {
+            stream.truncate(stream.next_offset - stream.unarchived_records);
+            (stream.shipped_offset, stream.unarchived_records) = (stream.next_offset, 0);
+        }
+        self.start_epoch();
+        self
+    }
+}
+
+impl Stream {
+    pub(super) fn declaration(&self, name: &str) -> pb::PutStream {
+        let Self { chunk_bytes, chunk_age_ms, retention_ms, retention_bytes, .. } = *self;
+        let settings =
+            pb::StreamSettings { chunk_bytes, chunk_age_ms, retention_ms, retention_bytes };
+        let permissions = pb::StreamPermissions {
+            appenders: self.appenders.clone(),
+            readers: self.readers.clone(),
+            managers: self.managers.clone(),
+        };
+        pb::PutStream {
+            object: Some(object(name, self.generation)),
+            name: name.to_owned(),
+            settings: Some(settings),
+            permissions: Some(permissions),
+            ..Default::default()
+        }
+    }
+
+    pub(super) fn trim(&mut self, first_offset: u64) {
+        self.first_offset = first_offset;
+        self.records.retain(|record| record.offset >= first_offset);
+    }
+
+    pub(super) fn truncate(&mut self, next_offset: u64) {
+        self.next_offset = next_offset;
+        self.records.retain(|record| record.offset < next_offset);
+    }
+}
+
+impl Record {
+    pub(super) fn message(&self) -> pb::Record {
+        let headers = self.headers.clone().into_iter();
+        pb::Record {
+            value: format!("{}{}", self.text, ".".repeat(self.dots)).into(),
+            headers: headers
+                .map(|(name, value)| pb::Header { name, value: value.into() })
+                .collect(),
+            key: self.key.clone().into(),
+        }
+    }
+}
+
+impl Subscription {
+    /// Returns the declaration in the form in which a Writer returns it.
+    pub(super) fn declaration(&self, name: &str) -> pb::PutSubscription {
+        let start_from =
+            if self.starts_at_latest { pb::StartFrom::Latest } else { pb::StartFrom::Earliest };
+        let mode =
+            if self.exclusive { pb::DeliveryMode::Exclusive } else { pb::DeliveryMode::Broadcast };
+        let parking = self.parking.clone();
+        pb::PutSubscription {
+            object: Some(object(name, 1)),
+            name: name.to_owned(),
+            streams: self.streams.clone(),
+            start_from: start_from.into(),
+            paused: self.paused,
+            mode: mode.into(),
+            push_timeout_ms: self.push_timeout_ms,
+            service_accounts: self.service_accounts.clone(),
+            skips: self.skips.iter().map(Skip::message).collect(),
+            retry_token: self.retry_token.clone(),
+            parking: parking.map(|(stream, in_a_row_max)| pb::Parking { stream, in_a_row_max }),
+            shards: self.shards,
+            ..Default::default()
+        }
+    }
+}
+
+impl Skip {
+    fn message(&self) -> pb::Skip {
+        pb::Skip {
+            stream: self.stream.clone(),
+            at: Some(self.at.message()),
+            resume_at: self.resume_at.map(Position::message),
+            reason: self.reason.clone(),
+            to_offset: self.to_offset,
+            key: self.key.clone().into(),
+        }
+    }
+}
+
+impl Position {
+    pub(super) fn message(self) -> pb::Position {
+        let Self { stream_id, epoch, offset } = self;
+        pb::Position { stream_id, epoch, offset }
+    }
+}
