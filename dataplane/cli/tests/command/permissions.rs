@@ -55,6 +55,7 @@ fn permissions_are_granted_and_revoked() {
     // The settings are unchanged.
     let created =
         dev.run(["stream", "create", "orders", "--if-not-exists", "--output", "json"]).json();
+    dev.run(["stream", "grant", "orders", "--read", "user"]).ok();
     let info = dev.run(["stream", "info", "orders", "--output", "json"]).json();
     assert_eq!(created, [json!({"name": "orders", "stream_id": info[0]["stream_id"]})]);
     assert_eq!(info[0]["settings"]["chunk_bytes"], json!(4096));

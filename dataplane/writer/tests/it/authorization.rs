@@ -224,7 +224,7 @@ async fn admin_service_is_restricted_to_the_operator() {
     let (_machine, writer, tenants) = start_with_stream_a(&[]).await;
     for stranger in [TENANT_A, TENANT_B, "spiffe://td/ns/a/writer/w", "spiffe://td/ns/a/operator"] {
         let codes = admin_codes(&tenants.tenant(stranger)).await;
-        assert_eq!(codes, [Code::PermissionDenied; 19], "{stranger}");
+        assert_eq!(codes, [Code::PermissionDenied; 18], "{stranger}");
     }
     let mut a = tenants.tenant(TENANT_A);
     let refused = refusal(a.admin.get_info(pb::GetInfoRequest {}).await.unwrap_err());

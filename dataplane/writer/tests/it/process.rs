@@ -50,9 +50,16 @@ fn program(dir: &TestDir, flags: &[&str]) -> Command {
 
 /// Runs a process that fails at startup, and returns its exit code and standard error.
 async fn run_to_exit(mut command: Command) -> (Option<i32>, String) {
-    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
-    assert_eq!(output.stdout, b"", "the Writer must not become ready");
-    (output.status.code(), String::from_utf8(output.stderr).unwrap())
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = KillOnDrop(command.spawn().unwrap());
+    let (stdout, stderr) = (child.0.stdout.take().unwrap(), child.0.stderr.take().unwrap());
+    let printed = tokio::task::spawn_blocking(move || io::read_to_string(stderr).unwrap());
+    // A Writer that has become ready would never exit.
+    let ready =
+        tokio::task::spawn_blocking(move || BufReader::new(stdout).lines().next()).await.unwrap();
+    assert!(ready.is_none(), "the Writer must not become ready: {ready:?}");
+    let printed = printed.await.unwrap();
+    (child.0.wait().unwrap().code(), printed)
 }
 
 fn error_line(text: impl std::fmt::Display) -> String {
@@ -193,18 +200,18 @@ async fn log_of_another_replica_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn directory_with_older_format_is_refused() {
+async fn directory_with_newer_format_is_refused() {
     let dir = stopped_replica().await;
     let path = dir.path().join("data/identity");
     let mut identity = fs::read(&path).unwrap();
-    identity[8] = 1;
+    identity[8] = 2;
     let checksum = crc32c::crc32c(&identity[..72]);
     identity[72..76].copy_from_slice(&checksum.to_le_bytes());
     fs::write(&path, &identity).unwrap();
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
     let expected = error_line(
-        "open the data directory: the data directory has format 1, but this version reads format \
-         3; run the version that wrote it, or start a new cluster with an empty directory",
+        "open the data directory: the data directory has format 2, but this version reads format \
+         1; run the version that wrote it, or start a new cluster with an empty directory",
     );
     assert_eq!((code, printed), (Some(84), expected));
 }
