@@ -10,7 +10,13 @@ BUF = Path(__file__).resolve().parents[2] / ".tools/buf"
 
 # Applications generate no code from these, so only their wire format is promised.
 INTERNAL = ["pyramid/stored", "pyramid/v1/admin.proto", "pyramid/v1/raft.proto"]
-RULES = [{"use": ["FILE"], "ignore": INTERNAL}, {"use": ["WIRE", "RPC_NO_DELETE", "SERVICE_NO_DELETE"]}]
+# A reader refuses stored data with a field or value that it does not know, even if its number is reserved.
+STORED_RULES = ["FIELD_NO_DELETE", "ENUM_VALUE_NO_DELETE", "FIELD_SAME_TYPE", "FIELD_SAME_CARDINALITY"]
+RULES = [
+    {"use": ["FILE"], "ignore": INTERNAL},
+    {"use": ["WIRE", "RPC_NO_DELETE", "SERVICE_NO_DELETE"]},
+    {"use": STORED_RULES, "ignore": ["pyramid/v1"]},
+]
 # The exit code of buf if it has found something. Its other failures have other codes.
 FOUND = 100
 

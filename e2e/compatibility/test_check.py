@@ -81,12 +81,14 @@ CHART_CASES = [
 # A case has a file, a pattern, the replacement of its first match, and a part of the expected report.
 FIELD = r"(?m)^  uint64 \w+ = (\d+);"
 TYPES_PROTO, STORED_PROTO = f"{PROTOS}/pyramid/v1/types.proto", f"{PROTOS}/pyramid/stored/v1/stored.proto"
+RAFT_PROTO = f"{PROTOS}/pyramid/v1/raft.proto"
 PROTO_CASES = [
     (TYPES_PROTO, FIELD, r"uint64 renamed = \1;", "changed name"),
-    (STORED_PROTO, FIELD, "", "without reserving"),
-    (f"{PROTOS}/pyramid/v1/raft.proto", r"rpc Vote\(", "rpc Renamed(", "was deleted"),
+    (STORED_PROTO, FIELD, r"reserved \1;", "was deleted"),
+    (RAFT_PROTO, FIELD, "", "without reserving"),
+    (RAFT_PROTO, r"rpc Vote\(", "rpc Renamed(", "was deleted"),
     (TYPES_PROTO, FIELD, r"\g<0> string added = 999;", HARMLESS),
-    (STORED_PROTO, FIELD, r"reserved \1;", HARMLESS),
+    (RAFT_PROTO, FIELD, r"reserved \1;", HARMLESS),
 ]
 CLI, METRICS = names.SOURCES["commands"], names.SOURCES["metrics"]
 NAME_CASES = [

@@ -21,7 +21,7 @@ use pyramid_writer::recover::{Options, Recovery, VerifyOptions};
 use pyramid_writer::task::Task::{self, Archiver, Shipper};
 
 use self::check::{assert_continues, assert_records, assert_serves};
-use self::files::{BUCKET, GoldenWriter, NEXT, PRODUCER_FENCED, PRUNED, REPLICAS};
+use self::files::{BUCKET, FENCED, GoldenWriter, NEXT, PRUNED, REPLICAS};
 use crate::machine::Machine;
 use crate::recover::{FROM_CHUNKS, TAKE_OVER, lose_snapshots_if, open, recover};
 use crate::replicas::{ALL_REPLICAS, Cluster};
@@ -106,9 +106,9 @@ async fn three_replicas_continue_on_their_data_directories() {
 
 #[tokio::test(start_paused = true)]
 async fn fenced_replica_stays_fenced() {
-    for golden in GoldenWriter::all().filter(|it| it.has_directory(PRODUCER_FENCED)) {
+    for golden in GoldenWriter::all().filter(|it| it.has_directory(FENCED)) {
         let mut machine = golden.machine();
-        machine.disk = golden.disk(PRODUCER_FENCED);
+        machine.disk = golden.disk(FENCED);
         // This replica does not read `cluster.json`, so only its directory can have the reason.
         let config = Config { read_only: true, ..golden.config(&machine) };
         let writer = machine.start_with(config, |_| {}).await;

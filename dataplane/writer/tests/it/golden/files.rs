@@ -28,7 +28,7 @@ pub(super) const NEXT: &str = "next";
 pub(super) const BUCKET: &str = "bucket";
 pub(super) const PRUNED: &str = "pruned";
 pub(super) const REPLICAS: [&str; 3] = ["replica-0", "replica-1", "replica-2"];
-pub(super) const PRODUCER_FENCED: &str = "fenced";
+pub(super) const FENCED: &str = "fenced";
 
 const RELEASES_FILE: &str = "releases.txt";
 const EXPECTED_FILE: &str = "expected.json";

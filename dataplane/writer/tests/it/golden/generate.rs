@@ -32,7 +32,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::coverage::missing_kinds;
 use super::expected::{Expected, Position, Skip, Subscription};
-use super::files::{self, GoldenWriter, PRODUCER_FENCED, PRUNED, REPLICAS, set_keys};
+use super::files::{self, FENCED, GoldenWriter, PRUNED, REPLICAS, set_keys};
 use super::record::request;
 use crate::harness::{BINARY_SEGMENT_FLAGS, CLUSTER, Writer, subscription, wait_until};
 use crate::machine::Machine;
@@ -486,7 +486,7 @@ async fn replicated() -> GoldenWriter {
         cluster.power_off(replica).await;
     }
     let mut golden = GoldenWriter::new(&expected, KEYS, &store);
-    golden.add_disk(PRODUCER_FENCED, &fenced);
+    golden.add_disk(FENCED, &fenced);
     for (directory, machine) in REPLICAS.into_iter().zip(&cluster.machines) {
         golden.add_disk(directory, &machine.disk);
     }
