@@ -68,7 +68,7 @@ pub const ANY_ACCOUNT: &str = "*";
     printcolumn(
         name = "Recovery-Point",
         type_ = "date",
-        json_path = ".status.recoveryPoint",
+        json_path = ".status.recoveryPointTime",
         description = "The age of the oldest record that is not archived in the bucket yet",
         priority = 1
     ),
@@ -215,7 +215,7 @@ pub struct StreamStatus {
     /// All records appended before this time are archived in the bucket. Unset unless the archive
     /// is over a minute late.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recovery_point: Option<Time>,
+    pub recovery_point_time: Option<Time>,
     /// The current conditions of the Stream. Known types are Ready, Accepted, Programmed, Deleting
     /// and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

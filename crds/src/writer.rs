@@ -159,7 +159,7 @@ const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
     printcolumn(
         name = "Recovery-Point",
         type_ = "date",
-        json_path = ".status.recoveryPoint",
+        json_path = ".status.recoveryPointTime",
         description = "The age of the oldest record that is not archived in the bucket yet",
         priority = 1
     ),
@@ -589,7 +589,7 @@ pub struct WriterStatus {
     /// All records appended before this time are archived in the bucket. Later records would be lost
     /// with the volumes. Unset unless the archive is over a minute late.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recovery_point: Option<Time>,
+    pub recovery_point_time: Option<Time>,
     /// The result of the most recent recovery, from the bucket or from a surviving replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<RecoverySummary>,

@@ -31,7 +31,7 @@ HEADER_LEN, HASH_LEN = 72, 32
 PAGE_CHUNKS, CHUNK_RECORDS, CHUNK_BYTES = 900, 8_000, 8 << 20
 SLOW_STREAMS = 20
 # With these flags, snapshots and deletions follow within seconds.
-SHORT_WAITS = ["--chunk-age", "2s", "--url-lifetime", "2s"]
+SHORT_WAITS = ["--chunk-age", "2s", "--chunk-url-lifetime", "2s"]
 
 sys.path.append(str(HERE.parents[1] / "dataplane/protocol/proto"))
 stored = grpc.protos("pyramid/stored/v1/stored.proto")

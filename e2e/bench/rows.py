@@ -109,7 +109,7 @@ def one_append(system, *flags):
 def one_append_and_its_syncs(system):
     latency, before = one_append(system), system.count_syncs()
     # One stream suffices, and `pyramid bench` would also sync to create and delete the others.
-    appends = append(system, seconds=SECONDS, streams=1)["appends"]
+    appends = append(system, seconds=SECONDS, streams=1)["append_count"]
     return latency | {SYNCS: (system.count_syncs() - before) / appends / system.replicas}
 
 
@@ -127,7 +127,7 @@ def batches(records):
         report = append(system, *(["--shipped"] if is_pyramid else []), **shape)
         if is_pyramid:
             system.wait_for_archive()
-        millions = report["appends"] * records / 1e6
+        millions = report["append_count"] * records / 1e6
         figures = {RATE: report["rate"]["records_per_second"], CPU: (used() - before) / millions,
                    SERVER_CPU: (system.processor_seconds() - servers_before) / millions}
         if is_pyramid:

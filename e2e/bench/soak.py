@@ -35,7 +35,7 @@ BUSY_FLAGS = ("--max-bytes", "256MiB")
 SLOW_FLAGS = ("--chunk-age", "1s")
 # Each replica has the memory of a default Pod. The short waits let deletions follow within minutes.
 WRITER_FLAGS = ("--max-memory-bytes", "3GiB", "--max-wal-bytes", "2GiB", "--chunk-age", "30s",
-                "--url-lifetime", "15s")
+                "--chunk-url-lifetime", "15s")
 SAMPLES = 120
 # The summary compares the second and the last of this many parts. The first one is the warm-up.
 PARTS = 4

@@ -60,5 +60,5 @@ class Manifests(TestCase):
         self.start_dev("-f", "billing.yaml")
         for shards, expected in [(4, 4), (1, 4), (16, 16)]:
             self.save("billing.yaml", subscription(shards))
-            self.assertEqual(json.loads(self.pyramid("sub", "ls", "--output=json"))["shards"], expected)
+            self.assertEqual(json.loads(self.pyramid("sub", "ls", "--output=json"))["shard_count"], expected)
         self.assertIn("warning: subscription billing keeps its 4 shards", self.logged())

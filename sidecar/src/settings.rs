@@ -55,7 +55,7 @@ impl StreamSettings {
             retry_token: assignment.retry_token.clone(),
             parking: assignment.parking.as_ref().map(|parking| ParkingTarget {
                 stream: parking.stream.clone(),
-                in_a_row_max: parking.in_a_row_max,
+                in_a_row_max: parking.max_in_a_row,
                 refusal: Some(assigned.parking_refusal.clone()).filter(|text| !text.is_empty()),
             }),
             parked: up_to.map(|up_to| ParkedRun { up_to, records: assigned.parked_in_a_row }),

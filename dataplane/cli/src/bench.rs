@@ -230,12 +230,12 @@ async fn run_append(
     text.extend(missed_rate);
     text.push_str(&format_disruptions(&appended, args.idempotent));
     let json = json!({
-        "producers": producers,
+        "producer_count": producers,
         "records_per_append": records,
         "record_bytes": record_bytes,
         "in_flight": in_flight,
         "seconds": appended.elapsed.as_secs_f64(),
-        "appends": written,
+        "append_count": written,
         "rate": rate.to_json(),
         "latency_ms": latency.map(LatencySummary::to_json),
         "longest_pause_ms": millis(appended.longest_pause),
@@ -343,9 +343,9 @@ async fn run_read(
         pluralize(records, "record")
     );
     let json = json!({
-        "records": records,
+        "record_count": records,
         "record_bytes": record_bytes,
-        "readers": readers,
+        "reader_count": readers,
         "from_writer": live.to_json(),
         "from_chunks": chunks.to_json(),
     });

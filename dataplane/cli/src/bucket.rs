@@ -113,7 +113,9 @@ impl BucketArgs {
         if let StoreSettings::Directory(directory) = &settings
             && !directory.is_dir()
         {
-            bail!("directory {} does not exist; check --object-store", directory.display());
+            let error =
+                anyhow!("directory {} does not exist; check --object-store", directory.display());
+            return Err(error.context(StoreUnavailableError));
         }
         let store = settings.open_to_read().await;
         let store = store.map_err(anyhow::Error::from).context(StoreUnavailableError)?;

@@ -147,7 +147,7 @@ fn issue(args: IssueArgs, output: &mut Output) -> anyhow::Result<()> {
     let json = json!({
         "identity": identity.as_str(),
         "directory": out.display().to_string(),
-        "not_after_ms": not_after_ms,
+        "expiry_time_ms": not_after_ms,
     });
     output.print(&text, &json)
 }

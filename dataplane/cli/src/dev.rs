@@ -83,7 +83,8 @@ const LOG_HEADING: &str = "Log options";
 const STOPPED_MESSAGE: &str = "stopped; all acknowledged records are on disk";
 
 /// The flags that come with the Writer's settings, but that few users of `pyramid dev` need.
-const HIDDEN_FLAGS: [&str; 4] = ["restore-cluster-file", "read-only", "url-lifetime", "orphan-age"];
+const HIDDEN_FLAGS: [&str; 4] =
+    ["restore-cluster-file", "read-only", "chunk-url-lifetime", "orphan-age"];
 
 fn hide_rare_flag(flag: clap::Arg) -> clap::Arg {
     let is_rare = flag.get_long().is_some_and(|name| HIDDEN_FLAGS.contains(&name));

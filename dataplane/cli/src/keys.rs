@@ -279,7 +279,7 @@ async fn end_window(
     // A key that was added while an older one was retiring may have missed this end.
     let active = keys.iter().find(|key| key.active);
     parts.extend(active.map(|key| format!("key {} stays in use", key.id)));
-    output.print(&parts.join("; "), &json!({ "unused": unused }))
+    output.print(&parts.join("; "), &json!({ "unused_keys": unused }))
 }
 
 /// Checks that the rotation has started, because an end of the window does not cover a later one.
@@ -387,7 +387,7 @@ fn to_json(key: &pb::KekInfo) -> Value {
         "stream_count": key.stream_count,
         "state": key_state(key),
         "waiting": waiting,
-        "needed_until_ms": key.needed_until_ms,
+        "needed_until_time_ms": key.needed_until_ms,
     })
 }
 

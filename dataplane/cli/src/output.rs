@@ -345,6 +345,11 @@ pub(crate) fn format_time(time_ms: u64) -> String {
     format!("{:.3}", time.unwrap_or(Timestamp::MAX))
 }
 
+/// Returns a time for JSON output, in which an unknown time is `null` instead of 0.
+pub(crate) fn known_time(time_ms: u64) -> Option<u64> {
+    (time_ms > 0).then_some(time_ms)
+}
+
 /// Parses an RFC 3339 time, a number of milliseconds since the Unix epoch, or a time relative to
 /// this machine's clock.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {

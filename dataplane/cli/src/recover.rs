@@ -26,7 +26,9 @@ use crate::bucket::{
 };
 use crate::dev_dir::{self, DATA_DIR, store};
 use crate::exit::ProblemsError;
-use crate::output::{Output, format_table, format_time, ignore_closed, pluralize, shell_quote};
+use crate::output::{
+    Output, format_table, format_time, ignore_closed, known_time, pluralize, shell_quote,
+};
 use crate::stream::cursor;
 
 #[derive(Debug, clap::Args)]
@@ -388,7 +390,7 @@ pub(crate) fn streams_json(report: &RecoveryReport) -> Vec<Value> {
             "stream_id": stream.stream_id.get(),
             "first_offset": stream.first_offset.get(),
             "next_offset": stream.next_offset.get(),
-            "newest_time_ms": stream.newest_ms,
+            "last_time_ms": stream.newest_ms,
             "missing_ranges": missing.collect::<Vec<_>>(),
             "missing_objects": objects.map(ToString::to_string).collect::<Vec<_>>(),
             "accepted_ranges": stream.accepted.iter().map(range_json).collect::<Vec<_>>(),
@@ -411,13 +413,13 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, is_recovered: bool) -> 
         "epoch": report.epoch,
         "snapshot": report.snapshot.as_ref().map(ToString::to_string),
         "log_index": report.index,
-        "log_time_ms": report.time_ms,
+        "log_time_ms": known_time(report.time_ms),
         "losses": report.losses.iter().map(loss_json).collect::<Vec<_>>(),
-        "newest_time_ms": report.newest_ms,
+        "newest_time_ms": known_time(report.newest_ms),
         "left_out": report.tail.iter().map(loss_json).collect::<Vec<_>>(),
         "warnings": warnings.collect::<Vec<_>>(),
         "rebuilt_objects": report.rebuilt_objects.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "unchecked_chunks": report.unchecked_chunks,
+        "unchecked_chunk_count": report.unchecked_chunks,
         "ignored_objects": ignored.collect::<Vec<_>>(),
         "streams": streams_json(report),
     })

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::bucket::{self, BucketArgs};
 use crate::dev_dir::DATA_DIR;
 use crate::exit::EXIT_PROBLEMS;
-use crate::output::{Output, format_bytes, format_time, ignore_closed, pluralize};
+use crate::output::{Output, format_bytes, format_time, ignore_closed, known_time, pluralize};
 use crate::recover::{end_line, stream_table, streams_json};
 
 /// The maximum number of findings, and of notes, in text output.
@@ -29,7 +29,8 @@ Examples:
     --store-region eu-central-1 --kek-file kek
 
 Plans a recovery, and then reads and decrypts the objects of the recovery window and a sample of the
-older chunks. It changes nothing, and is safe while the Writer is running.
+older chunks. It changes nothing, and is safe while the Writer is running. It does not yet see the
+chunks that were shipped within the last archive interval, which is 2 s by default.
 
 Exit codes:
   0   No problems were found
@@ -114,11 +115,11 @@ fn to_json(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
     json!({
         "clean": verified.findings.is_empty(),
         "cluster_id": cluster_id.to_string(),
-        "log_time_ms": report.time_ms,
-        "earliest_time_ms": verified.earliest_ms,
-        "chunks_read": verified.chunks_read,
-        "bytes_read": verified.bytes_read,
-        "chunks_skipped": verified.chunks_skipped,
+        "log_time_ms": known_time(report.time_ms),
+        "earliest_time_ms": known_time(verified.earliest_ms),
+        "read_chunk_count": verified.chunks_read,
+        "read_bytes": verified.bytes_read,
+        "skipped_chunk_count": verified.chunks_skipped,
         "streams": streams_json(report),
         "findings": list(&verified.findings),
         "notes": list(&verified.notes),

@@ -62,7 +62,7 @@ impl Producer {
         };
         let ready = client.init_producer(request).await?;
         let pb::InitProducerResponse { id, epoch, next_sequence, .. } = ready;
-        let in_flight_max = usize::try_from(ready.in_flight_max)
+        let in_flight_max = usize::try_from(ready.max_in_flight)
             .unwrap_or(usize::MAX)
             .clamp(1, options.in_flight_max.max(1));
         let session =

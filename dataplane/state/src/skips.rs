@@ -42,7 +42,7 @@ pub fn check_skips_and_parking(subscription: &Subscription) -> Result<(), String
         ));
     }
     if !(1..=PARKED_IN_A_ROW_MAX).contains(in_a_row_max) {
-        return Err(format!("parking: in_a_row_max must be from 1 to {PARKED_IN_A_ROW_MAX}"));
+        return Err(format!("parking: max_in_a_row must be from 1 to {PARKED_IN_A_ROW_MAX}"));
     }
     Ok(())
 }

@@ -40,7 +40,7 @@ pub use self::{
     },
     format::{
         ChunkHeader, ChunkOutline, DIGEST_LEN, DIGEST_START, DamagedError, DigestChain, Digests,
-        FRAMES_MAX, Frame, HEAD_LEN_MAX, HEADER_LEN, PLAIN_BYTES_MAX, READABLE_VERSIONS,
+        FRAMES_MAX, Frame, HEAD_LEN_MAX, HEADER_LEN, PLAIN_BYTES_MAX, READABLE_VERSIONS, VERSION,
         newer_version, outline,
     },
     reader::{ChunkReader, FRAMES_AHEAD_MAX, LocateError, ReadError, StartPosition, location},

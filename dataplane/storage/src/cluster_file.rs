@@ -9,9 +9,14 @@
 //! It is replaced only by conditional writes, and it is the only unencrypted object because it
 //! holds no secret. A Writer stops when it reads an incarnation other than its own. `challenger` is
 //! present only while another Writer is checking whether the holder is still running.
+//!
+//! Every later format must keep `cluster_id` and `format`, by which an older Writer recognizes it.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::{
     cluster_id::{ClusterId, decode_hex},
@@ -57,16 +62,24 @@ pub enum Error {
     /// The request to the object store failed. The source error determines whether to retry.
     #[error("access the cluster file")]
     Store(#[source] object_store::Error),
-    /// The file belongs to another cluster or has an unsupported format. The caller must stop.
+    /// The file belongs to another cluster or is damaged. The caller must not use the objects.
     #[error(
-        "{key} is not a format {FORMAT} cluster file for this cluster; run the version that \
-         wrote it, or change --store-prefix if another program wrote it"
+        "{key} is not a format {FORMAT} cluster file for this cluster; restore it if it is \
+         damaged, or change --store-prefix if another program wrote it"
     )]
     InvalidFile { key: String },
+    /// The file is well-formed and belongs to this cluster, but has a higher format or an unknown
+    /// member. The caller must stop.
+    #[error("{key} was written by a newer version; use that version")]
+    Unsupported {
+        key: String,
+        /// What was read. A bit flipped in transit can cause this error, but not twice with the same
+        /// content.
+        content: Bytes,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct ClusterFileJson {
     cluster_id: String,
     epoch: u32,
@@ -75,15 +88,25 @@ struct ClusterFileJson {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     challenger: Option<String>,
     format: u32,
+    #[serde(flatten)]
+    unknown: BTreeMap<String, Value>,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct JsonHolder {
     place: String,
     running: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     term: Option<u64>,
+    #[serde(flatten)]
+    unknown: BTreeMap<String, Value>,
+}
+
+/// The members that every format has.
+#[derive(Deserialize)]
+struct JsonHeader {
+    cluster_id: String,
+    format: u32,
 }
 
 /// Writes the file of a new cluster.
@@ -128,8 +151,8 @@ async fn put(
 ///
 /// # Errors
 ///
-/// Returns [`object_store::Error::NotFound`] if it does not exist, and [`Error::InvalidFile`] if it
-/// has another cluster id or format.
+/// Returns [`object_store::Error::NotFound`] if it does not exist, [`Error::Unsupported`] if a newer
+/// version wrote it, and [`Error::InvalidFile`] if it is damaged or has another cluster id.
 pub async fn read(
     store: &dyn ObjectStore,
     names: &ObjectNames,
@@ -138,7 +161,18 @@ pub async fn read(
     let object = store.get(&key, 0..BYTES_MAX).await.map_err(Error::Store)?;
     let file =
         ClusterFile::decode(&object.bytes).filter(|file| file.cluster_id == names.cluster_id());
+    if file.is_none() && is_from_newer_version(&object.bytes, names.cluster_id()) {
+        return Err(Error::Unsupported { key: key.to_string(), content: object.bytes });
+    }
     file.zip(object.version).ok_or_else(|| Error::InvalidFile { key: key.to_string() })
+}
+
+/// Returns whether `bytes` is a file of this cluster that has a higher format, or that is valid
+/// except for unknown members.
+fn is_from_newer_version(bytes: &[u8], cluster_id: ClusterId) -> bool {
+    let Ok(header) = serde_json::from_slice::<JsonHeader>(bytes) else { return false };
+    let has_unknown = ClusterFile::decode_known(bytes).is_some_and(|(_, has_unknown)| has_unknown);
+    header.cluster_id == cluster_id.to_string() && (header.format > FORMAT || has_unknown)
 }
 
 impl ClusterFile {
@@ -149,27 +183,40 @@ impl ClusterFile {
             cluster_id: cluster_id.to_string(),
             epoch: *epoch,
             incarnation: hex::encode(incarnation),
-            holder: JsonHolder { place: hex::encode(place), running, term },
+            holder: JsonHolder {
+                place: hex::encode(place),
+                running,
+                term,
+                unknown: BTreeMap::new(),
+            },
             challenger: challenger.map(hex::encode),
             format: FORMAT,
+            unknown: BTreeMap::new(),
         };
         serde_json::to_vec(&json).expect("strings and numbers always serialize")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let ClusterFileJson { cluster_id, epoch, incarnation, holder, challenger, format } =
+        let (file, has_unknown) = Self::decode_known(bytes)?;
+        (!has_unknown).then_some(file)
+    }
+
+    /// Decodes the members that this build knows, and returns whether there are others.
+    fn decode_known(bytes: &[u8]) -> Option<(Self, bool)> {
+        let ClusterFileJson { cluster_id, epoch, incarnation, holder, challenger, format, unknown } =
             serde_json::from_slice(bytes).ok()?;
         if format != FORMAT {
             return None;
         }
         let (cluster_id, incarnation) = (cluster_id.parse().ok()?, decode_hex(&incarnation)?);
-        let JsonHolder { place, running, term } = holder;
+        let has_unknown = !unknown.is_empty() || !holder.unknown.is_empty();
+        let JsonHolder { place, running, term, .. } = holder;
         let holder = ClusterHolder { place: decode_hex(&place)?, running, term };
         let challenger = match challenger {
             Some(id) => Some(decode_hex(&id)?),
             None => None,
         };
-        Some(Self { cluster_id, epoch, incarnation, holder, challenger })
+        Some((Self { cluster_id, epoch, incarnation, holder, challenger }, has_unknown))
     }
 }
 
@@ -195,7 +242,9 @@ mod tests {
     fn store_error(error: Error) -> object_store::Error {
         match error {
             Error::Store(error) => error,
-            Error::InvalidFile { key } => panic!("unexpected format of {key}"),
+            Error::InvalidFile { key } | Error::Unsupported { key, .. } => {
+                panic!("unexpected format of {key}")
+            }
         }
     }
 
@@ -246,24 +295,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_cluster_or_format_is_rejected() {
+    async fn invalid_file_is_distinguished_from_a_newer_one() {
         let store = MemoryStore::new();
         create(&store, &names(), &file(7)).await.unwrap();
         let good = store.objects()[0].1.clone();
         let good = std::str::from_utf8(&good).unwrap();
+        let higher_format = good.replace("\"format\":1", "\"format\":2");
+        for newer in [
+            higher_format.clone(),
+            higher_format.replace("\"epoch\":7", "\"epochs\":[7]"),
+            good.replace("\"epoch\":7", "\"epoch\":7,\"more\":1"),
+            good.replace("\"running\"", "\"more\":1,\"running\""),
+        ] {
+            let (key, content) = (names().cluster_file().to_string(), Bytes::from(newer));
+            store.tamper(&names().cluster_file(), content.clone());
+            assert_eq!(read(&store, &names()).await, Err(Error::Unsupported { key, content }));
+        }
         for bad in [
             "",
             "{}",
             "[]",
             &good.replace("\"format\":1", "\"format\":0"),
-            &good.replace("\"format\":1", "\"format\":2"),
+            &higher_format.replace("c1c1", "c2c2"),
+            higher_format.trim_end_matches('}'),
             &good.replace("c1c1", "c2c2"),
             &good.replace("abab", "ABAB"),
             &good.replace("cdcd", "CDCD"),
             &good.replace("\"format\"", "\"challenger\":\"ef\",\"format\""),
             &good.replace("\"epoch\":7", "\"epoch\":-7"),
-            &good.replace("\"epoch\":7", "\"epoch\":7,\"more\":1"),
-            &good.replace("\"running\"", "\"more\":1,\"running\""),
+            &good.replace("\"epoch\"", "\"dpoch\""),
             &format!("{good}{good}"),
         ] {
             store.tamper(&names().cluster_file(), Bytes::copy_from_slice(bad.as_bytes()));

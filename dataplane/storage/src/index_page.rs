@@ -61,8 +61,9 @@ pub fn open(
     let identity = identity(names.cluster_id(), stream_id, page.r);
     let content = match sealed_object::open(&identity, bytes, &stream_key.index_keys()) {
         Ok(content) => content,
-        Err(error @ sealed_object::OpenError::Unsupported) => {
-            return Err(OpenError::of(object.as_str(), error));
+        // The hash in the reference has authenticated it.
+        Err(sealed_object::OpenError::Unsupported) => {
+            return Err(OpenError::Unsupported { object: object.to_string(), is_authentic: true });
         }
         Err(_) => return Err(damaged()),
     };

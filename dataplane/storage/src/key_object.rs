@@ -69,7 +69,11 @@ pub enum OpenError {
     /// The object has an unknown version, codec, cipher or field. It must not be replaced, skipped or
     /// deleted.
     #[error("{object} was written by a newer version; upgrade to that version")]
-    Unsupported { object: String },
+    Unsupported {
+        object: String,
+        /// Whether the object was authenticated. If not, it may also be damaged.
+        is_authentic: bool,
+    },
 }
 
 impl OpenError {
@@ -78,7 +82,7 @@ impl OpenError {
         let object = object.to_owned();
         match error {
             DecodeError::Malformed(_) => Self::Damaged(DamagedError { object }),
-            DecodeError::Unknown => Self::Unsupported { object },
+            DecodeError::Unknown => Self::Unsupported { object, is_authentic: true },
         }
     }
 
@@ -88,7 +92,9 @@ impl OpenError {
         match error {
             sealed_object::OpenError::UnknownKek { kek_id } => Self::UnknownKek { object, kek_id },
             sealed_object::OpenError::WrongKek { kek_id } => Self::WrongKek { object, kek_id },
-            sealed_object::OpenError::Unsupported => Self::Unsupported { object },
+            sealed_object::OpenError::Unsupported => {
+                Self::Unsupported { object, is_authentic: false }
+            }
             sealed_object::OpenError::Damaged => Self::Damaged(DamagedError { object }),
         }
     }

@@ -300,9 +300,9 @@ pub struct LimitArgs {
 pub struct DeletionArgs {
     /// Lifetime of the chunk URLs that are given to readers (1s to 1w). A chunk stays for at least
     /// twice as long after it is trimmed or deleted.
-    #[arg(long, env = "PYRAMID_URL_LIFETIME", default_value = "5m", value_name = "DURATION",
+    #[arg(long, env = "PYRAMID_CHUNK_URL_LIFETIME", default_value = "5m", value_name = "DURATION",
         value_parser = duration::within(URL_LIFETIMES))]
-    pub url_lifetime: Duration,
+    pub chunk_url_lifetime: Duration,
 
     /// How far back a recovery can end, and how far a copy of the bucket may lag (1s to 30d). A
     /// deleted stream or an old key leaves the object store after one to three such windows.
@@ -416,7 +416,7 @@ impl ReplicaArgs {
             claim,
             raft,
         } = self;
-        let DeletionArgs { url_lifetime, recovery_window, orphan_age } = waits;
+        let DeletionArgs { chunk_url_lifetime, recovery_window, orphan_age } = waits;
         let memory = limits.memory()?;
         let LimitArgs { chunk_bytes, chunk_age, max_wal_bytes, segment_bytes, .. } = limits;
         let (object_store, store_prefix) = objects.into_settings(&object_store)?;
@@ -436,7 +436,7 @@ impl ReplicaArgs {
                 chunk_bytes_max: chunk_bytes_max(memory.uploads, chunk_bytes),
                 chunk_age,
                 chunk_memory_bytes_max: memory.uploads,
-                delete_wait: 2 * url_lifetime,
+                delete_wait: 2 * chunk_url_lifetime,
                 recovery_window,
                 orphan_age,
                 archive_interval: limits.archive_interval,
@@ -444,7 +444,7 @@ impl ReplicaArgs {
                 live_index_bytes_max: memory.live_index,
                 index: IndexLimits::new(memory.unpaged_bytes_max()),
             },
-            url_lifetime,
+            url_lifetime: chunk_url_lifetime,
             wal_bytes_max: max_wal_bytes,
             segment_bytes,
             checkpoint_bytes: CHECKPOINT_BYTES,
@@ -467,7 +467,7 @@ impl Config {
             format!("--chunk-bytes={chunk_bytes}"),
             format!("--chunk-age={}", duration::format(chunk_age)),
             format!("--archive-interval={}", duration::format(self.chunks.archive_interval)),
-            format!("--url-lifetime={}", duration::format(self.url_lifetime)),
+            format!("--chunk-url-lifetime={}", duration::format(self.url_lifetime)),
             format!("--recovery-window={}", duration::format(recovery_window)),
             format!("--orphan-age={}", duration::format(orphan_age)),
             format!("--election-timeout={}", duration::format(self.timing.election_min)),
@@ -517,16 +517,21 @@ mod tests {
     #[test]
     fn delete_wait_is_twice_the_url_lifetime() {
         let wait = |flags: &[&str]| config(flags).unwrap().chunks.delete_wait.as_secs();
-        assert_eq!([wait(&[]), wait(&["--url-lifetime=3s"])], [600, 6]);
+        assert_eq!([wait(&[]), wait(&["--chunk-url-lifetime=3s"])], [600, 6]);
     }
 
     #[test]
     fn durations_have_their_documented_defaults() {
         let ReplicaArgs { limits, waits, raft, .. } = parse(&[]).unwrap();
         assert_eq!(raft.election_timeout, RaftArgs::default().election_timeout);
-        let DeletionArgs { url_lifetime, recovery_window, orphan_age } = waits;
-        let defaults =
-            [limits.chunk_age, limits.archive_interval, url_lifetime, recovery_window, orphan_age];
+        let DeletionArgs { chunk_url_lifetime, recovery_window, orphan_age } = waits;
+        let defaults = [
+            limits.chunk_age,
+            limits.archive_interval,
+            chunk_url_lifetime,
+            recovery_window,
+            orphan_age,
+        ];
         assert_eq!(defaults, [3_600, 2, 300, 3_600, 86_400].map(Duration::from_secs));
     }
 
@@ -536,7 +541,7 @@ mod tests {
             ("election-timeout", &["100ms", "1m"], &["500", "99ms", "1m1ms"]),
             ("chunk-age", &["1ms", "9999w"], &["1000", "0s"]),
             ("archive-interval", &["100ms", "10m"], &["2000", "99ms", "10m1ms"]),
-            ("url-lifetime", &["1s", "1w"], &["300", "999ms", "1w1ms"]),
+            ("chunk-url-lifetime", &["1s", "1w"], &["300", "999ms", "1w1ms"]),
             ("recovery-window", &["1s", "30d"], &["3600", "999ms", "30d1ms"]),
             ("orphan-age", &["0s", "9999w"], &["86400"]),
         ];

@@ -77,7 +77,7 @@ func measureAppends(shape shape, connect func() (producer, error)) (report, erro
 		return nil, err
 	}
 	seconds, all := time.Since(begin).Seconds(), slices.Concat(latencies...)
-	return report{"appends": started.Load(), "rate": rate(len(all)*shape.records, shape, seconds), "latency_ms": latency(all)}, nil
+	return report{"append_count": started.Load(), "rate": rate(len(all)*shape.records, shape, seconds), "latency_ms": latency(all)}, nil
 }
 
 // measurePushes appends at a steady rate. Latency is measured from the time at which a record was due.

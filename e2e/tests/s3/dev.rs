@@ -117,7 +117,7 @@ async fn verify_detects_chunks_missing_from_the_bucket() {
     let chunks: Vec<&ObjectKey> =
         objects.iter().map(|object| &object.key).filter(is_chunk).collect();
     assert!(chunks.len() > 10, "{} chunks", chunks.len());
-    assert_eq!(report["chunks_read"], json!(chunks.len()));
+    assert_eq!(report["read_chunk_count"], json!(chunks.len()));
     for gone in [chunks[chunks.len() / 2], chunks[chunks.len() - 1]] {
         let len = objects.iter().find(|object| object.key == *gone).unwrap().len;
         let bytes = store.get(gone, 0..len).await.unwrap().bytes;

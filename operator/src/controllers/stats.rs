@@ -62,7 +62,7 @@ async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<WriterRe
             };
             let since_ms = shown_point_ms(cache, &bootstrapped, since_ms);
             let status = json!(writer.status);
-            let fields = vec![("recoveryPoint", json!(log_time(since_ms)))];
+            let fields = vec![("recoveryPointTime", json!(log_time(since_ms)))];
             write_stats(cache, &mut throttle, writer, status, fields).await;
         }
     }
@@ -135,7 +135,7 @@ fn changed_stats(
         let current = [numbers.first_offset, numbers.next_offset, numbers.size_bytes];
         [status.first_offset, status.next_offset, status.size_bytes]
             == current.map(to_i64).map(Some)
-            && status.recovery_point == log_time(numbers.recovery_point_ms)
+            && status.recovery_point_time == log_time(numbers.recovery_point_ms)
     });
     (!is_shown).then_some(numbers)
 }
@@ -191,7 +191,7 @@ fn stream_fields(numbers: StreamStats) -> Vec<(&'static str, Value)> {
         ("firstOffset", json!(to_i64(numbers.first_offset))),
         ("nextOffset", json!(to_i64(numbers.next_offset))),
         ("sizeBytes", json!(to_i64(numbers.size_bytes))),
-        ("recoveryPoint", json!(log_time(numbers.recovery_point_ms))),
+        ("recoveryPointTime", json!(log_time(numbers.recovery_point_ms))),
     ]
 }
 
@@ -357,7 +357,7 @@ mod tests {
             ("firstOffset", json!(3)),
             ("nextOffset", json!(9)),
             ("sizeBytes", json!(120)),
-            ("recoveryPoint", json!("2030-01-01T00:00:00Z")),
+            ("recoveryPointTime", json!("2030-01-01T00:00:00Z")),
         ];
         assert_eq!(stream_fields(StreamStats::from(&info)), expected);
         let most = pb::StreamInfo { shipped_bytes: u64::MAX, unshipped_bytes: 1, ..info };

@@ -588,9 +588,9 @@ mod tests {
     async fn status_update_omits_the_recovery_point() {
         let mut writer = new_writer();
         let since = fixture::from(json!("2030-01-01T00:00:00Z"));
-        writer.status.as_mut().unwrap().recovery_point = Some(since);
+        writer.status.as_mut().unwrap().recovery_point_time = Some(since);
         let (reported, _) = reconcile_with_failures(&writer, 403).await;
-        assert_eq!((reported.len(), reported[0].get("recoveryPoint")), (1, None));
+        assert_eq!((reported.len(), reported[0].get("recoveryPointTime")), (1, None));
     }
 
     #[tokio::test(start_paused = true)]

@@ -103,7 +103,7 @@ spec:
             - {name: PYRAMID_CHUNK_BYTES, value: "1572864"}
             - {name: PYRAMID_CHUNK_AGE, value: "600s"}
             - {name: PYRAMID_MAX_WAL_BYTES, value: "34359738368"}
-            - {name: PYRAMID_URL_LIFETIME, value: "300s"}
+            - {name: PYRAMID_CHUNK_URL_LIFETIME, value: "300s"}
             - {name: PYRAMID_LOG_FORMAT, value: "json"}
             - {name: PYRAMID_INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
           ports:

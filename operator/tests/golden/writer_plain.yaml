@@ -90,7 +90,7 @@ spec:
             - {name: PYRAMID_OBJECT_STORE, value: "s3://acme-events"}
             - {name: PYRAMID_STORE_PREFIX, value: "shop/billing"}
             - {name: PYRAMID_MAX_WAL_BYTES, value: "6442450920"}
-            - {name: PYRAMID_URL_LIFETIME, value: "300s"}
+            - {name: PYRAMID_CHUNK_URL_LIFETIME, value: "300s"}
             - {name: PYRAMID_LOG_FORMAT, value: "json"}
             - {name: PYRAMID_INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
           ports:

@@ -12,10 +12,10 @@ use crate::skips::{add_skip, omitted, retry, start_with_fault, values_without};
 use crate::{TestPusher, wait_for_report, wait_for_state, writer_with_stream};
 
 /// Starts [`writer_with_stream`], with parking in stream `p`.
-async fn writer_with_parking(in_a_row_max: u32) -> FakeWriter {
+async fn writer_with_parking(max_in_a_row: u32) -> FakeWriter {
     let writer = writer_with_stream().await;
     writer.create("p");
-    let parking = pb::Parking { stream: "p".to_owned(), in_a_row_max };
+    let parking = pb::Parking { stream: "p".to_owned(), max_in_a_row };
     writer.change_assignment("s", |assignment| assignment.parking = Some(parking));
     writer
 }

@@ -47,7 +47,7 @@ async fn pod_parks_without_an_append_annotation() {
     let (env, application, writer, _issuer) = start_published_env().await;
     // The bootstrap configuration does not list this stream.
     writer.create("shop/parked");
-    let parking = pb::Parking { stream: "shop/parked".to_owned(), in_a_row_max: 1 };
+    let parking = pb::Parking { stream: "shop/parked".to_owned(), max_in_a_row: 1 };
     writer.change_assignment("shop/projector", |assignment| assignment.parking = Some(parking));
     application.set_fault(ORDERS_STREAM, Some(ApplicationFault::RejectAt(1)));
     let config = pod::Config { append: Vec::new(), ..env.config(&["projector"]) };

@@ -344,7 +344,7 @@ async fn skip_leaves_out_its_range_or_only_its_key() {
 async fn each_shard_counts_its_own_parked_records() {
     let (writer, application) = start(4, 2).await;
     writer.create("p");
-    let parking = pb::Parking { stream: "p".to_owned(), in_a_row_max: 2 };
+    let parking = pb::Parking { stream: "p".to_owned(), max_in_a_row: 2 };
     writer.change_assignment("s", |assignment| assignment.parking = Some(parking));
     application.set_fault("a#1/4", Some(ApplicationFault::RejectEach(vec![1, 5, 9])));
     application.set_fault("a#2/4", Some(ApplicationFault::RejectEach(vec![2, 6])));

@@ -150,7 +150,7 @@ async fn record_is_parked_although_its_slow_push_released_it() {
     application.set_fault("healthy", Some(ApplicationFault::RejectAfter(gate.clone())));
     writer.append("healthy", &["bad"]);
     writer.create("parked");
-    let parking = pb::Parking { stream: "parked".to_owned(), in_a_row_max: 1 };
+    let parking = pb::Parking { stream: "parked".to_owned(), max_in_a_row: 1 };
     writer.change_assignment("s", |assignment| assignment.parking = Some(parking));
     let streams = writer.inspect(|state| state.assignments["s"].streams.clone());
     writer.assign("s", &["healthy"]);

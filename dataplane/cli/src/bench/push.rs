@@ -116,7 +116,7 @@ pub(super) async fn run(
         pluralize(count, "record")
     );
     let json = json!({
-        "records": count,
+        "record_count": count,
         "record_bytes": record_bytes,
         "records_per_second": rate,
         "acknowledged_ms": acknowledged.to_json(),

@@ -333,7 +333,7 @@ impl Cluster {
             &json!({
                 "stream": full_name,
                 "stream_id": stream.status.as_ref().and_then(|status| status.stream_id),
-                "remaining_objects": null,
+                "remaining_object_count": null,
                 "deletion_policy": policy,
             }),
         )

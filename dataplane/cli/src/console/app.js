@@ -165,7 +165,7 @@ function subscriptionTable(all) {
   const parkedCell = (it) => (it.parked_time_ms
     ? h(hasParkedRecently(it) ? "span.badge.warn" : "span", `${number(it.parked_records)}, the last ${ago(it.parked_time_ms)}`)
     : number(it.parked_records));
-  const row = (it) => [link(it.name, "subscriptions", { name: it.name }), stateBadge(it), number(it.pushers), number(it.lag_records), duration(it.lag_seconds), parkedCell(it)];
+  const row = (it) => [link(it.name, "subscriptions", { name: it.name }), stateBadge(it), number(it.pusher_count), number(it.lag_records), duration(it.lag_seconds), parkedCell(it)];
   return table(["Name", "State", ">Pushers", ">Records behind", ">Oldest unread", ">Parked"], all.map(row));
 }
 
@@ -271,7 +271,7 @@ async function subscriptionCard(it, measureRate, signal) {
     return [cause, error ? h("p.muted", `The record cannot be shown: ${error}`) : records.map(recordBody), commands];
   });
   // The record at which a shard lags probably has the hot key.
-  const nextRecord = (row) => (it.shards > 1 && row.lag_records > 0 ? row.accepted_offset : null);
+  const nextRecord = (row) => (it.shard_count > 1 && row.lag_records > 0 ? row.accepted_offset : null);
   const row = (row) => [
     link(row.cursor, "stream", { name: row.stream, record: nextRecord(row) }), row.pod ?? "none", row.state && stateBadge(row), row.accepted_offset ?? "unknown",
     row.accepted_offset == null ? "unknown" : rate(measureRate([it.name, row.pod, row.cursor, row.stream_id, row.epoch], row.accepted_offset)),
@@ -280,11 +280,11 @@ async function subscriptionCard(it, measureRate, signal) {
   return h(["section.card", "section.card.warn", "section.card.bad"][severity(it)],
     h("h2", link(it.name, "subscriptions", { name: it.name }), " ", stateBadge(it)),
     h("p.muted", it.lag_records ? `${count(it.lag_records, "record")} behind, the oldest for ${duration(it.lag_seconds)}` : it.lag_records === 0 && "No record is waiting",
-      it.shards > 1 && ` · ${count(it.shards, "shard")}`, it.park_to && [" · parks in ", link(it.park_to, "stream", { name: it.park_to })], parked(it) && ` · ${parked(it)}`),
+      it.shard_count > 1 && ` · ${count(it.shard_count, "shard")}`, it.park_to && [" · parks in ", link(it.park_to, "stream", { name: it.park_to })], parked(it) && ` · ${parked(it)}`),
     failing.length ? await Promise.all(failing) : problem(it) && advice(it),
     chart(it.history),
-    table([it.shards > 1 ? "Shard" : "Stream", "Pusher", "State", ">At offset", ">Rate", ">Records behind", ">Oldest unread"], it.streams.map(row)),
-    it.streams.length > 0 && it.streams_omitted > 0 && h("p.muted", `${count(it.streams_omitted, "more row")} with less lag`),
+    table([it.shard_count > 1 ? "Shard" : "Stream", "Pusher", "State", ">At offset", ">Rate", ">Records behind", ">Oldest unread"], it.streams.map(row)),
+    it.streams.length > 0 && it.omitted_stream_count > 0 && h("p.muted", `${count(it.omitted_stream_count, "more row")} with less lag`),
     it.skips.map(skipLine));
 }
 

@@ -42,14 +42,14 @@ function ranges(info) {
  */
 export function consumersOf(name, subscriptions) {
   const all = subscriptions.map((it) => ({ ...it, streams: it.streams.filter((row) => row.stream === name) }));
-  return { found: all.filter((it) => it.streams.length), unsure: all.filter((it) => !it.streams.length && it.streams_omitted > 0) };
+  return { found: all.filter((it) => it.streams.length), unsure: all.filter((it) => !it.streams.length && it.omitted_stream_count > 0) };
 }
 
 function consumers(info, subscriptions) {
   if (subscriptions.error) return unavailable("The consumers", subscriptions.error);
   const { found, unsure } = consumersOf(info.name, subscriptions);
   const name = (it) => link(it.name, "subscriptions", { name: it.name });
-  const rows = found.flatMap((it) => it.streams.filter((row) => row.state !== "STANDBY" || it.streams.every((other) => other.cursor !== row.cursor || other.state === "STANDBY")).slice(0, it.shards > 1 ? SHARD_ROWS_MAX : undefined).map((row) => [
+  const rows = found.flatMap((it) => it.streams.filter((row) => row.state !== "STANDBY" || it.streams.every((other) => other.cursor !== row.cursor || other.state === "STANDBY")).slice(0, it.shard_count > 1 ? SHARD_ROWS_MAX : undefined).map((row) => [
     [name(it), row.cursor !== row.stream && ` ${row.cursor.slice(row.stream.length)}`], row.pod ?? "none",
     [badge(row.state ?? it.state), row.accepted_offset != null && row.accepted_offset < info.first_offset &&
       [" ", h("span.badge.bad", `${number(info.first_offset - row.accepted_offset)} unread records were trimmed`)]],
@@ -58,7 +58,7 @@ function consumers(info, subscriptions) {
   ]));
   return h("section.card", h("h2", "Consumers"),
     rows.length > 0 && table(["Subscription", "Pusher", "State", "Progress", ">At offset", ">Records behind", ">Oldest unread"], rows),
-    found.some((it) => it.shards > 1 && it.streams.length > SHARD_ROWS_MAX) && h("p.muted", "Only the worst shards are shown. A subscription's page has more."),
+    found.some((it) => it.shard_count > 1 && it.streams.length > SHARD_ROWS_MAX) && h("p.muted", "Only the worst shards are shown. A subscription's page has more."),
     unsure.length ? h("p.muted", "These subscriptions report only their worst streams, and may have this one too:", unsure.map((it) => [" ", name(it)]))
       : !rows.length && h("p.muted", "No subscription delivers this stream."));
 }

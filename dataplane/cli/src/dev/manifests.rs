@@ -326,8 +326,8 @@ impl Objects {
         let (spec, own) = (&object.spec, namespace_of(object, local));
         let resolve = |it: &StreamRef| local_name(local, it.namespace_or(&own), &it.name);
         let parking = spec.on_reject.as_ref().map(|it| {
-            let in_a_row_max = positive("onReject.maxInARow", it.max_in_a_row)?;
-            anyhow::Ok(pb::Parking { stream: resolve(&it.park_to), in_a_row_max })
+            let max_in_a_row = positive("onReject.maxInARow", it.max_in_a_row)?;
+            anyhow::Ok(pb::Parking { stream: resolve(&it.park_to), max_in_a_row })
         });
         let parking = parking.transpose()?;
         let mut streams: Vec<_> = spec.streams.iter().flatten().map(resolve).collect();

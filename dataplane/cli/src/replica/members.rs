@@ -391,7 +391,7 @@ fn print_members(leader: &pb::GetInfoResponse, output: &mut Output) -> anyhow::R
         "cluster {cluster_id} has {}; replica {id} is the leader",
         pluralize(count as u64, "replica")
     );
-    let json = json!({ "cluster_id": cluster_id.to_string(), "replicas": count, "voters": leader.voters, "leader": id });
+    let json = json!({ "cluster_id": cluster_id.to_string(), "replica_count": count, "voters": leader.voters, "leader": id });
     output.print(&text, &json)
 }
 

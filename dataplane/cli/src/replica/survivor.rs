@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 use crate::admin::replicas::{ReplicaClients, fetch_status};
 use crate::admin::status_error;
 use crate::connection::WriterTarget;
-use crate::output::{Output, format_table, format_time, print_notice};
+use crate::output::{Output, format_table, format_time, known_time, print_notice};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -200,7 +200,7 @@ fn print_result(
     if let Some(more) = stream_count.checked_sub(streams.len() as u64).filter(|more| *more > 0) {
         lines.push(format!("the log of replica {id} lists the other {more} streams"));
     }
-    let to_json = |it: &pb::RecoveredStream| json!({ "name": it.name, "next_offset": it.next_offset, "newest_time_ms": it.newest_ms, "loss": it.loss });
+    let to_json = |it: &pb::RecoveredStream| json!({ "name": it.name, "next_offset": it.next_offset, "last_time_ms": known_time(it.newest_ms), "loss": it.loss });
     let streams: Vec<_> = streams.iter().map(to_json).collect();
     output.print_all(
         lines,

@@ -19,7 +19,7 @@ use crate::cluster;
 use crate::connection::{AccessMethod, explain, explain_missing};
 use crate::exit::UsageError;
 use crate::output::{
-    Output, confirm, format_bytes, format_table, format_time, ignore_closed, pluralize,
+    Output, confirm, format_bytes, format_table, format_time, ignore_closed, known_time, pluralize,
     truncate_with_ellipsis, undo_hint,
 };
 
@@ -357,7 +357,7 @@ pub(super) async fn remove(
     let json = json!({
         "stream": name.as_str(),
         "stream_id": stream_id,
-        "remaining_objects": remaining,
+        "remaining_object_count": remaining,
         "deletion_policy": null,
     });
     let objects = match remaining {
@@ -505,7 +505,7 @@ pub(crate) fn to_json(info: &pb::StreamInfo) -> Value {
         "next_offset": info.next_offset,
         "shipped_offset": info.shipped_offset,
         "closed": info.closed,
-        "last_time_ms": info.last_time_ms,
+        "last_time_ms": known_time(info.last_time_ms),
         "producer_count": info.producer_count,
         "cursor_count": info.cursor_count,
         "has_lost_cursors": info.has_lost_cursors,

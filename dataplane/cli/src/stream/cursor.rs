@@ -199,7 +199,7 @@ async fn set(args: SetArgs, backend: Backend, output: &mut Output) -> anyhow::Re
         changed += 1;
     }
     let text = format!("set {} of {}", pluralize(changed, "cursor"), stream.name);
-    output.print(&text, &json!({ "stream": stream.name.as_str(), "changed_cursors": changed }))
+    output.print(&text, &json!({ "stream": stream.name.as_str(), "changed_cursor_count": changed }))
 }
 
 /// Checks the changes before any is made, and describes those that replace a value.
@@ -258,7 +258,7 @@ async fn remove(args: RemoveArgs, backend: Backend, output: &mut Output) -> anyh
     }
     let removed = stream.change(Change::Remove(name)).await?;
     let text = format!("removed {} from {}", pluralize(removed, "cursor"), stream.name);
-    output.print(&text, &json!({ "stream": stream.name.as_str(), "removed_cursors": removed }))
+    output.print(&text, &json!({ "stream": stream.name.as_str(), "removed_cursor_count": removed }))
 }
 
 async fn allow_new(args: AllowArgs, backend: Backend, output: &mut Output) -> anyhow::Result<()> {

@@ -37,7 +37,7 @@ pub(super) async fn accept(
     let (target, name) = backend.resolve_stream(name).await?;
     let (access, client) = (target.access(), target.client().await?);
     let info = get_stream(&client, &name, access).await?;
-    let json = json!({ "stream": name.as_str(), "accepted_records": info.lost_records });
+    let json = json!({ "stream": name.as_str(), "accepted_record_count": info.lost_records });
     let Some(lost) = describe(&info) else {
         let text = format!(
             "{name} has no known loss to accept. The Writer notices a lost chunk when it is read: run \

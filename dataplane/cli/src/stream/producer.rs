@@ -77,5 +77,5 @@ pub(super) async fn remove(
         bail!("{stream} has no producer{name}{owner}; nothing was removed");
     }
     let text = format!("removed {} from {stream}", pluralize(removed, "producer"));
-    output.print(&text, &json!({ "stream": stream.as_str(), "removed_producers": removed }))
+    output.print(&text, &json!({ "stream": stream.as_str(), "removed_producer_count": removed }))
 }

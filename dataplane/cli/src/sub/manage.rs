@@ -125,7 +125,7 @@ pub(crate) struct ParkingArgs {
 impl ParkingArgs {
     pub(crate) fn to_request(&self) -> Option<pb::Parking> {
         let stream = self.park_to.as_ref()?.to_string();
-        Some(pb::Parking { stream, in_a_row_max: self.park_max_in_a_row })
+        Some(pb::Parking { stream, max_in_a_row: self.park_max_in_a_row })
     }
 }
 
@@ -244,7 +244,7 @@ pub(super) async fn scale(
     } else {
         vec![format!("subscription {name} already has {count}")]
     };
-    output.print_all(lines, [name.to_json(&json!({ "changed": changed, "shards": shards }))])
+    output.print_all(lines, [name.to_json(&json!({ "changed": changed, "shard_count": shards }))])
 }
 
 /// The API server cannot check this limit for a selector, and would not let the raise be undone.
@@ -276,7 +276,7 @@ pub(super) async fn remove(
         0 => String::new(),
         _ => format!(" and its {}", pluralize(skips as u64, "skip")),
     };
-    let json = name.to_json(&json!({ "removed_skips": skips }));
+    let json = name.to_json(&json!({ "removed_skip_count": skips }));
     output.print(&format!("removed subscription {name}{more}"), &json)
 }
 

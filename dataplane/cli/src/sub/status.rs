@@ -133,8 +133,8 @@ fn summary_json(summary: &Summary) -> Value {
         "state": summary.state(),
         "paused": summary.paused,
         "stream_count": summary.stream_count,
-        "shards": summary.shards.max(1),
-        "pushers": summary.pushers,
+        "shard_count": summary.shards.max(1),
+        "pusher_count": summary.pushers,
         "lag_records": summary.lag_records,
         "lag_seconds": summary.lag_seconds,
         "parked_records": summary.parked_records,
@@ -149,7 +149,7 @@ fn status_json(subscription: &Subscription) -> Value {
         ("park_to", json!(subscription.park_to)),
         ("skips", subscription.skips.iter().map(Skip::to_json).collect()),
         ("streams", json!(subscription.streams)),
-        ("streams_omitted", json!(subscription.streams_omitted)),
+        ("omitted_stream_count", json!(subscription.streams_omitted)),
     ];
     if let Some(fields) = object.as_object_mut() {
         fields.extend(details.map(|(name, value)| (name.to_owned(), value)));
@@ -320,8 +320,8 @@ mod tests {
         assert_eq!(summary_table(&[unknown.clone(), known]), expected);
         let expected = json!({
             "name": "billing", "state": "UNKNOWN", "paused": false, "stream_count": null,
-            "pushers": null, "lag_records": null, "lag_seconds": null, "message": "",
-            "parked_records": null, "parked_time_ms": null, "shards": 1,
+            "pusher_count": null, "lag_records": null, "lag_seconds": null, "message": "",
+            "parked_records": null, "parked_time_ms": null, "shard_count": 1,
         });
         assert_eq!(summary_json(&unknown), expected);
     }

@@ -24,19 +24,19 @@ fn each_benchmark_uses_a_temporary_stream() {
     let append = ["append", "--producers", "2", "--appends", "21", "--records", "10"];
     let appended = run_bench(&dev, &[&append[..], &["--streams", "3", "--rate", "100"]].concat());
     assert!(appended["seconds"].as_f64().unwrap() >= 0.2, "the rate is limited: {appended}");
-    assert_eq!((&appended["appends"], &appended["refusals"]), (&json!(21), &json!({})));
+    assert_eq!((&appended["append_count"], &appended["refusals"]), (&json!(21), &json!({})));
     assert_positive(&appended["rate"]["records_per_second"]);
     assert_positive(&appended["latency_ms"]["p50"]);
 
     let read = ["read", "--megabytes", "1", "--record-bytes", "1000", "--readers", "2"];
     let read = run_bench(&dev, &read);
-    assert_eq!((&read["records"], &read["readers"]), (&json!(1000), &json!(2)));
+    assert_eq!((&read["record_count"], &read["reader_count"]), (&json!(1000), &json!(2)));
     for from in ["from_writer", "from_chunks"] {
         assert_positive(&read[from]["megabytes_per_second"]);
     }
 
     let pushed = run_bench(&dev, &["push", "--rate", "200", "--seconds", "1"]);
-    assert_eq!(pushed["records"], json!(200));
+    assert_eq!(pushed["record_count"], json!(200));
     for name in ["acknowledged_ms", "pushed_ms"] {
         assert_positive(&pushed[name]["p50"]);
     }

@@ -88,7 +88,7 @@ fn cursors_are_set_handed_over_and_removed() {
     assert_fails(&dev, "cursor rm orders c", "pass --yes");
     assert_eq!(cursors(&dev, "orders"), ["c=5", "c#0/2=6", "d=7"]);
     let removed = stream(&dev, "cursor rm orders c --yes --output json").json().remove(0);
-    assert_eq!(removed["removed_cursors"], 2);
+    assert_eq!(removed["removed_cursor_count"], 2);
     assert_fails(&dev, "cursor rm orders c --yes", "nothing was removed");
     assert_eq!(cursors(&dev, "orders"), ["d=7"]);
 }

@@ -106,6 +106,14 @@ fn append_reports_its_offsets() {
 }
 
 #[test]
+fn stream_without_records_has_no_last_time() {
+    let dev = DevProcess::start();
+    dev.run(["stream", "create", "empty"]).ok();
+    let info = dev.run(["stream", "info", "empty", "--output", "json"]).json().remove(0);
+    assert_eq!(info.get("last_time_ms"), Some(&serde_json::Value::Null));
+}
+
+#[test]
 fn read_flags_select_the_range() {
     let dev = DevProcess::start().with_orders(&["0", "1", "2", "3", "4"]);
     let time_ms =

@@ -131,7 +131,8 @@ fn rejected_record_is_retried_after_a_fix() {
     let dev = DevProcess::start_with(&[&application.flag]);
     dev.run(["stream", "append", "orders", "tea", "bad\x1b[2J", "milk"]).ok();
     let halted = wait_for(&dev, "HALTED_REJECTED", Some(1));
-    let totals = ["state", "pushers", "lag_records", "streams_omitted"].map(|name| &halted[name]);
+    let totals =
+        ["state", "pusher_count", "lag_records", "omitted_stream_count"].map(|name| &halted[name]);
     assert_eq!(json!(totals), json!(["HALTED", 1, 2, 0]));
     let text = sub(&dev, "status").ok();
     assert!(text.starts_with("dev-orders: HALTED, 1 pusher, lag 2 records, lag time "), "{text}");
@@ -342,7 +343,7 @@ fn concurrent_changes_and_apply_keep_every_skip() {
     let park = format!("{apply} --park-to parked");
     assert_eq!(sub(&dev, &park).ok(), "updated subscription billing\n");
     let status = sub(&dev, "status billing --max-rows 1 --output json").json().remove(0);
-    let fields = ["paused", "park_to", "pushers", "lag_records", "streams_omitted"];
+    let fields = ["paused", "park_to", "pusher_count", "lag_records", "omitted_stream_count"];
     assert_eq!(json!(fields.map(|name| &status[name])), json!([true, "parked", 0, null, 1]));
     assert!(status["streams"][0]["message"].as_str().unwrap().contains("does not exist"));
     let listed = sub(&dev, "ls").ok();
@@ -380,7 +381,7 @@ fn shards_are_raised_kept_and_never_lowered() {
         let error = sub(&dev, &lower).expect_failure(1);
         assert!(error.contains("has 4 shards, and the number of shards cannot be"), "{error}");
     }
-    assert_eq!((&status()["shards"], &status()["lag_records"]), (&json!(4), &json!(3)));
+    assert_eq!((&status()["shard_count"], &status()["lag_records"]), (&json!(4), &json!(3)));
 
     let record = "billing --stream orders --offset 0 --key k";
     let error = sub(&dev, &format!("skip {record} --reason x --yes")).expect_failure(1);

@@ -42,7 +42,8 @@ fn intact_store_is_clean_running_or_stopped() {
             assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
         }
         let found = report(&verify(&dev), 0);
-        let fields = ["clean", "chunks_read", "bytes_read", "chunks_skipped", "findings", "notes"];
+        let fields =
+            ["clean", "read_chunk_count", "read_bytes", "skipped_chunk_count", "findings", "notes"];
         assert_eq!(
             fields.map(|field| found[field].clone()),
             [json!(true), json!(3), json!(stored), json!(0), json!([]), json!([])]
@@ -137,7 +138,7 @@ fn backup_is_verified_without_the_data_directory() {
     assert_eq!(report(&on_copy(&[]), 0)["streams"][0]["next_offset"], json!(6));
     assert!(!store_dir.exists());
     let cluster = dev.startup_info["cluster_id"].as_str().unwrap();
-    assert_eq!(report(&on_copy(&["--cluster-id", cluster, "--all"]), 0)["chunks_read"], 3);
+    assert_eq!(report(&on_copy(&["--cluster-id", cluster, "--all"]), 0)["read_chunk_count"], 3);
     let error = on_copy(&["--cluster-id", &cluster.replace(|_: char| true, "0")]).expect_failure(1);
     assert!(error.contains("there is nothing to recover below"), "{error}");
     let error = on_copy(&["--store-prefix", "eu"]).expect_failure(1);
@@ -176,6 +177,21 @@ fn unreadable_store_is_not_reported_as_damage() {
 }
 
 #[test]
+fn missing_directory_is_an_unreadable_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let (kek, missing) = (dir.path().join("kek"), dir.path().join("missing"));
+    fs::write(&kek, format!("k = {}\n", "0f".repeat(32))).unwrap();
+    let (url, data_dir) = (format!("file:{}", path_str(&missing)), dir.path().join("data"));
+    for name in ["verify", "recover"] {
+        let mut command = command();
+        command.args([name, "--object-store", &url, "--kek-file", path_str(&kek)]);
+        let error = run(command.args(["--data-dir", path_str(&data_dir)])).expect_failure(74);
+        assert!(error.contains("does not exist; check --object-store"), "{error}");
+        assert!(!missing.exists(), "{name} must not create the directory");
+    }
+}
+
+#[test]
 fn invalid_arguments_are_rejected() {
     for arguments in [&["--cluster-id", "abc"][..], &["--max-staleness", "soon"][..]] {
         run(command().arg("verify").args(arguments)).expect_failure(2);
@@ -186,7 +202,6 @@ fn invalid_arguments_are_rejected() {
     let missing = format!("file:{}/missing", dir.path().display());
     for (flags, expected) in [
         (&["--object-store", "ftp://x"][..], "az://ACCOUNT/CONTAINER or file:DIR"),
-        (&["--object-store", &missing], "check --object-store"),
         (
             &["--object-store", &missing, "--store-region", "eu"],
             "--store-region applies only to s3://BUCKET",

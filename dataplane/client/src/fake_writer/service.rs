@@ -210,7 +210,7 @@ impl Writer for FakeWriterService {
                 epoch: producer.epoch,
                 next_sequence: producer.next_sequence,
                 existed: known.is_some(),
-                in_flight_max: u32::try_from(PRODUCER_BATCHES_MAX).unwrap(),
+                max_in_flight: u32::try_from(PRODUCER_BATCHES_MAX).unwrap(),
                 written_crc32c: producer.written_crc32c,
             }))
         })

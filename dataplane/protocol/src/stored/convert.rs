@@ -123,15 +123,15 @@ impl From<stored::Skip> for api::Skip {
 
 impl From<api::Parking> for stored::Parking {
     fn from(message: api::Parking) -> Self {
-        let api::Parking { stream, in_a_row_max } = message;
-        Self { stream, in_a_row_max }
+        let api::Parking { stream, max_in_a_row } = message;
+        Self { stream, in_a_row_max: max_in_a_row }
     }
 }
 
 impl From<stored::Parking> for api::Parking {
     fn from(message: stored::Parking) -> Self {
         let stored::Parking { stream, in_a_row_max } = message;
-        Self { stream, in_a_row_max }
+        Self { stream, max_in_a_row: in_a_row_max }
     }
 }
 

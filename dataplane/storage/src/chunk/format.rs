@@ -33,8 +33,8 @@ pub const HEAD_LEN_MAX: usize = HEADER_LEN + FRAMES_MAX as usize * frame::ROW_LE
 /// other chunks through the Writer. Another codec or cipher therefore needs another version too.
 pub const READABLE_VERSIONS: &[u32] = &[1];
 
-/// The version of the chunks that this build seals.
-pub(super) const VERSION: u16 = 1;
+/// The newest chunk version that this build seals.
+pub const VERSION: u16 = 1;
 
 const MAGIC: &[u8; 8] = b"PYRCHNK1";
 const CODEC_ZSTD: u8 = 1;

@@ -424,7 +424,7 @@ mod tests {
         let stream =
             |name: &str| pb::AssignedStream { stream: name.to_owned(), ..Default::default() };
         let streams = vec![stream("a"), stream("c")];
-        let parking = Some(pb::Parking { stream: "p".into(), in_a_row_max: 1 });
+        let parking = Some(pb::Parking { stream: "p".into(), max_in_a_row: 1 });
         let assignment = pb::Assignment { streams, parking, ..Default::default() };
         let concerns = |names: &[&str]| {
             let id = StreamId::new(1).unwrap();

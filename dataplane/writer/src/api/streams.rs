@@ -190,7 +190,7 @@ pub(super) async fn init_producer(
                     epoch: ready.epoch,
                     next_sequence: ready.next_sequence,
                     existed: ready.known,
-                    in_flight_max: u32::try_from(PRODUCER_BATCHES_MAX).unwrap_or(u32::MAX),
+                    max_in_flight: u32::try_from(PRODUCER_BATCHES_MAX).unwrap_or(u32::MAX),
                     written_crc32c: ready.written_crc32c,
                 });
             }

@@ -23,6 +23,7 @@
 mod backlog;
 mod conditions;
 mod fair_queue;
+mod feature_level;
 mod gate;
 
 use std::collections::VecDeque;
@@ -129,6 +130,12 @@ pub enum AppenderFailure {
          volume of --data-dir, or raise --max-wal-bytes and restart"
     )]
     LogFull,
+    /// The command needs a higher feature level than the cluster has. It was not written.
+    #[error(
+        "this operation needs feature level {required}, but the Writer is at level {level}; finish \
+         the upgrade of all replicas, and raise the feature level"
+    )]
+    FeatureLevelTooLow { level: u32, required: u32 },
     /// A key of a conditional append may have changed. The client must decide again.
     #[error(
         "a key of this append may have changed since the given position; wait until you have seen \
@@ -688,7 +695,12 @@ impl Appender {
                         replies.push(reply);
                     }
                     (CapacityCheck::Fits, AppenderRequest::Command(queued, reply)) => {
-                        command = Some((queued, reply));
+                        // The level never falls, so the applied one is safe to use.
+                        let level = self.view.read(|state, _| state.feature_level());
+                        match feature_level::check(&queued, level) {
+                            Ok(()) => command = Some((queued, reply)),
+                            Err(failure) => reply.send(Err(failure)),
+                        }
                     }
                     (CapacityCheck::FitsLater, AppenderRequest::Append(append, reply))
                         if !appends.is_empty() =>

@@ -163,6 +163,7 @@ impl Member {
             | AppenderFailure::Unknown
             | AppenderFailure::SessionBroken
             | AppenderFailure::Dropped
+            | AppenderFailure::FeatureLevelTooLow { .. }
             | AppenderFailure::KeyChanged { .. }
             | AppenderFailure::LogFull => refusals::appender_refusal(failure),
         }

@@ -192,6 +192,8 @@ pub(crate) fn appender_refusal(failure: AppenderFailure) -> Refusal {
         AppenderFailure::NotLeader => Refusal::new(Reason::NotLeader, message)
             .with_detail(Detail::LeaderAddress(String::new())),
         AppenderFailure::Unknown => Refusal::unknown(Reason::Unavailable, message),
+        // The previous version, which lacks the operation, returns this reason too.
+        AppenderFailure::FeatureLevelTooLow { .. } => Refusal::new(Reason::Unimplemented, message),
         AppenderFailure::KeyChanged { wait_for } => {
             Refusal::new(Reason::KeyChanged, message).with_detail(Detail::WaitFor(wait_for.into()))
         }

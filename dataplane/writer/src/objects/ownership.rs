@@ -29,6 +29,9 @@
 //! A replica that finds a conflict stores a [`Fence`] and exits. No other replica takes its word for
 //! that, but it no longer leads or counts towards a majority. The fence ends when a later process
 //! finds a `cluster.json` that belongs to its log, and with which it did not find the conflict.
+//!
+//! A `cluster.json` of a newer version is such a conflict, because it may record a takeover. The file
+//! is not authenticated, but a client that can write it could also raise the epoch.
 
 pub(crate) mod claim;
 mod contents;
@@ -270,6 +273,15 @@ pub enum StopReason {
         /// The epoch of the new Writer.
         epoch: u32,
     },
+    /// This version cannot tell who owns the objects. A newer one decides that again.
+    #[error(
+        "{key} was written by a newer version, which may have assigned these objects to a new \
+         Writer; use that Writer if there is one, or start the newer version on this volume"
+    )]
+    NewerVersion {
+        /// The key of `cluster.json`.
+        key: ObjectKey,
+    },
 }
 
 /// The reason why the objects cannot be used right now. Callers retry on every variant.
@@ -400,10 +412,17 @@ impl BucketParts {
 
     /// Fences this replica, for the rest of this process at least.
     fn fence(&self, why: StopReason) {
-        let found = self.findings.file.lock().clone().filter(|file| self.is_own(file));
+        let is_newer = |why: &StopReason| matches!(why, StopReason::NewerVersion { .. });
+        // A newer version that finds this log's incarnation in the file must be able to end the fence.
+        let found = self.findings.file.lock().clone();
+        let found = found.filter(|file| self.is_own(file) && !is_newer(&why));
         let store_incarnation = found.map(|it| it.incarnation.to_vec().into()).unwrap_or_default();
         // The lock makes the conflict and its fence appear together.
         let mut conflict = self.findings.conflict.lock();
+        // The other objects of a newer version may look like a rollback.
+        if conflict.as_ref().is_some_and(is_newer) {
+            return;
+        }
         self.consensus.set_fence(Some(Fence { reason: why.to_string(), store_incarnation }));
         *conflict = Some(why);
     }
@@ -431,11 +450,22 @@ impl BucketParts {
         own.is_some_and(|own| FileOwner::of(file, epoch, own) == FileOwner::Own)
     }
 
-    /// Reads `cluster.json` once, and announces what it holds.
+    /// Reads `cluster.json` once, and announces what it holds. Fences this replica if a newer version
+    /// wrote it, which a second read must confirm.
     async fn read_once(&self) -> Result<FileVersion, Error> {
         let started = Instant::now();
         self.findings.challenge.lock().start_read(started);
-        let found = with_timeout(FILE_TIMEOUT, read_file(&self.chunks)).await?;
+        let mut found = with_timeout(FILE_TIMEOUT, read_file(&self.chunks)).await?;
+        if matches!(found, Err(cluster_file::Error::Unsupported { .. })) {
+            let again = with_timeout(FILE_TIMEOUT, read_file(&self.chunks)).await?;
+            if again == found {
+                // No read barrier is needed: no leader writes a format that one of its replicas lacks.
+                let why = StopReason::NewerVersion { key: self.chunks.names.cluster_file() };
+                self.fence(why.clone());
+                return Err(Error::Fenced(why));
+            }
+            found = again;
+        }
         let found = found.map_err(Error::ClusterFile)?;
         self.findings.challenge.lock().finish_read(started);
         self.record(found.as_ref().map(|(file, _)| file));
@@ -619,6 +649,7 @@ impl Ownership {
                 Ok(Some((file, _))) if Some(file.incarnation) != self.logged_incarnation() => {
                     self.check().await?;
                 }
+                Err(error @ Error::Fenced(_)) => return Err(error),
                 Ok(_) | Err(_) => {}
             }
             self.passed_commit_check.send_modify(|passed| *passed = number.max(*passed));

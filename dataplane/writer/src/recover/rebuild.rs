@@ -123,7 +123,7 @@ async fn read_stream(
             // No feature level protects this recovery, which would leave out the chunk's records.
             Err(error @ RejectedChunk::NewerVersion(_)) => {
                 let key = scanner.chunks.names.chunk(&name);
-                return Err(Error::UnsupportedVersion { key, reason: error.to_string() });
+                return Err(Error::UnknownHeader { key, reason: error.to_string() });
             }
             Err(error) => {
                 let key = scanner.chunks.names.chunk(&name);

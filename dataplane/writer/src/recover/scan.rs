@@ -123,7 +123,9 @@ impl BucketScanner {
             |bytes: &Bytes| snapshot_object::open(key.as_str(), bytes, cluster_id, place, &keks);
         let image = match self.read(&key, len, open).await? {
             Ok(image) => image,
-            Err(OpenError::Unsupported { .. }) => return Err(Error::unknown_format(key)),
+            Err(OpenError::Unsupported { is_authentic, .. }) => {
+                return Err(Error::unknown_format(key, is_authentic));
+            }
             Err(error) => return Ok(Err(error)),
         };
         // An authentic image that does not decode was written by a newer version.
@@ -153,7 +155,9 @@ impl BucketScanner {
             // Read one byte more than the maximum length to detect an oversized object.
             match self.read(&key, KEY_OBJECT_BYTES_MAX + 1, open).await? {
                 Ok(found) => opened.push(found),
-                Err(OpenError::Unsupported { .. }) => return Err(Error::unknown_format(key)),
+                Err(OpenError::Unsupported { is_authentic, .. }) => {
+                    return Err(Error::unknown_format(key, is_authentic));
+                }
                 Err(error) => failure = Some(error),
             }
         }
@@ -277,8 +281,8 @@ impl<'a> ArchiveReader<'a> {
         loop {
             let opened = self.open(listed, key.clone(), bytes).await?;
             if opened.is_ok() || reads == READS_MAX {
-                if matches!(opened, Err(OpenError::Unsupported { .. })) {
-                    return Err(Error::unknown_format(key));
+                if let Err(OpenError::Unsupported { is_authentic, .. }) = opened {
+                    return Err(Error::unknown_format(key, is_authentic));
                 }
                 self.scanner.count_step();
                 return Ok(Some(ReadArchive { listed, key, opened }));

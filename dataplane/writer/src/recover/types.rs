@@ -178,12 +178,20 @@ pub enum Error {
     /// An archive object that was applied cannot be read a second time.
     #[error("the archive has changed during the recovery: {0}; run it again")]
     Changed(String),
-    /// A newer version of the Writer wrote an object. A header that says so cannot be authenticated,
-    /// so it may also be damaged.
+    /// The header of an object names an unknown format. It cannot be authenticated, so the object is
+    /// either from a newer version or damaged.
     #[error(
-        "this version cannot read {key}: {reason}; recover with a newer version; if no newer version \
-         has used this bucket, the object is damaged: move it away"
+        "this version cannot authenticate {key}: {reason}; recover with a newer version; if no newer \
+         version has used this bucket, the object is damaged: move it away"
     )]
+    UnknownHeader {
+        /// The key of the object.
+        key: ObjectKey,
+        /// What the header names.
+        reason: String,
+    },
+    /// A newer version of the Writer wrote an object. It is authentic, so it must stay in the bucket.
+    #[error("this version cannot read {key}: {reason}; recover with a newer version")]
     UnsupportedVersion {
         /// The key of the object.
         key: ObjectKey,
@@ -232,7 +240,7 @@ impl From<index::Error> for Error {
     fn from(error: index::Error) -> Self {
         match error {
             index::Error::Store(error) => Self::Store(error),
-            index::Error::Unsupported { key } => Self::unknown_format(key),
+            index::Error::Unsupported { key } => Self::unknown_format(key, true),
             index::Error::Key(_) | index::Error::LostPage { .. } => {
                 Self::Changed(error_chain(&error))
             }
@@ -241,8 +249,12 @@ impl From<index::Error> for Error {
 }
 
 impl Error {
-    pub(super) fn unknown_format(key: ObjectKey) -> Self {
-        Self::UnsupportedVersion { key, reason: "it has an unknown field or format".to_owned() }
+    pub(super) fn unknown_format(key: ObjectKey, is_authentic: bool) -> Self {
+        if is_authentic {
+            Self::UnsupportedVersion { key, reason: "it has an unknown field or format".to_owned() }
+        } else {
+            Self::UnknownHeader { key, reason: "it has an unknown format".to_owned() }
+        }
     }
 
     /// Returns whether the object store failed, so that the same request may succeed later.

@@ -90,10 +90,11 @@ impl Error {
             Self::OpenCheckpoint(checkpoint::Error::Io { .. })
             | Self::Log(wal::FatalError::Io { .. }) => ExitCode::Io,
             Self::DamagedLog { .. } => ExitCode::Damaged,
-            Self::Ownership(_) => ExitCode::Fenced,
             Self::OpenCheckpoint(checkpoint::Error::Unsupported { .. })
+            | Self::Ownership(ownership::StopReason::NewerVersion { .. })
             | Self::FeatureLevel { .. }
             | Self::Raft(raft::Error::Unsupported(_)) => ExitCode::Unsupported,
+            Self::Ownership(_) => ExitCode::Fenced,
             Self::Raft(raft::Error::Other(_)) | Self::Serve(_) | Self::ServerPanic(_) => {
                 ExitCode::Internal
             }

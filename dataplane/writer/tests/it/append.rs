@@ -788,7 +788,7 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
         epoch: 1,
         next_sequence: 0,
         existed: false,
-        in_flight_max: 16,
+        max_in_flight: 16,
         written_crc32c: 0,
     };
     assert_eq!(first, expected);

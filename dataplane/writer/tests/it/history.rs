@@ -38,7 +38,8 @@ use crate::store::{chunk_bases, names};
 const CLEANUP_TASKS: &[Task] = &[Archiver, Shipper, Compactor, Cleaner, Checkpointer];
 
 /// Flags with which garbage and orphans are deleted within seconds.
-const SHORT_WAITS: [&str; 6] = ["--url-lifetime", "2s", "--chunk-age", "3s", "--orphan-age", "1s"];
+const SHORT_WAITS: [&str; 6] =
+    ["--chunk-url-lifetime", "2s", "--chunk-age", "3s", "--orphan-age", "1s"];
 
 /// A flag with which no chunk is small enough to be merged.
 const NO_MERGES: [&str; 2] = ["--chunk-bytes", "1"];
@@ -257,7 +258,7 @@ async fn trims_and_retention_delete_exactly_their_chunks_in_pages() {
 #[tokio::test(start_paused = true)]
 async fn trim_seals_no_other_stream_before_the_chunk_age() {
     let machine = Machine::new(CLEANUP_TASKS);
-    let flags = ["--url-lifetime", "2s", "--chunk-age", "100s"];
+    let flags = ["--chunk-url-lifetime", "2s", "--chunk-age", "100s"];
     let mut writer = with_two_pages(&machine, &flags).await;
     let settings = pb::StreamSettings { chunk_bytes: 1 << 20, ..Default::default() };
     writer.put_stream_with("slow", settings).await;

@@ -10,6 +10,7 @@ use pyramid_runtime::text::error_chain;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::{Fault, FaultRates, StoreOperation};
 use pyramid_storage::{MemoryStore, cluster_file};
+use pyramid_wal::disk::Disk as _;
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::replica;
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Shipper, StoreMonitor};
@@ -29,7 +30,7 @@ const ARCHIVING_TASKS: &[Task] = &[StoreMonitor, Archiver, Shipper];
 const FAST_START_MAX: Duration = Duration::from_secs(5);
 
 /// Flags that make unreferenced objects eligible for deletion within seconds.
-const SHORT_AGES: [&str; 4] = ["--url-lifetime", "1s", "--orphan-age", "1s"];
+const SHORT_AGES: [&str; 4] = ["--chunk-url-lifetime", "1s", "--orphan-age", "1s"];
 
 const RESTORE: [&str; 1] = ["--restore-cluster-file"];
 
@@ -800,7 +801,7 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
     writer.stop().await;
     let (key, cluster_id) = (names().cluster_file(), names().cluster_id().to_string());
     let other_id = "0a".repeat(16);
-    let changes = [("\"format\":1", "\"format\":2"), (&*cluster_id, &*other_id)];
+    let changes = [("\"format\":1}", "\"format\":2"), (&*cluster_id, &*other_id)];
     for (next, (own, other)) in (1..).zip(changes) {
         let good = cluster_file_of(&machine.store);
         let text = std::str::from_utf8(&good).unwrap();
@@ -818,6 +819,73 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
         writer.wait_until_shipped("a").await;
         writer.stop().await;
     }
+}
+
+/// What a newer version may write in place of `"format":1`.
+const NEWER_FORMATS: [&str; 2] = ["\"format\":2", "\"more\":1,\"format\":1"];
+
+/// Rewrites `cluster.json` as a newer version would, and returns the previous content.
+pub(crate) fn write_newer_file(store: &MemoryStore, format: &str) -> Bytes {
+    let own = cluster_file_of(store);
+    let newer = std::str::from_utf8(&own).unwrap().replace("\"format\":1", format);
+    store.tamper(&names().cluster_file(), newer.into());
+    own
+}
+
+/// Returns the failure of a Writer whose `cluster.json` a newer version has written.
+pub(crate) fn newer_version_failure() -> (u8, String) {
+    let text = format!(
+        "use the object store: {} was written by a newer version, which may have assigned these \
+         objects to a new Writer; use that Writer if there is one, or start the newer version on \
+         this volume",
+        names().cluster_file()
+    );
+    (84, text)
+}
+
+#[tokio::test(start_paused = true)]
+async fn newer_cluster_file_refuses_a_start() {
+    for format in NEWER_FORMATS {
+        let (machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
+        writer.stop().await;
+        write_newer_file(&machine.store, format);
+        let objects = machine.store.objects();
+        for _ in 0..2 {
+            assert_eq!(failure(try_start(&machine).await), newer_version_failure(), "{format}");
+        }
+        assert_eq!(machine.store.objects(), objects);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn newer_cluster_file_fences_until_it_can_be_read() {
+    for format in NEWER_FORMATS {
+        let (machine, writer) = with_shipped_record(TASKS).await;
+        let own = write_newer_file(&machine.store, format);
+        assert_eq!(failure(writer.wait_for_exit().await), newer_version_failure(), "{format}");
+        assert!(machine.disk.list("").unwrap().iter().any(|name| name == "fence"));
+
+        // This is what an upgraded Writer finds if the objects are still its own.
+        machine.store.tamper(&names().cluster_file(), own);
+        let mut writer = machine.start(&[]).await;
+        writer.ship("a", "1").await;
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bit_flips_in_transit_are_not_mistaken_for_a_newer_version() {
+    let machine = Machine::new(TASKS);
+    bootstrap_with_record(&machine).await.stop().await;
+    // The flips turn the format 1 into 3 and 5.
+    let format_bit = u64::try_from((cluster_file_of(&machine.store).len() - 2) * 8).unwrap();
+    for bit in [format_bit + 1, format_bit + 2] {
+        machine.store.fail_next(StoreOperation::Get, Fault::FlipBit { bit });
+    }
+    let mut writer = machine.start(&[]).await;
+    assert_eq!(machine.store.faults_injected(), 2);
+    writer.seal("a").await;
+    writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -27,7 +27,7 @@ use crate::store::{STORE_DOWN, chunk_bases, names};
 const TASKS: &[Task] = &[Archiver, Shipper, Cleaner, Checkpointer];
 
 /// Flags for short deletion delays, which the paused clock skips.
-const FLAGS: [&str; 6] = ["--url-lifetime", "2s", "--chunk-age", "3s", "--orphan-age", "1s"];
+const FLAGS: [&str; 6] = ["--chunk-url-lifetime", "2s", "--chunk-age", "3s", "--orphan-age", "1s"];
 
 async fn wait_for_bases(store: &MemoryStore, expected: &[u64]) {
     wait_until("deleting the trimmed chunks", async || chunk_bases(store) == expected).await;
@@ -399,7 +399,7 @@ async fn sweep_builds_a_lost_chunk_again() {
 
 // The following tests cover the objects of deleted streams.
 
-const DELETION_FLAGS: [&str; 2] = ["--url-lifetime", "10s"];
+const DELETION_FLAGS: [&str; 2] = ["--chunk-url-lifetime", "10s"];
 
 /// How long the objects of a deleted stream are kept: twice the URL lifetime.
 const DELETE_DELAY: Duration = Duration::from_secs(20);

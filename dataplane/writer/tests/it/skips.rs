@@ -24,7 +24,7 @@ pub(crate) fn skip(stream: &str, at: pb::Position) -> pb::Skip {
 }
 
 fn parking(stream: &str) -> pb::Parking {
-    pb::Parking { stream: stream.into(), in_a_row_max: 10 }
+    pb::Parking { stream: stream.into(), max_in_a_row: 10 }
 }
 
 async fn attach(calls: &mut WriterClient<Channel>, name: &str) -> Streaming<pb::AttachResponse> {

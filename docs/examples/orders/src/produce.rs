@@ -158,7 +158,7 @@ struct ProducerSession {
     /// The number of the next order to send.
     next_number: u64,
     progress: OrderProgress,
-    in_flight_max: u64,
+    max_in_flight: u64,
     /// The time of the last acknowledgement, or of the first order after it.
     waiting_since: Instant,
 }
@@ -187,15 +187,15 @@ impl ProducerSession {
             }
             Err(status) => return Err(status_error(status)),
         };
-        let InitProducerResponse { id, epoch, next_sequence, in_flight_max, .. } = response;
+        let InitProducerResponse { id, epoch, next_sequence, max_in_flight, .. } = response;
         let lost = resumed_at.saturating_sub(next_sequence);
         ensure!(lost == 0, "the Writer has lost {lost} acknowledged orders");
         let first = progress.map_or(0, |progress| progress.first);
         let now = OrderProgress { acknowledged: first + next_sequence, first, id: Some(id) };
         *progress = Some(now);
-        let in_flight_max = in_flight_max.clamp(1, args.in_flight);
+        let max_in_flight = max_in_flight.clamp(1, args.in_flight);
         // The channel has a slot for every in-flight order, so sending never blocks.
-        let (requests, outgoing) = mpsc::channel(usize::try_from(in_flight_max)?);
+        let (requests, outgoing) = mpsc::channel(usize::try_from(max_in_flight)?);
         let responses =
             local.append(ReceiverStream::new(outgoing)).await.map_err(status_error)?.into_inner();
         Ok(Self {
@@ -205,7 +205,7 @@ impl ProducerSession {
             epoch,
             next_number: now.acknowledged,
             progress: now,
-            in_flight_max: in_flight_max.into(),
+            max_in_flight: max_in_flight.into(),
             waiting_since: Instant::now(),
         })
     }
@@ -216,7 +216,7 @@ impl ProducerSession {
     }
 
     fn has_capacity(&self) -> bool {
-        self.next_number - self.progress.acknowledged < self.in_flight_max
+        self.next_number - self.progress.acknowledged < self.max_in_flight
     }
 
     /// Sends the next order.
@@ -371,7 +371,7 @@ mod tests {
         not_found_refusals: u32,
         resume_ids: Vec<Option<u64>>,
         /// The in-flight limit that the Writer announces.
-        in_flight_max: u32,
+        max_in_flight: u32,
         /// If set, each response waits for a permit.
         gate: Option<Arc<Semaphore>>,
         /// The number of responses released through the gate.
@@ -474,7 +474,7 @@ mod tests {
                 epoch: state.epoch,
                 next_sequence: state.next_sequence(),
                 existed: state.epoch > 1,
-                in_flight_max: state.in_flight_max,
+                max_in_flight: state.max_in_flight,
                 written_crc32c: 0,
             }))
         }
@@ -567,7 +567,7 @@ mod tests {
         let state = FakePusherState {
             drop_response_at: Some(2),
             not_found_refusals: 1,
-            in_flight_max: 16,
+            max_in_flight: 16,
             ..FakePusherState::default()
         };
         let (pusher, endpoint, _serving) = serve(state).await;
@@ -586,7 +586,7 @@ mod tests {
     #[tokio::test]
     async fn stop_reports_the_acknowledged_count() {
         let (pusher, endpoint, _serving) =
-            serve(FakePusherState { in_flight_max: 16, ..FakePusherState::default() }).await;
+            serve(FakePusherState { max_in_flight: 16, ..FakePusherState::default() }).await;
         let enough = async {
             while pusher.0.lock().unwrap().bodies.len() < 3 {
                 tokio::task::yield_now().await;
@@ -608,11 +608,11 @@ mod tests {
 
     /// Returns the peak number of in-flight orders, given the Writer's limit and the `--in-flight`
     /// flag. Each response is held back until the producer has filled its window.
-    async fn measure_peak_in_flight(in_flight_max: u32, flag: &str, expected: usize) -> usize {
+    async fn measure_peak_in_flight(max_in_flight: u32, flag: &str, expected: usize) -> usize {
         const ORDER_COUNT: usize = 40;
         let gate = Arc::new(Semaphore::new(0));
         let state = FakePusherState {
-            in_flight_max,
+            max_in_flight,
             gate: Some(Arc::clone(&gate)),
             ..FakePusherState::default()
         };
@@ -637,11 +637,11 @@ mod tests {
 
     #[tokio::test]
     async fn in_flight_limit_is_the_lower_of_writer_and_flag() {
-        for (in_flight_max, flag, expected) in
+        for (max_in_flight, flag, expected) in
             [(16, "16", 16), (16, "3", 3), (3, "16", 3), (1, "16", 1), (0, "16", 1)]
         {
-            let most = measure_peak_in_flight(in_flight_max, flag, expected).await;
-            assert_eq!(most, expected, "{in_flight_max} and {flag}");
+            let most = measure_peak_in_flight(max_in_flight, flag, expected).await;
+            assert_eq!(most, expected, "{max_in_flight} and {flag}");
         }
     }
 
@@ -680,7 +680,7 @@ mod tests {
         let gate = Arc::new(Semaphore::new(3));
         let state = FakePusherState {
             drop_response_at: Some(3),
-            in_flight_max: 1,
+            max_in_flight: 1,
             gate: Some(Arc::clone(&gate)),
             ..FakePusherState::default()
         };

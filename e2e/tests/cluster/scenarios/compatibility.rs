@@ -15,6 +15,7 @@ use futures::future::LocalBoxFuture;
 use pyramid_e2e::cluster::{Cluster, INSTALL_COMMAND, PREPARE_SCRIPT};
 use pyramid_e2e::process::{DEADLINE, TestDir, log_line, program};
 use pyramid_state::entry::FEATURE_LEVEL_MAX;
+use pyramid_storage::{chunk, object_store};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -64,6 +65,7 @@ pub(super) async fn upgrade_from(cluster: &Cluster, revision: &Path) -> anyhow::
         ("load after the second upgrade", trial.check_load(level).boxed_local()),
         ("raise the feature level", trial.raise_feature_level(level).boxed_local()),
         ("load at the newest level", trial.check_load(FEATURE_LEVEL_MAX).boxed_local()),
+        ("find a chunk of the newest version", check_newest_chunk(cluster).boxed_local()),
         ("read the history with an old and a new pusher", trial.read_history().boxed_local()),
         ("verify the bucket", verify_bucket(cluster).boxed_local()),
     ];
@@ -373,6 +375,23 @@ async fn install_revision(cluster: &Cluster, revision: &Path) -> anyhow::Result<
     let install = INSTALL_COMMAND.replace("helm/pyramid", &chart);
     ensure!(install.contains(&chart), "the command has changed: {install}");
     cluster.shell(&format!("{PREPARE_SCRIPT}{install} {CHUNK_AGE_VALUE}")).await.map(drop)
+}
+
+/// Checks that the bucket has a chunk of the newest version that the checkout writes. Otherwise the
+/// old pusher could read the whole stream without meeting that version.
+async fn check_newest_chunk(cluster: &Cluster) -> anyhow::Result<()> {
+    let (store, keys) = (cluster.s3().open().await?, cluster.s3().list("").await?);
+    let mut versions = Vec::new();
+    for key in keys.iter().filter(|key| key.as_str().ends_with(CHUNK_SUFFIX)) {
+        let head = store.get(key, 0..chunk::HEAD_LEN_MAX as u64).await;
+        // The Writer may have deleted the chunk since the listing.
+        if !matches!(head, Err(object_store::Error::NotFound { .. })) {
+            versions.push(chunk::outline(key.as_str(), &head?.bytes)?.header.version);
+        }
+    }
+    let newest = chunk::VERSION;
+    ensure!(versions.contains(&newest), "no chunk has version {newest}: {versions:?}");
+    Ok(())
 }
 
 /// The checkout's CLI plans a recovery from the bucket, and reads all chunks of both builds.

@@ -535,7 +535,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         subscription.annotations_mut().insert("pyramid.dev/retry".into(), "token".into());
         let step = Fixture::new(two_streams(), empty_lookup()).decide(&subscription).step;
         let SubscriptionAction::Put { put, .. } = step else { panic!("{step:?}") };
-        let parking = pb::Parking { stream: "shop/parked".into(), in_a_row_max: 10 };
+        let parking = pb::Parking { stream: "shop/parked".into(), max_in_a_row: 10 };
         assert_eq!((put.skips.len(), &*put.retry_token), (1, "token"));
         assert_eq!(put.parking, Some(parking));
 

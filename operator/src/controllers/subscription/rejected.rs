@@ -54,9 +54,9 @@ pub(super) fn retry_token(subscription: &Subscription) -> String {
 pub(super) fn parking(subscription: &Subscription, streams: &[String]) -> Option<pb::Parking> {
     let (namespace, name) = parking_target(subscription)?;
     let stream = format!("{namespace}/{name}");
-    let in_a_row_max = subscription.spec.on_reject.as_ref()?.max_in_a_row.try_into().ok()?;
+    let max_in_a_row = subscription.spec.on_reject.as_ref()?.max_in_a_row.try_into().ok()?;
     let is_valid = stream.parse::<StreamName>().is_ok() && !streams.contains(&stream);
-    is_valid.then_some(pb::Parking { stream, in_a_row_max })
+    is_valid.then_some(pb::Parking { stream, max_in_a_row })
 }
 
 /// Returns `ParkingReady`, or `None` without `onReject`. It never affects `Ready`.
@@ -160,7 +160,7 @@ mod tests {
     fn source_is_never_declared_as_the_target() {
         let parks = subscription("{onReject: {parkTo: {name: a, namespace: shop}, maxInARow: 3}}");
         assert_eq!(parking(&parks, &["shop/a".into()]), None);
-        let expected = pb::Parking { stream: "shop/a".into(), in_a_row_max: 3 };
+        let expected = pb::Parking { stream: "shop/a".into(), max_in_a_row: 3 };
         assert_eq!(parking(&parks, &["shop/b".into()]), Some(expected));
     }
 

@@ -553,7 +553,7 @@ async fn write_status(
     parent: ParentWriter<'_>,
     status: &WriterStatus,
 ) -> Result<(), Error> {
-    let status = WriterStatus { recovery_point: None, ..status.clone() };
+    let status = WriterStatus { recovery_point_time: None, ..status.clone() };
     apply_status(context, parent.namespace, parent.name, &parent.writer.metadata, json!(status))
         .await
 }

@@ -616,7 +616,7 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         ("CHUNK_AGE", max_age_seconds.map(|seconds| format!("{seconds}s"))),
         ("QUOTA", parent.writer.spec.quotas.as_ref().and_then(quota_setting)),
         ("MAX_WAL_BYTES", Some(wal_bytes.to_string())),
-        ("URL_LIFETIME", Some(format!("{url_lifetime_seconds}s"))),
+        ("CHUNK_URL_LIFETIME", Some(format!("{url_lifetime_seconds}s"))),
         ("LOG_FORMAT", Some("json".to_owned())),
     ];
     let variables = variables.into_iter().filter(|(_, value)| value.is_some());

@@ -109,7 +109,7 @@ impl StatusInputs<'_> {
             members,
             outage,
             observed_settings: self.settings.checksum.clone(),
-            recovery_point: previous.recovery_point,
+            recovery_point_time: previous.recovery_point_time,
             recovery: self.recovery_result().or(previous.recovery),
         }
     }

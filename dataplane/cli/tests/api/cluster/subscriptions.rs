@@ -69,9 +69,9 @@ async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
     api(cluster).patch_status("projector", &PatchParams::default(), &status).await.unwrap();
     let expected = json!({
         "name": "shop/projector", "state": "HALTED", "paused": false,
-        "stream_count": 3, "pushers": 1, "lag_records": 2, "lag_seconds": 90, "message": "",
-        "parked_records": 0, "parked_time_ms": null, "shards": 1,
-        "park_to": null, "skips": [], "streams_omitted": 2,
+        "stream_count": 3, "pusher_count": 1, "lag_records": 2, "lag_seconds": 90, "message": "",
+        "parked_records": 0, "parked_time_ms": null, "shard_count": 1,
+        "park_to": null, "skips": [], "omitted_stream_count": 2,
         "streams": [{
             "stream": "shop/orders", "pod": "web-0", "state": "HALTED_REJECTED", "stream_id": id,
             "epoch": epoch, "accepted_offset": 1, "next_offset": 3, "lag_records": 2,

@@ -211,7 +211,7 @@ impl Subscription {
             service_accounts: self.service_accounts.clone(),
             skips: self.skips.iter().map(Skip::message).collect(),
             retry_token: self.retry_token.clone(),
-            parking: parking.map(|(stream, in_a_row_max)| pb::Parking { stream, in_a_row_max }),
+            parking: parking.map(|(stream, max_in_a_row)| pb::Parking { stream, max_in_a_row }),
             shards: self.shards,
             ..Default::default()
         }

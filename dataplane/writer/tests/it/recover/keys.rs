@@ -81,7 +81,7 @@ fn ignored(report: &RecoveryReport) -> BTreeSet<&ObjectKey> {
 /// This test covers invariant I11 of `docs/internals/security.md`.
 #[tokio::test(start_paused = true)]
 async fn leaked_keys_open_no_chunk_after_a_rotation() {
-    let flags = ["--url-lifetime", "1s"];
+    let flags = ["--chunk-url-lifetime", "1s"];
     let (machine, mut writer) = Machine::with_stream_a(ROTATION_TASKS, &flags).await;
     writer.ship("a", "0").await;
     let (_, leaked) = key_objects(&machine).remove(0);

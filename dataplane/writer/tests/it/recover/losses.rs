@@ -359,7 +359,7 @@ async fn newer_epoch_after_a_gap_is_a_loss_however_short() {
 
 #[tokio::test(start_paused = true)]
 async fn recovered_writer_trims_and_deletes_nothing_for_the_orphan_age() {
-    let waits = ["--url-lifetime", "1s", "--orphan-age", "100s"];
+    let waits = ["--chunk-url-lifetime", "1s", "--orphan-age", "100s"];
     let flags = [&FLAGS[..], &waits].concat();
     let mut machine = Machine::new(TASKS);
     let mut writer = ship_past_snapshot(&machine).await;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_storage::ObjectKey;
+use pyramid_runtime::SystemEntropy;
+use pyramid_storage::{Keks, ObjectKey, reseal};
 use pyramid_writer::recover::{Options, Verification, VerifyOptions};
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Compactor, Shipper};
 use tokio::time::sleep;
@@ -63,6 +64,55 @@ async fn damage_to_each_kind_of_object_is_a_finding() {
     }
     lost.store.lose(&names().cluster_file());
     assert_eq!(objects(verify(&lost, SAMPLE).await), [Some(names().cluster_file())]);
+}
+
+/// Adds the field 1,000 to the message in `content`. That of an archive object has a length prefix.
+fn with_unknown_field(content: &[u8], is_archive: bool) -> Vec<u8> {
+    const FIELD: &[u8] = &[0xc0, 0x3e, 0x01];
+    if !is_archive {
+        return [content, FIELD].concat();
+    }
+    let (len, rest) = content.split_first_chunk::<4>().unwrap();
+    [(u32::from_le_bytes(*len) + 3).to_le_bytes().as_slice(), FIELD, rest].concat()
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_unauthenticated_object_may_be_moved_away() {
+    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &LONG_WINDOW_FLAGS).await;
+    writer.ship("a", "0").await;
+    snapshot(&writer, &lost.store).await;
+    writer.append("a", &["1"]).await;
+    archived(&writer, &lost.store).await;
+    lost.kill(writer).await;
+    let keks = Keks::load(&lost.dir.path().join("kek")).unwrap();
+    let stored = lost.store.objects();
+    let key_object = stored.iter().find(|(key, _)| names().parse_key_object(key).is_some());
+    for (key, is_archive) in [
+        (key_object.unwrap().0.clone(), false),
+        (snapshots(&lost.store).pop().unwrap().0, false),
+        (archive(&lost.store).pop().unwrap(), true),
+    ] {
+        let (_, bytes) = stored.iter().find(|(found, _)| *found == key).unwrap();
+        let change = |content: &[u8]| with_unknown_field(content, is_archive);
+        let authentic = reseal::with_keks(bytes, &keks, &SystemEntropy, change).unwrap();
+        // The header names version 2, and the head is not authentic as version 1 either.
+        let mut unknown = bytes.to_vec();
+        unknown[8] = 2;
+        unknown[224] ^= 1;
+        for (object, verb, advice) in [
+            (authentic, "read", "; recover with a newer version"),
+            (unknown.into(), "authenticate", "the object is damaged: move it away"),
+        ] {
+            let machine = with_copy_of_store(&lost);
+            machine.store.tamper(&key, object);
+            let error = match open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await {
+                Ok(recovery) => recovery.verify(SAMPLE).await.unwrap_err().to_string(),
+                Err(error) => error.to_string(),
+            };
+            let start = format!("this version cannot {verb} {key}: ");
+            assert!(error.starts_with(&start) && error.ends_with(advice), "{error}");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -157,7 +207,7 @@ async fn chunk_that_only_until_needs_is_a_finding() {
 #[tokio::test(start_paused = true)]
 async fn erasure_by_a_running_writer_is_no_finding() {
     let tasks: &'static [Task] = &[Archiver, Shipper, Checkpointer, Cleaner];
-    let waits = ["--url-lifetime", "1s", "--recovery-window", "20s"];
+    let waits = ["--chunk-url-lifetime", "1s", "--recovery-window", "20s"];
     let (machine, mut writer) =
         Machine::with_stream_a(tasks, &[FLAGS.as_slice(), &waits].concat()).await;
     writer.ship("a", "0").await;

@@ -31,7 +31,7 @@ const ERASURE_TIME_MAX: Duration = Duration::from_secs(320);
 
 /// Returns flags with which only the window delays a deletion.
 fn flags(chunk_age: &'static str) -> Vec<&'static str> {
-    let waits = ["--url-lifetime", "1s", "--orphan-age", "1s"];
+    let waits = ["--chunk-url-lifetime", "1s", "--orphan-age", "1s"];
     [&waits[..], &["--recovery-window", "100s", "--chunk-age", chunk_age]].concat()
 }
 

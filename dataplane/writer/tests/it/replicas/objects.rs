@@ -19,6 +19,7 @@ use super::{
 use crate::harness::{append, eventually, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
+use crate::ownership::{newer_version_failure, write_newer_file};
 use crate::store::{STORE_DOWN, chunk_bases, names};
 
 pub(super) const MIB: u64 = 1 << 20;
@@ -28,7 +29,7 @@ const FAST_CLAIM_MAX: Duration = Duration::from_secs(10);
 
 /// Flags with which records are shipped, and garbage is deleted, within seconds.
 pub(super) const SHORT_AGES: [&str; 6] =
-    ["--chunk-age", "1s", "--url-lifetime", "1s", "--orphan-age", "1s"];
+    ["--chunk-age", "1s", "--chunk-url-lifetime", "1s", "--orphan-age", "1s"];
 
 /// Flags for a log of which appends may use 14 MiB.
 pub(super) const SMALL_LOG: [&str; 4] = ["--max-wal-bytes", "16777216", "--chunk-age", "1s"];
@@ -279,6 +280,17 @@ async fn copy_of_all_volumes_is_refused() {
     assert_eq!(cluster.cluster_file().await, owner);
     cluster[leader].ship("a", "1").await;
     cluster.assert_running();
+}
+
+#[tokio::test(start_paused = true)]
+async fn newer_cluster_file_fences_every_replica() {
+    let mut cluster = Cluster::with_stream_a(SHIPPING_TASKS, &[]).await;
+    let leader = cluster.leader().await;
+    cluster[leader].ship("a", "0").await;
+    write_newer_file(cluster.store(), "\"format\":2");
+    for replica in ALL_REPLICAS {
+        assert_eq!(cluster.failure_of(replica).await, newer_version_failure());
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -163,7 +163,7 @@ async fn hiccups_do_not_restart_the_orphan_age() {
 
 #[tokio::test(start_paused = true)]
 async fn hiccups_do_not_turn_back_the_running_time() {
-    let flags = ["--url-lifetime", "10s"];
+    let flags = ["--chunk-url-lifetime", "10s"];
     let mut cluster = Box::pin(Cluster::without_last_leader(CLEANUP_TASKS, &flags)).await;
     cluster[1].ship("a", "1").await;
     // The Writer logs nothing, and so no time, while the chunks wait for their readers.
