@@ -262,7 +262,7 @@ class Console(TestCase):
 
         self.page.goto(self.dev["console"] + "#stream?name=returns")
         self.shows("No subscription delivers this stream.")
-        report(streams_omitted=1)
+        report(omitted_stream_count=1)
         self.shows("may have this one too: s0")
 
     def test_overview_leads_with_the_impact(self):

@@ -110,7 +110,7 @@ fn stream_without_records_has_no_last_time() {
     let dev = DevProcess::start();
     dev.run(["stream", "create", "empty"]).ok();
     let info = dev.run(["stream", "info", "empty", "--output", "json"]).json().remove(0);
-    assert_eq!(info.get("last_time_ms"), Some(&serde_json::Value::Null));
+    assert_eq!(info.get("last_time_ms"), Some(&Value::Null));
 }
 
 #[test]
