@@ -670,7 +670,7 @@ pyramid.dev/v1 Writer:
             x-kubernetes-list-type: atomic
         required: [streamCount]
         type: object
-      recoveryPoint: {format: date-time, type: string}
+      recoveryPointTime: {format: date-time, type: string}
       recoveryWindowToken: {type: string}
       replicas: {format: int32, type: integer}
       selector: {type: string}
@@ -767,7 +767,7 @@ pyramid.dev/v1 Stream:
       firstOffset: {format: int64, type: integer}
       nextOffset: {format: int64, type: integer}
       observedGeneration: {format: int64, type: integer}
-      recoveryPoint: {format: date-time, type: string}
+      recoveryPointTime: {format: date-time, type: string}
       sizeBytes: {format: int64, type: integer}
       streamID: {format: int64, type: integer}
     type: object

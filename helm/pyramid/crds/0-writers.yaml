@@ -48,7 +48,7 @@ spec:
       priority: 1
       type: string
     - description: The age of the oldest record that is not archived in the bucket yet
-      jsonPath: .status.recoveryPoint
+      jsonPath: .status.recoveryPointTime
       name: Recovery-Point
       priority: 1
       type: date
@@ -1595,7 +1595,7 @@ spec:
                 required:
                 - streamCount
                 type: object
-              recoveryPoint:
+              recoveryPointTime:
                 description: >-
                   All records appended before this time are archived in the bucket. Later records
                   would be lost with the volumes. Unset unless the archive is over a minute late.

@@ -41,7 +41,7 @@ spec:
       priority: 1
       type: string
     - description: The age of the oldest record that is not archived in the bucket yet
-      jsonPath: .status.recoveryPoint
+      jsonPath: .status.recoveryPointTime
       name: Recovery-Point
       priority: 1
       type: date
@@ -294,7 +294,7 @@ spec:
                 description: The generation of the spec that this status describes.
                 format: int64
                 type: integer
-              recoveryPoint:
+              recoveryPointTime:
                 description: >-
                   All records appended before this time are archived in the bucket. Unset unless
                   the archive is over a minute late.
