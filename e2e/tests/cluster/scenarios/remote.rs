@@ -193,7 +193,7 @@ async fn force_delete(home: &Shop<'_>) -> anyhow::Result<()> {
     const DEAD_WRITER: &str = "writers.pyramid.dev/gone";
     home.wait(&["--for=jsonpath={.status.hard.pods}=0", "quota/no-pods"]).await?;
     home.kubectl(&["delete", "pod", "gone-writer-0", TIMEOUT_FLAG]).await?;
-    home.wait_condition(DEAD_WRITER, "Ready", "False/NoLeader", "No replica is the leader").await?;
+    home.wait_condition(DEAD_WRITER, "Ready", "False/RefusedByAPIServer", "exceeded quota").await?;
     home.kubectl(&["delete", DEAD_WRITER, "--wait=false"]).await?;
     let bound = "1 Streams are bound to this Writer and would lose their records";
     home.wait_condition(DEAD_WRITER, "Deleting", "False/StreamsBound", bound).await?;
