@@ -198,6 +198,9 @@ impl Appender {
         let mut attempts: VecDeque<AppendAttempt> = VecDeque::new();
         let mut sent = 0;
         let mut broken = false;
+        // A retry must be recognized in either form. A session sends only one large append plain,
+        // because several would not fit in one entry of a simulation's small segments.
+        let mut compresses = !self.sessions.is_multiple_of(3);
         let result = loop {
             while !broken && sent < self.kind.window() {
                 if sent == self.pending.len() {
@@ -208,7 +211,8 @@ impl Appender {
                     }
                 }
                 let Some(item) = self.pending.get(sent).cloned() else { break };
-                let request = self.request(&item);
+                let request = self.request(&item, compresses);
+                compresses |= item.records.len() >= COMPRESSED_APPEND_BYTES_MIN;
                 attempts.push_back(AppendAttempt { op: self.invoke(&item), numbers: item.numbers });
                 sent += 1;
                 // If the peer is gone, the response stream ends too.
@@ -362,7 +366,7 @@ impl Appender {
         PendingAppend { numbers, records: records.bytes().clone(), sequence, expected }
     }
 
-    fn request(&self, item: &PendingAppend) -> AppendRequest {
+    fn request(&self, item: &PendingAppend, compresses: bool) -> AppendRequest {
         let mut request = AppendRequest {
             stream: self.stream.clone(),
             stream_id: None,
@@ -375,8 +379,7 @@ impl Appender {
             }),
             ..AppendRequest::default()
         };
-        // A retry must be recognized in either form.
-        if !self.sessions.is_multiple_of(3) {
+        if compresses {
             request.compress();
         }
         let is_compressed = !request.compressed_records.is_empty();

@@ -70,7 +70,7 @@ const START_MS: u64 = 1_800_000_000_000;
 /// The shortest election timeout of several replicas. The longest one is twice as long.
 pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The longest write of a slow disk.
+/// The duration of each write of a slow disk.
 const SLOW_FLUSH_TIME: Duration = Duration::from_millis(700);
 
 /// The archive's memory if its uploads are late. A round then has several objects of a few entries.
@@ -279,6 +279,8 @@ impl SimMachine {
         }
         self.runs.push((Instant::now(), None));
         self.shutdown = CancellationToken::new();
+        // The disk may have been replaced.
+        self.set_disk_speed();
         self.is_frozen = watch::Sender::default();
         let phase = watch::Sender::default();
         self.phase = phase.subscribe();
@@ -314,7 +316,6 @@ impl SimMachine {
             observer.set_disk(index, self.disk.clone(), self.wal);
             self.watchers.spawn(observer.follow(index, phase.clone()));
             self.watchers.spawn(balance_clients(network, index, phase));
-            self.watchers.spawn(slow_down_disk(self.disk.clone(), self.defect.subscribe()));
         }
         let mut config = self.config.clone();
         if self.defect() == Some(Fault::OtherSettings) {
@@ -337,9 +338,15 @@ impl SimMachine {
         let before = self.defect.send_replace(defect);
         self.network.set_small_only(self.host(), defect == Some(Fault::LargePacketLoss));
         self.disk.set_stalled(defect == Some(Fault::StalledDisk));
+        self.set_disk_speed();
         self.key_file.write_with(defect, self.rng.random())?;
         let at_start = [Fault::OtherStore, Fault::OtherKeys, Fault::OtherSettings];
         Ok(defect.or(before).is_some_and(|it| at_start.contains(&it)))
+    }
+
+    fn set_disk_speed(&self) {
+        let is_slow = self.defect() == Some(Fault::SlowDisk);
+        self.disk.set_sync_time(if is_slow { SLOW_FLUSH_TIME } else { Duration::ZERO });
     }
 
     /// Replaces the disk with an empty one. The Writer must be down.
@@ -477,17 +484,6 @@ async fn balance_clients(network: SimNetwork, index: usize, phase: watch::Receiv
             }
             Some(Role::Leaderless) | None => {}
         }
-    }
-}
-
-/// Lets the log write only once in a while, as long as the machine has [`Fault::SlowDisk`].
-async fn slow_down_disk(disk: SimDisk, mut defect: watch::Receiver<Option<Fault>>) {
-    while defect.wait_for(|it| *it == Some(Fault::SlowDisk)).await.is_ok() {
-        disk.set_stalled(true);
-        sleep(SLOW_FLUSH_TIME).await;
-        // The defect may have changed during the sleep.
-        disk.set_stalled(*defect.borrow() == Some(Fault::StalledDisk));
-        sleep(Duration::from_millis(2)).await;
     }
 }
 
