@@ -23,6 +23,7 @@
 mod address;
 mod budget;
 mod client;
+mod flush_time;
 mod install;
 mod install_step;
 pub(crate) mod members;

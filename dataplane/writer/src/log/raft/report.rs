@@ -1,7 +1,6 @@
 //! What a replica announces to the others in its [`ReplicaReport`]: the faults that keep it from
 //! leading, whether it is fenced, and the hash of its State.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -86,7 +85,7 @@ impl Consensus {
 
     /// Returns the moving average of the time that this replica's log takes to sync.
     pub(crate) fn flush_time(&self) -> Duration {
-        Duration::from_micros(self.shared.log.flush_us.load(Ordering::Relaxed))
+        self.shared.log.flush_time.lock().average()
     }
 
     /// Returns the fence that keeps this replica from serving, if there is one.

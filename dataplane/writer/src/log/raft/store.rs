@@ -8,7 +8,7 @@ use std::collections::Bound;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{RangeBounds, RangeInclusive};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{EntryPayload, LogState, OptionalSend, Raft, RaftLogReader, RaftSnapshotBuilder};
+use parking_lot::Mutex;
 use pyramid_protocol::{Canary, LogId};
 use pyramid_state::ApplyResult;
 use pyramid_state::entry::{self, Entry, Stamp};
@@ -27,6 +28,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::log::raft::Consensus;
+use crate::log::raft::flush_time::FlushTime;
 use crate::log::raft::install_step::{InstallRequest, InstallStep, run_step};
 use crate::log::raft::types::{
     EntryOf, LogIdOf, Payload, SnapshotRef, StoredMembership, TypeConfig, VoteOf, from_wal, log_id,
@@ -117,8 +119,7 @@ pub(super) struct LogStore {
 pub(super) struct LogShared {
     /// Whether this replica is the only member. Any other leader must replicate during a flush.
     pub(super) is_single: AtomicBool,
-    /// The moving average of the time from an append to its flush, in microseconds.
-    pub(super) flush_us: AtomicU64,
+    pub(super) flush_time: Mutex<FlushTime>,
 }
 
 impl LogStore {
@@ -274,9 +275,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let (newest, shared, started) =
             (self.flushed.clone(), Arc::clone(&self.shared), Instant::now());
         let on_flushed: wal::Callback = Box::new(move |result| {
-            let took_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
-            let average_us = shared.flush_us.load(Ordering::Relaxed);
-            shared.flush_us.store(average_us - average_us / 4 + took_us / 4, Ordering::Relaxed);
+            shared.flush_time.lock().record(started, Instant::now());
             if let (Ok(()), Some(stamp)) = (&result, stamp) {
                 newest.send_replace(stamp);
             }

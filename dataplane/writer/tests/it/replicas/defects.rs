@@ -1,6 +1,7 @@
 //! Tests of replicas that run but are wrong: other keys, another store, or a fence. The simulation
 //! checks that the majority continues; these check what the replicas say and keep.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use tonic_health::pb::health_check_response::ServingStatus::{NotServing, Serving
 
 use super::objects::SHORT_AGES;
 use super::{ALL_REPLICAS, BASE_TASKS, CLEANUP_TASKS, Cluster, SNAPSHOT_TASKS};
-use crate::harness::{CLUSTER, wait_until};
+use crate::harness::{CLUSTER, append, wait_until};
 use crate::ops::{get, wait_for_metric, wait_for_status};
 use crate::store::STORE_DOWN;
 
@@ -144,6 +145,45 @@ async fn outage_of_the_store_changes_neither_leader_nor_readiness() {
     }
     let leader = cluster.leader().await;
     cluster[leader].append("a", &["after the restart"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_hands_over_if_its_disk_is_throttled_but_not_after_one_stall() {
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
+    let disk = cluster.machines[0].disk.clone();
+    let stall = async |duration| {
+        disk.set_stalled(true);
+        sleep(duration).await;
+        disk.set_stalled(false);
+    };
+    let mut session = cluster[0].session().await;
+    let mut append_while_leading = pin!(async {
+        while session.append(append("a", &["x"])).await.is_ok() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    });
+
+    let one_stall = async {
+        stall(Duration::from_secs(2)).await;
+        sleep(Duration::from_secs(7)).await;
+    };
+    tokio::select! {
+        () = &mut append_while_leading => panic!("the leader handed over after one stall"),
+        () = one_stall => {}
+    }
+
+    // Most syncs of a throttled volume are fast, although it is stalled most of the time.
+    let throttled = async {
+        for _ in 0..10 {
+            stall(Duration::from_millis(700)).await;
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::select! {
+        () = append_while_leading => {}
+        () = throttled => panic!("the leader did not hand over"),
+    }
+    cluster.leader_among(&[1, 2]).await;
 }
 
 #[tokio::test(start_paused = true)]
