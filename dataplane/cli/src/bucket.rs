@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow, bail};
 use pyramid_runtime::{SystemEntropy, Threads};
 use pyramid_storage::object_store::StoreSettings;
-use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore, clusters};
+use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore, cluster_file, clusters};
 use pyramid_writer::config::ObjectArgs;
 use pyramid_writer::recover::{Error, Options, Recovery, RecoveryProgress, RecoverySource};
 use tokio::sync::watch;
@@ -69,6 +69,7 @@ fn is_damage(error: &Error) -> bool {
     matches!(
         error,
         Error::NoLog { .. }
+            | Error::ClusterFile(cluster_file::Error::InvalidFile { .. })
             | Error::Damaged(_)
             | Error::IncompleteExport(_)
             | Error::OutcomeMismatch(_)

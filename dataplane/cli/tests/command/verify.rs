@@ -149,6 +149,9 @@ fn backup_is_verified_without_the_data_directory() {
     let error = on_copy(&[]).expect_failure(1);
     assert!(error.contains("several clusters; pass --cluster-id with one of 0000"), "{error}");
     assert!(error.contains(cluster), "{error}");
+    fs::write(copy.join(cluster).join("cluster.json"), "{").unwrap();
+    let error = on_copy(&["--cluster-id", cluster]).expect_failure(3);
+    assert!(error.contains("restore it if it is damaged"), "{error}");
 }
 
 #[test]
