@@ -19,7 +19,7 @@ use pyramid_wal::{Wal, WalUsage};
 use tokio::time::{Instant, sleep};
 
 use crate::log::appender::{AppenderHandle, TransferError};
-use crate::log::raft::{Consensus, Members, PeerStatus, Severity, severity};
+use crate::log::raft::{Consensus, Members, PeerStatus, SLOW_FLUSH_MIN, Severity, severity};
 
 /// How often a replica checks its disk, and a leader its fitness.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,7 +40,6 @@ const STORE_RETURN_GRACE: Duration = Duration::from_secs(20);
 
 /// A leader's disk is slow if its flushes take at least [`SLOW_FLUSH_MIN`], and [`SLOW_FACTOR`]
 /// times as long as a follower's, throughout [`SLOW_PERIOD`].
-const SLOW_FLUSH_MIN: Duration = Duration::from_millis(200);
 const SLOW_FACTOR: u64 = 4;
 const SLOW_PERIOD: Duration = Duration::from_secs(5);
 
@@ -203,8 +202,8 @@ pub struct LeadershipMonitor {
     flushed: (Option<LogId>, Instant),
     /// The severity of this replica's faults, and from when on it may be this replica's alone.
     severity: (Severity, Instant),
-    /// Since when a follower's disk has been much faster, and the last flushed entry at that time.
-    slow_since: Option<(Instant, Option<LogId>)>,
+    /// Since when a follower's disk has been much faster.
+    slow_since: Option<Instant>,
     /// When the faults from this replica's last period of leadership are forgotten.
     penalty_ends_at: Option<Instant>,
 }
@@ -254,7 +253,7 @@ impl LeadershipMonitor {
         };
         self.consensus.set_fault(FaultKind::Disk, fault.map(str::to_owned));
         // Small values are left out, so that the report does not change all the time.
-        let flush_ms = millis(self.consensus.flush_time()) / 10 * 10;
+        let flush_ms = millis(self.consensus.flush_time().average()) / 10 * 10;
         self.consensus.update_report(|report| report.flush_ms = flush_ms);
     }
 
@@ -311,11 +310,12 @@ impl LeadershipMonitor {
 
     /// Returns the voter that should lead because its disk has been much faster for a while.
     fn faster<'a>(&mut self, peers: &'a [PeerStatus]) -> Option<&'a PeerStatus> {
-        let peer = with_faster_disk(self.severity.0, millis(self.consensus.flush_time()), peers);
-        self.slow_since = peer.and(self.slow_since.or(Some((Instant::now(), self.flushed.0))));
-        let (since, flushed) = self.slow_since?;
-        // The average of an idle log says nothing about the present.
-        peer.filter(|_| since.elapsed() >= SLOW_PERIOD && flushed != self.flushed.0)
+        let flush_time = self.consensus.flush_time();
+        let peer = with_faster_disk(self.severity.0, millis(flush_time.average()), peers);
+        self.slow_since = peer.and(self.slow_since.or(Some(Instant::now())));
+        let since = self.slow_since?;
+        // One stall keeps the average of a quiet log high for a long time.
+        peer.filter(|_| since.elapsed() >= SLOW_PERIOD && flush_time.was_slow_after(since))
     }
 
     /// Gives up a term in which a majority responds to heartbeats but receives no entries, as after

@@ -64,6 +64,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::client::ClientFactory;
 pub(crate) use self::client::health_service_name;
+pub(crate) use self::flush_time::SLOW_FLUSH_MIN;
 use self::install::Installer;
 pub use self::install_step::{InstallRequest, InstallStep};
 pub use self::members::Members;

@@ -1,14 +1,13 @@
 //! What a replica announces to the others in its [`ReplicaReport`]: the faults that keep it from
 //! leading, whether it is fenced, and the hash of its State.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1::Fence;
 use pyramid_protocol::pb::v1::{FaultKind, ReplicaFault, ReplicaReport};
 use tokio::sync::watch;
 
 use crate::log::raft::Consensus;
+use crate::log::raft::flush_time::FlushTime;
 
 /// The maximum length of a fault's message in bytes. Every heartbeat carries it.
 const FAULT_MESSAGE_LEN_MAX: usize = 400;
@@ -83,9 +82,9 @@ impl Consensus {
         }
     }
 
-    /// Returns the moving average of the time that this replica's log takes to sync.
-    pub(crate) fn flush_time(&self) -> Duration {
-        self.shared.log.flush_time.lock().average()
+    /// Returns how long this replica's log takes to sync.
+    pub(crate) fn flush_time(&self) -> FlushTime {
+        *self.shared.log.flush_time.lock()
     }
 
     /// Returns the fence that keeps this replica from serving, if there is one.

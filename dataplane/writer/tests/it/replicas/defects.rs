@@ -11,7 +11,7 @@ use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::task::Task;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tonic_health::pb::health_check_response::ServingStatus::{NotServing, Serving};
 
 use super::objects::SHORT_AGES;
@@ -157,20 +157,18 @@ async fn leader_hands_over_if_its_disk_is_throttled_but_not_after_one_stall() {
         disk.set_stalled(false);
     };
     let mut session = cluster[0].session().await;
+
+    let (appended, ()) =
+        tokio::join!(session.append(append("a", &["x"])), stall(Duration::from_secs(2)));
+    appended.unwrap();
+    sleep(Duration::from_secs(7)).await;
     let mut append_while_leading = pin!(async {
         while session.append(append("a", &["x"])).await.is_ok() {
             sleep(Duration::from_millis(5)).await;
         }
     });
-
-    let one_stall = async {
-        stall(Duration::from_secs(2)).await;
-        sleep(Duration::from_secs(7)).await;
-    };
-    tokio::select! {
-        () = &mut append_while_leading => panic!("the leader handed over after one stall"),
-        () = one_stall => {}
-    }
+    let ended = timeout(Duration::from_secs(2), &mut append_while_leading).await;
+    assert!(ended.is_err(), "the leader handed over after one stall");
 
     // Most syncs of a throttled volume are fast, although it is stalled most of the time.
     let throttled = async {
