@@ -69,6 +69,7 @@ fn is_damage(error: &Error) -> bool {
     matches!(
         error,
         Error::NoLog { .. }
+            | Error::NoClusterFile { .. }
             | Error::ClusterFile(cluster_file::Error::InvalidFile { .. })
             | Error::Damaged(_)
             | Error::IncompleteExport(_)
