@@ -38,7 +38,7 @@ def freeze(current):
     baseline = HERE / version
     name = baseline.relative_to(ROOT)
     if baseline.exists():
-        sys.exit(f"{name} exists; raise the version in Cargo.toml, or remove the directory if {version} is not released")
+        sys.exit(f"{name} exists, so {version} is frozen; raise the version in Cargo.toml first")
     baseline.mkdir()
     for file, content in current.items():
         (baseline / file).write_bytes(content)
