@@ -105,7 +105,7 @@ fn read(wal: &Wal) -> (LogState, Vec<LogEntry>) {
     };
     let range = first..last.index.saturating_add(1);
     let entries = wal.entries(range, Some(READ_BYTES_MAX)).unwrap_or_default();
-    for (index, entry) in (first..).zip(&entries) {
+    for (entry, index) in entries.iter().zip(first..) {
         assert_eq!(entry.id.index, index, "the entry has the wrong index");
     }
     (state, entries)
@@ -121,6 +121,7 @@ struct BlockWriter<'a> {
     /// The state that the head of the next segment repeats.
     head: SegmentHead,
     last: LogId,
+    has_entry: bool,
 }
 
 impl<'a> BlockWriter<'a> {
@@ -134,8 +135,16 @@ impl<'a> BlockWriter<'a> {
             open_count: 0,
         };
         let last = LogId { term: 1, index: 0 };
-        let mut writing =
-            Self { disk, input, position: 0, prev_header_crc: 0, open_count: 0, head, last };
+        let mut writing = Self {
+            disk,
+            input,
+            position: 0,
+            prev_header_crc: 0,
+            open_count: 0,
+            head,
+            last,
+            has_entry: false,
+        };
         // Rewrite the existing first block.
         writing.block(&[Frame::SegmentHead(head)], 0);
         writing
@@ -190,6 +199,8 @@ impl<'a> BlockWriter<'a> {
                 Frame::Committed(self.last)
             }
             3 => Frame::Committed(self.log_id()),
+            // A WAL writes no truncation that removes nothing.
+            4 | 5 if !self.has_entry => Frame::Idle,
             4 => {
                 // Never truncate beyond the end of the log.
                 let LogId { term, index } = self.log_id();
@@ -237,6 +248,7 @@ impl<'a> BlockWriter<'a> {
     }
 
     fn entry(&mut self) -> Frame {
+        self.has_entry = true;
         let payload = vec![7; usize::from(self.byte())].into();
         Frame::Entry(LogEntry { id: self.last, payload })
     }

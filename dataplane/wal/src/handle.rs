@@ -293,9 +293,13 @@ impl Wal {
     pub fn truncate_after(&self, after: Option<LogId>, on_flushed: Callback) -> Result<(), Error> {
         self.enqueue(Some((WriteThread::WalThread, on_flushed)), |inner, _| {
             inner.log.check_truncate(after)?;
+            let before = inner.log.indexes();
             inner.log.truncate_after(after);
-            let frame = Some(Frame::TruncateAfter(after));
-            inner.items.push(QueuedFrame { frame, completes: None });
+            // A replay that skips segments cannot tell that a truncation removed nothing.
+            if inner.log.indexes() != before {
+                let frame = Some(Frame::TruncateAfter(after));
+                inner.items.push(QueuedFrame { frame, completes: None });
+            }
             Ok(())
         })
     }

@@ -101,6 +101,30 @@ fn open_golden(disk: &SimDisk) -> (Wal, wal::InitialState, WalDriver) {
 }
 
 #[test]
+fn truncation_of_an_empty_log_does_not_prevent_a_start_from_a_checkpoint() {
+    let disk = SimDisk::new();
+    wal::create(&disk, &config(), &IDENTITY).unwrap();
+    let (wal, _, mut driver) = open_golden(&disk);
+    let done = || Box::new(|result: std::io::Result<()>| result.unwrap());
+    for term in 1.. {
+        if wal.flushed_lsn() >= config().segment_bytes {
+            break;
+        }
+        wal.save_vote(Vote { term, node_id: 1, committed: false }, done()).unwrap();
+        driver.turn(Duration::ZERO);
+    }
+    let first = entry(9, 26, "one");
+    wal.truncate_after(Some(LogId { term: 1, index: 0 }), done()).unwrap();
+    wal.append(vec![first.clone()], done()).unwrap();
+    driver.turn(Duration::ZERO);
+    let base = wal.base(first.id);
+    drop((wal, driver));
+    let (_, opened, _) =
+        Wal::open_driven(Arc::new(disk), config(), &IDENTITY, Some(&base)).unwrap();
+    assert_eq!(opened.last, Some(first.id));
+}
+
+#[test]
 fn segment_matches_golden_file() {
     let disk = SimDisk::new();
     write(&disk);
