@@ -33,7 +33,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::LiveBlock;
 use pyramid_protocol::{Offset, StreamId};
 
-use crate::{ApplyResult, ImageError, State, StateChange, WrittenBatch};
+use crate::{ApplyResult, ImageError, State, StateChange, Stream, WrittenBatch};
 
 /// The maximum number of blocks in one seal, which is about a million batches. Batches have an
 /// overhead beyond their record bytes, both in a chunk and while it is built.
@@ -298,7 +298,7 @@ impl LiveIndex {
             stream.push(batch);
             self.memory_bytes = self.memory_bytes - before + stream.memory_bytes();
         } else {
-            let stream = StreamIndex::new(batch);
+            let stream = StreamIndex::new(BatchBoundary { batch, bytes_before: 0 });
             self.memory_bytes += stream.memory_bytes();
             self.streams.insert(written.stream_id, Arc::new(stream));
         }
@@ -325,12 +325,11 @@ impl LiveIndex {
 }
 
 impl StreamIndex {
-    fn new(batch: LiveBatch) -> Self {
-        let boundary = BatchBoundary { batch, bytes_before: 0 };
+    fn new(boundary: BatchBoundary) -> Self {
         Self {
             blocks: VecDeque::from([IndexBlock::new(boundary)]),
-            last: batch,
-            end_bytes: batch.len_bytes.into(),
+            last: boundary.batch,
+            end_bytes: boundary.bytes_before + u64::from(boundary.batch.len_bytes),
             live: boundary,
             unsealed: Some(boundary),
         }
@@ -635,33 +634,50 @@ impl LiveIndex {
             };
             let id = StreamId::new(number).ok_or_else(invalid)?;
             let stored_stream = state.stream(id).ok_or_else(invalid)?;
-            let mut stream = StreamIndex::from_blocks(&image.blocks).ok_or_else(invalid)?;
+            let mut stream = StreamIndex::from_blocks(&image.blocks)
+                .filter(|stream| stream.matches(stored_stream, state))
+                .ok_or_else(invalid)?;
             stream.live = stream.boundary_at(stored_stream.shipped).ok_or_else(invalid)?;
             stream.unsealed = stream.boundary_at(stored_stream.sealed());
-            if stream.last.next() != stored_stream.next {
-                return Err(invalid());
-            }
             index.len_bytes += stream.live_bytes();
             index.memory_bytes += stream.memory_bytes();
-            index.streams.insert(id, Arc::new(stream));
+            if index.streams.insert(id, Arc::new(stream)).is_some() {
+                return Err(invalid());
+            }
         }
         Ok(index)
     }
 }
 
 impl StreamIndex {
-    /// Decodes the blocks of a stream, treating all batches as live and unsealed.
+    /// Decodes the blocks of a stream, treating all batches as live and unsealed. Returns `None`
+    /// unless appends could have produced them.
     fn from_blocks(images: &[LiveBlock]) -> Option<Self> {
-        let blocks: VecDeque<IndexBlock> =
+        let blocks: Vec<IndexBlock> =
             images.iter().map(IndexBlock::from_image).collect::<Option<_>>()?;
-        let live = *blocks.front()?.first_boundary();
-        let last = blocks.back()?.boundaries().last()?;
-        Some(Self {
-            blocks,
-            last: last.batch,
-            end_bytes: last.bytes_before + u64::from(last.batch.len_bytes),
-            live,
-            unsealed: Some(live),
-        })
+        let mut boundaries = blocks.iter().flat_map(IndexBlock::boundaries);
+        // The byte count must have room to grow.
+        let first = boundaries.next().filter(|first| first.bytes_before <= u64::MAX / 2)?;
+        let mut stream = (first.batch.record_count > 0).then(|| Self::new(first))?;
+        for BatchBoundary { batch, bytes_before } in boundaries {
+            let last = stream.last;
+            let follows = (batch.base, bytes_before) == (last.next(), stream.end_bytes)
+                && (batch.index, batch.op) > (last.index, last.op)
+                && batch.time_ms >= last.time_ms
+                && batch.record_count > 0;
+            follows.then(|| stream.push(batch))?;
+        }
+        Some(stream)
+    }
+
+    /// Returns whether the batches end with the stream, are not ahead of `state`, and are not cut by
+    /// a chunk or a seal.
+    fn matches(&self, stream: &Stream, state: &State) -> bool {
+        let is_uncut = |at| self.boundaries(at).next().is_none_or(|it| it.batch.base >= at);
+        self.last.next() == stream.next
+            && state.applied().is_some_and(|applied| self.last.index <= applied.index)
+            && self.last.time_ms <= state.time_ms()
+            && is_uncut(stream.shipped)
+            && stream.open_seals.iter().all(|seal| is_uncut(Offset::new(seal.next_offset)))
     }
 }
