@@ -4,9 +4,14 @@
 # flags, so they need no rebuild.
 rustc=$1
 shift
+# The two largest crates take 20 minutes to optimise, and contain little of what is fuzzed.
+case " $* " in
+*" --crate-name pyramid_writer "* | *" --crate-name pyramid_operator "*) level=0 ;;
+*) level=2 ;;
+esac
 case " $* " in
 *" --crate-name pyramid_"*)
-    set -- "$@" -Copt-level=2 -Cdebug-assertions=on -Coverflow-checks=on -Ccodegen-units=1 \
+    set -- "$@" -Copt-level="$level" -Cdebug-assertions=on -Coverflow-checks=on -Ccodegen-units=1 \
         -Cpasses=sancov-module \
         -Cllvm-args=-sanitizer-coverage-level=4 \
         -Cllvm-args=-sanitizer-coverage-inline-8bit-counters \
