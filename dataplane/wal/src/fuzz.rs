@@ -199,7 +199,7 @@ impl<'a> BlockWriter<'a> {
                 Frame::Committed(self.last)
             }
             3 => Frame::Committed(self.log_id()),
-            // A WAL writes no truncation that removes nothing.
+            // A WAL writes no truncation before its first entry.
             4 | 5 if !self.has_entry => Frame::Idle,
             4 => {
                 // Never truncate beyond the end of the log.

@@ -293,10 +293,10 @@ impl Wal {
     pub fn truncate_after(&self, after: Option<LogId>, on_flushed: Callback) -> Result<(), Error> {
         self.enqueue(Some((WriteThread::WalThread, on_flushed)), |inner, _| {
             inner.log.check_truncate(after)?;
-            let before = inner.log.indexes();
-            inner.log.truncate_after(after);
-            // A replay that skips segments cannot tell that a truncation removed nothing.
-            if inner.log.indexes() != before {
+            // A replay that skips segments would apply the truncation of a new log to the entries
+            // that follow it.
+            if !inner.log.is_new() {
+                inner.log.truncate_after(after);
                 let frame = Some(Frame::TruncateAfter(after));
                 inner.items.push(QueuedFrame { frame, completes: None });
             }

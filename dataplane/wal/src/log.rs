@@ -149,6 +149,11 @@ impl LogicalLog {
         self.prune_samples();
     }
 
+    /// Returns whether the log has never had an entry, and so may start at any index.
+    pub(crate) fn is_new(&self) -> bool {
+        self.next.is_none()
+    }
+
     /// Returns the range of readable indexes.
     pub(crate) fn indexes(&self) -> Range<u64> {
         self.first..self.next.unwrap_or(self.first)
