@@ -121,7 +121,8 @@ struct BlockWriter<'a> {
     /// The state that the head of the next segment repeats.
     head: SegmentHead,
     last: LogId,
-    has_entry: bool,
+    /// Whether the log has had neither an entry nor a purge.
+    is_new: bool,
 }
 
 impl<'a> BlockWriter<'a> {
@@ -143,7 +144,7 @@ impl<'a> BlockWriter<'a> {
             open_count: 0,
             head,
             last,
-            has_entry: false,
+            is_new: true,
         };
         // Rewrite the existing first block.
         writing.block(&[Frame::SegmentHead(head)], 0);
@@ -199,8 +200,8 @@ impl<'a> BlockWriter<'a> {
                 Frame::Committed(self.last)
             }
             3 => Frame::Committed(self.log_id()),
-            // A WAL writes no truncation before its first entry.
-            4 | 5 if !self.has_entry => Frame::Idle,
+            // A WAL writes no truncation of a new log.
+            4 | 5 if self.is_new => Frame::Idle,
             4 => {
                 // Never truncate beyond the end of the log.
                 let LogId { term, index } = self.log_id();
@@ -211,6 +212,7 @@ impl<'a> BlockWriter<'a> {
             6 => {
                 let purged = PurgeMark { upto: self.log_id(), complete_at: self.number() };
                 self.head.purged = Some(purged);
+                self.is_new = false;
                 Frame::Purged(purged)
             }
             7 => Frame::SegmentHead(SegmentHead {
@@ -248,7 +250,7 @@ impl<'a> BlockWriter<'a> {
     }
 
     fn entry(&mut self) -> Frame {
-        self.has_entry = true;
+        self.is_new = false;
         let payload = vec![7; usize::from(self.byte())].into();
         Frame::Entry(LogEntry { id: self.last, payload })
     }

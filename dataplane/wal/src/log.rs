@@ -149,7 +149,7 @@ impl LogicalLog {
         self.prune_samples();
     }
 
-    /// Returns whether the log has never had an entry, and so may start at any index.
+    /// Returns whether the log has had neither an entry nor a purge, and so may start at any index.
     pub(crate) fn is_new(&self) -> bool {
         self.next.is_none()
     }

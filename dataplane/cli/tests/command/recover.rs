@@ -235,6 +235,16 @@ fn missing_chunk_leaves_no_hole() {
 }
 
 #[test]
+fn missing_cluster_file_fails_the_recovery() {
+    let dev = stopped_dev();
+    delete_log(&dev.data_dir());
+    std::fs::remove_file(dev.objects("json").remove(0)).unwrap();
+    let cluster = dev.startup_info["cluster_id"].as_str().unwrap();
+    let error = dev.run(["recover", "--cluster-id", cluster]).expect_failure(3);
+    assert!(error.contains("recover with --take-over"), "{error}");
+}
+
+#[test]
 fn damaged_archive_fails_the_dry_run_and_the_recovery() {
     let dev = stopped_dev();
     delete_log(&dev.data_dir());
