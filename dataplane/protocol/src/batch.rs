@@ -216,7 +216,7 @@ impl Batch {
     pub fn iter(
         &self,
     ) -> impl Iterator<Item = Result<(Offset, pb::Record), prost::DecodeError>> + use<> {
-        let offsets = (self.base_offset.get()..).map(Offset::new);
+        let offsets = (self.base_offset.get()..=u64::MAX).map(Offset::new);
         records::Iter::new(self.records.clone())
             .zip(offsets)
             .map(|(record, offset)| Ok((offset, record?)))
