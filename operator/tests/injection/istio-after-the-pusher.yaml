@@ -4,7 +4,7 @@ metadata:
   name: projector
   annotations:
     pyramid.dev/subscriptions: orders-projector
-    pyramid.dev/injected-by: 0.1.0/7d8945d6
+    pyramid.dev/injected-by: 0.1.0/9fa46ae6
 spec:
   initContainers:
     - name: istio-init

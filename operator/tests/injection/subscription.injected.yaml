@@ -10,7 +10,7 @@ pod:
       pyramid.dev/injected: "true"
     annotations:
       pyramid.dev/subscriptions: orders-projector
-      pyramid.dev/injected-by: 0.1.0/7d8945d6
+      pyramid.dev/injected-by: 0.1.0/9fa46ae6
       cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: pyramid-identity,pyramid-no-token
   spec:
     containers:
@@ -126,5 +126,4 @@ pod:
         medium: Memory
         sizeLimit: 1Mi
     - name: pyramid-no-token
-      emptyDir:
-        sizeLimit: 1Ki
+      emptyDir: {}

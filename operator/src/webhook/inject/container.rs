@@ -250,6 +250,8 @@ pub(super) fn volumes() -> Vec<Value> {
             // Private keys must never be written to disk.
             "emptyDir": { "medium": "Memory", "sizeLimit": "1Mi" },
         }),
-        json!({ "name": NO_TOKEN_VOLUME, "emptyDir": { "sizeLimit": "1Ki" } }),
+        // The mount is read-only. A size limit could only evict the Pod, because even an empty
+        // directory takes space on most file systems.
+        json!({ "name": NO_TOKEN_VOLUME, "emptyDir": {} }),
     ]
 }
