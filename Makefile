@@ -41,8 +41,8 @@ demo: demo-programs ## send orders through a Writer and a pusher to the sample a
 	docs/examples/orders/demo.sh
 	@printf '%s\n' '' 'Next, try it yourself:' '' \
 		'  export PATH=$(abspath $(TARGET))/debug:$$PATH' \
-		'  pyramid dev                      # a local Writer; leave it running' '' \
-		'and in a second terminal, in the same directory and with the same PATH:' '' \
+		'  pyramid dev' '' \
+		'Leave that Writer running. In a second terminal, in the same directory and with the same PATH:' '' \
 		'  pyramid stream create orders' \
 		'  echo hello | pyramid stream append orders' \
 		'  pyramid stream read orders' '' \
@@ -51,11 +51,12 @@ demo: demo-programs ## send orders through a Writer and a pusher to the sample a
 demo-ha: demo-programs ## send orders through three replicas while leaders are killed and a disk is wiped, and check the result
 	docs/examples/orders/demo-ha.sh
 
-# The skipped tests start SeaweedFS or mount disks as root. `make test` runs more WAL workloads.
+# The skipped tests need SeaweedFS, root, /proc or a short TMPDIR. `make test` runs more WAL workloads.
 check: ## check the format, and run the unit and crate tests affected by a change; TESTS=NAME selects tests
 	$(CARGO) fmt --all --check
 	PYRAMID_WORKLOADS=10 $(CARGO) test --workspace --locked --lib --bins --test it --test repo \
-		--config 'target."cfg(unix)".runner=["$(CURDIR)/e2e/run-if-changed.sh"]' -- --skip seaweed:: --skip fault_proxy:: --skip volume:: $(TESTS)
+		--config 'target."cfg(unix)".runner=["$(CURDIR)/e2e/run-if-changed.sh"]' -- \
+		--skip seaweed:: --skip fault_proxy:: --skip volume:: --skip cluster::layout:: --skip cluster::unit:: $(TESTS)
 
 ##@ Code
 
@@ -68,7 +69,7 @@ lint: tools docs $(PYTHON) ## check format, lints, compatibility, documentation,
 	$(PYTHON)/bin/python -B e2e/compatibility/test_check.py
 	e2e/bench/table.py --check
 	.tools/actionlint -shellcheck .tools/shellcheck .github/workflows/*.yml
-	.tools/shellcheck e2e/release/*.sh e2e/cluster/*.sh
+	.tools/shellcheck e2e/release/*.sh e2e/cluster/*.sh e2e/cluster/kind-stand-ins/* docs/start/*.sh
 	.tools/cargo-deny --locked check --deny warnings bans licenses sources
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --test cluster --locked -- -D warnings
@@ -107,7 +108,7 @@ endif
 images: programs ## build the images for ARCH, as archives in target/images
 	PROFILE=$(PROFILE) e2e/cluster/images.sh $(DIST) target/images $(IMAGES)
 
-test-images: build ## build images of the programs that tests use
+test-images: build tools ## build images of the programs that tests use
 	e2e/cluster/images.sh $(TARGET)/debug target/test-images
 
 examples: tools $(PYTHON) ## build the sample application and the producer in Python and Go
@@ -231,7 +232,7 @@ cluster-up: cluster-tools test-images ## start three Kubernetes nodes, or load n
 cluster-down: build ## stop the nodes and remove their data
 	@$(TARGET)/debug/pyramid-cluster down
 
-cluster-smoke: ## run the quickstart, a failover and ten more scenarios on one cluster
+cluster-smoke: ## run the quickstart, a failover and ten more scenarios
 	$(MAKE) cluster-test SCENARIOS=smoke
 
 cluster-test: cluster-tools test-images $(PYTHON) ## run all scenarios that need a cluster; SCENARIOS="mesh:: broadcast" selects some
@@ -272,7 +273,7 @@ bench: programs $(if $(PEERS),$(KAFKA) $(NATS_SERVER)) ## compare with Kafka and
 		$(if $(PEERS),--kafka $(KAFKA) --nats $(NATS_SERVER)) $(ROWS)
 
 bench-publish: ## run all rows of `make bench`, or repeat ROWS, and write the results into the documentation
-	$(MAKE) bench ROWS="$(or $(ROWS),all)"
+	$(MAKE) bench PEERS= ROWS="$(or $(ROWS),all)"
 	e2e/bench/table.py $(TARGET)/performance.json
 
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower

@@ -4,6 +4,8 @@
 set -euo pipefail
 program=$1
 root=$(cd "$(dirname "$0")/.." && pwd)
+# Tests run in parallel, and macOS allows a process only 256 open files by default.
+ulimit -Sn 4096 2>/dev/null || true
 
 # The fingerprint covers the arguments, the settings, the size and time of the binaries, and the
 # content of the files that a test may read. Only the repository tests read all Rust sources and

@@ -85,7 +85,7 @@ jobs:
         if: matrix.id == 'cluster' || matrix.id == 'upgrade' || matrix.id == 'release'
         run: >-
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends
-          buildah containerd runc containernetworking-plugins iproute2 iptables nftables conntrack curl
+          buildah containerd runc containernetworking-plugins iproute2 iptables ipset conntrack curl
       - name: Install the registry and the C compiler for static programs
         if: matrix.id == 'release'
         run: sudo apt-get install --yes --no-install-recommends docker-registry musl-tools

@@ -32,6 +32,23 @@ jobs:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: make check
 
+  macos:
+    name: make demo and make check on macOS
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - name: Run with the tools and the open file limit of a new Mac
+        run: |
+          ulimit -Sn 256
+          PATH="/usr/bin:/bin:$PATH" make --keep-going demo demo-ha check
+
   lint:
     name: make lint
     runs-on: ubuntu-24.04

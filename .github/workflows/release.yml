@@ -32,6 +32,8 @@ jobs:
     needs: check
     runs-on: ${{ matrix.system == 'macos' && 'macos-15' || 'ubuntu-24.04' }}
     timeout-minutes: 120
+    # The images and the chart do not need the CLI for macOS.
+    continue-on-error: ${{ matrix.system == 'macos' }}
     strategy:
       matrix:
         system: [linux, macos]

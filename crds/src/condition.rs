@@ -175,6 +175,9 @@ pub mod reasons {
     /// `Accepted`: the Writer has rebuilt a stream with this name from its chunks, and its owner has
     /// not approved its adoption.
     pub const OWNER_UNKNOWN: &str = "OwnerUnknown";
+    /// `Accepted`: a previous Stream with this name has left its records in a Writer that the Stream
+    /// does not reference, and to which the operator cannot bind it.
+    pub const RECORDS_ON_OTHER_WRITER: &str = "RecordsOnOtherWriter";
 
     /// `Programmed`: the Writer has the current declaration.
     pub const PROGRAMMED: &str = "Programmed";
@@ -183,6 +186,7 @@ pub mod reasons {
     /// `Programmed`: the Writer no longer has the stream in the Stream's `status.streamID`.
     pub const STREAM_LOST: &str = "StreamLost";
     /// `Programmed`: the Stream's Writer is not serving yet. `Ready`: the Writer is down.
+    /// `Accepted`: a Writer that may have the Stream's records cannot be searched yet.
     pub const WRITER_NOT_READY: &str = "WriterNotReady";
     /// `Programmed`: one of the Subscription's Streams is not programmed yet.
     pub const STREAM_NOT_READY: &str = "StreamNotReady";

@@ -38,13 +38,15 @@ pub fn files() -> Result<Vec<GeneratedFile>, serde_saphyr::ser::Error> {
 }
 
 /// Returns the manifest of a definition, with annotations that keep Argo CD and Flux from pruning it.
+/// It starts with a separator, because `helm show crds` of Helm 3 adds none.
 fn manifest(definition: &CrdManifest) -> Result<String, serde_saphyr::ser::Error> {
     let spec = definition.object.get("spec").unwrap_or(&Value::Null);
     let spec = serde_saphyr::to_string(&serde_json::json!({"spec": spec}))?;
     let name = definition.object.pointer("/metadata/name").and_then(Value::as_str);
     let name = name.unwrap_or_default();
     Ok(format!(
-        "# {HEADER_COMMENT}
+        "---
+# {HEADER_COMMENT}
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

@@ -8,6 +8,7 @@
 //! * [`writer`], [`stream`] and [`subscription`] define one kind each.
 //! * [`condition`] defines the condition types and reasons.
 //! * [`annotation`], [`label`] and [`finalizer`] define the metadata that the operator uses.
+//! * [`sanitize`] keeps one object's metadata from failing the list of all others.
 //! * [`quantity`] parses sizes and other resource quantities.
 //! * [`dry_run`] builds a Pod for testing pusher injection.
 //! * [`definition`] and [`generated`] build the `CustomResourceDefinition`s and their files.
@@ -20,6 +21,7 @@ pub mod finalizer;
 pub mod generated;
 pub mod label;
 pub mod quantity;
+pub mod sanitize;
 pub mod stream;
 pub mod subscription;
 pub mod writer;

@@ -81,9 +81,9 @@ pub const ANY_ACCOUNT: &str = "*";
         .field_path(".writerRef")
 )]
 pub struct StreamSpec {
-    /// The Writer that stores the Stream. If unset, the operator binds the Stream to the default
-    /// Writer. Immutable once set, so omit it from manifests and use "kubectl apply" rather than
-    /// "kubectl replace".
+    /// The Writer that stores the Stream. If unset, the operator binds the Stream to the Writer that
+    /// has the records of a previous Stream with this name, or else to the default Writer. Immutable
+    /// once set, so use "kubectl apply" rather than "kubectl replace".
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writer_ref: Option<WriterRef>,
     /// The service accounts that may append. Defaults to all service accounts in the Stream's

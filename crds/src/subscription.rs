@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum length of a Subscription's name.
 pub const NAME_LEN_MAX: usize = 63;
-/// The maximum number of entries in [`SubscriptionStatus::streams`].
-pub const STATUS_STREAMS_MAX: usize = 10;
+/// The maximum number of entries in [`SubscriptionStatus::streams`], which has room for all shards
+/// of a Stream.
+pub const STATUS_STREAMS_MAX: usize = 64;
 /// The maximum number of entries in [`SubscriptionSpec::skips`].
 pub const SKIPS_MAX: usize = 100;
 /// The maximum length of [`Skip::reason`], in bytes of UTF-8.
@@ -489,10 +490,11 @@ pub struct SubscriptionStatus {
     /// When the last of these records was parked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_parked_time: Option<Time>,
-    /// The delivery state of up to ten Streams or shards: halted ones first, then retrying ones,
-    /// then those with an unknown lag, then those with the largest lag.
+    /// The delivery state of the worst Streams or shards: halted ones first, then retrying ones,
+    /// then those with an unknown lag, then those with the largest lag. It has up to ten entries, or
+    /// as many as delivery.shards. Only the first ten have a message.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 10), extend("x-kubernetes-list-type" = "atomic"))]
+    #[schemars(length(max = 64), extend("x-kubernetes-list-type" = "atomic"))]
     pub streams: Vec<StreamLag>,
     /// The current conditions of the Subscription. Known types are Ready, ResolvedRefs, Programmed,
     /// Delivering, CaughtUp, ParkingReady and Stalled.

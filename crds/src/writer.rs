@@ -59,6 +59,18 @@ macro_rules! request_within_limit_rule {
     };
 }
 
+/// Expands to the message of a rule that fixes the location of the data. These rules also apply
+/// before the Writer is founded, because a status can be stale or absent.
+macro_rules! location_message {
+    ($rule:literal) => {
+        concat!(
+            $rule,
+            "; if the Writer has never been ready, run ",
+            "`kubectl delete pwr NAME --namespace NAMESPACE` and try again"
+        )
+    };
+}
+
 /// Rejects endpoints that point to a cloud metadata service, which hands out credentials to any
 /// caller on the machine.
 ///
@@ -299,13 +311,13 @@ impl Provider {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("self.bucket == oldSelf.bucket")
-        .message("objectStore.bucket is immutable").field_path(".bucket"),
+        .message(location_message!("objectStore.bucket is immutable")).field_path(".bucket"),
     validation = Rule::new("has(self.prefix) == has(oldSelf.prefix) && (!has(self.prefix) || self.prefix == oldSelf.prefix)")
-        .message("objectStore.prefix cannot be added, changed or removed").field_path(".prefix"),
+        .message(location_message!("objectStore.prefix cannot be added, changed or removed")).field_path(".prefix"),
     validation = Rule::new("has(self.endpoint) == has(oldSelf.endpoint)")
-        .message("objectStore.endpoint cannot be added or removed").field_path(".endpoint"),
+        .message(location_message!("objectStore.endpoint cannot be added or removed")).field_path(".endpoint"),
     validation = Rule::new("self.provider == oldSelf.provider")
-        .message("objectStore.provider is immutable").field_path(".provider"),
+        .message(location_message!("objectStore.provider is immutable")).field_path(".provider"),
     validation = Rule::new("has(self.account) == (self.provider == 'Azure')")
         .message("objectStore.account is required for the provider Azure, and not allowed for others").field_path(".account"),
     validation = Rule::new("!has(self.region) || self.provider == 'S3'")
@@ -323,7 +335,7 @@ pub struct ObjectStore {
     /// The Azure storage account. Required for Azure, and not allowed otherwise. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 3, max = 24), regex(pattern = "^[a-z0-9]+$"))]
-    #[x_kube(validation = Rule::new("self == oldSelf").message("objectStore.account is immutable"))]
+    #[x_kube(validation = Rule::new("self == oldSelf").message(location_message!("objectStore.account is immutable")))]
     pub account: Option<String>,
     /// The name of an existing bucket, or of a container on Azure. Immutable.
     #[schemars(length(min = 3, max = 63), regex(pattern = "^[a-z0-9][a-z0-9._-]*[a-z0-9]$"))]

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from peers import Kafka, Nats
 from rows import BASELINE, DEFAULT_GROUPS, GROUPS, OURS, PEERS, ROWS, medians
-from summary import describe_machine, goals, lead
+from summary import describe_machine, goals
 from systems import Tools
 
 # Above this share of steal time, other virtual machines distort the figures, especially percentiles.
@@ -146,18 +146,18 @@ def print_header(titles):
 
 
 def print_group(results, rows):
-    """A speedup below 1 means that Pyramid is worse."""
+    """A speedup below 1 means that Pyramid is worse than the baseline."""
     def ratio(speedup):
         return f"{speedup:.2f}" if speedup else ""
-    print_header(["#", "workload", OURS, BASELINE, "speedup", *PEERS, "speedup over the best synced"])
+    print_header(["#", "workload", OURS, BASELINE, "speedup", *PEERS])
     for row in rows:
         for name in row.units:
-            values, found = medians(results, row, name), name == row.main_figure and lead(results, row)
+            values = medians(results, row, name)
             ours, baseline, *peers = (row.format(name, values.get(title)) for title in (OURS, BASELINE, *PEERS))
             if results["rows"][str(row.number)].get("baseline_failed"):
                 baseline = f"{baseline}, then failed" if baseline else "failed"
             print_line([row.number, f"{row.title}: {name}", ours, baseline,
-                        ratio(row.speedup(name, values.get(OURS), values.get(BASELINE))), *peers, ratio(found and found[1])])
+                        ratio(row.speedup(name, values.get(OURS), values.get(BASELINE))), *peers])
     for row in rows:
         if (steal := results["rows"][str(row.number)]["steal"]) > STEAL_MAX:
             print(f"warning: a run of row {row.number} had {steal:.1%} steal time", file=sys.stderr)

@@ -16,8 +16,7 @@ from systems import (Pyramid, PyramidInProduction, PyramidOverHttp, PyramidRepli
                      pyramid_with)
 
 OURS, BASELINE = Pyramid.name, "Baseline"
-DURABLE_PEERS = (KAFKA_SYNCED, NATS_SYNCED)
-PEERS = (*DURABLE_PEERS, KAFKA_NOT_SYNCED)
+PEERS = (KAFKA_SYNCED, NATS_SYNCED, KAFKA_NOT_SYNCED)
 
 RECORD_BYTES = 1024
 # The largest append that is not compressed. Rows that must fill the WAL use it.
@@ -55,7 +54,7 @@ class Row:
     systems: tuple
     # Loads a system, and returns its figures by name.
     measure: callable
-    # The unit of each figure. The first figure decides which system leads.
+    # The unit of each figure. The first figure is the main one.
     units: dict
     runs: int = 3
     # The slowest rows run the baseline less often.

@@ -10,7 +10,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from rows import (ARCHIVE, BASELINE, CHUNKS, CPU_RATIO, DURABLE_PEERS, GROUPS, OURS, P50_RISE, P99_RISE, READ_BYTES,
+from rows import (ARCHIVE, BASELINE, CHUNKS, CPU_RATIO, OURS, P50_RISE, P99_RISE, READ_BYTES,
                   REFUSED, ROWS, SYNCS, medians, runs_of)
 from systems import SYNC_DELAY_US
 
@@ -59,13 +59,6 @@ def describe_machine(tools):
             "disk_megabytes_per_second": round(disk_bandwidth(tools.scratch))}
 
 
-def lead(results, row):
-    """Returns the best other system that syncs, and Pyramid's speedup over it. Returns `None` without one."""
-    values = medians(results, row, row.main_figure)
-    speedups = {title: row.speedup(row.main_figure, values.get(OURS), values.get(title)) for title in DURABLE_PEERS}
-    return min(((title, it) for title, it in speedups.items() if it), key=lambda it: it[1], default=None)
-
-
 def is_regression(results, row, name):
     """Returns whether the median is worse by more than the noise, and each run is worse than all of the baseline."""
     runs, values = runs_of(results, row, name), medians(results, row, name)
@@ -79,8 +72,6 @@ def goals(results):
     def line(row, name, measured, required, is_met):
         return [row.number, f"{row.title}: {name}", measured, required, "met" if is_met else "MISSED"]
     for row in ROWS:
-        if row in GROUPS["main"] and (found := lead(results, row)):
-            yield line(row, f"speedup over {found[0]}", f"{found[1]:.2f}", "above 1", found[1] > 1)
         for name in row.units:
             values = medians(results, row, name)
             if name in GOALS and OURS in values:

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
-# Builds images and writes them as archives. An image has the architecture of its program.
+# Builds images of finished programs, as archives. An image has the architecture of its program.
 # Usage: images.sh PROGRAMS ARCHIVES [IMAGE...], with the input and output directories. Without names,
-# it builds the images of all programs, and the two that only tests use: pause and pyramid-probe.
+# it builds the images of all programs, and those that only tests use: pause, pyramid-probe and seaweedfs.
 # Static release binaries get minimal images with a size limit, unless PROFILE names a Cargo profile
 # other than dist. Debug binaries are stripped, and their images include the shared libraries of this
 # machine.
-# Requires buildah or docker, and a C compiler for the pause image.
+# Requires Linux, and buildah or docker. pause needs a C compiler, and seaweedfs needs `make tools`.
 set -euo pipefail
+# The user of an image does not own its files.
+umask 022
 programs=$1
 archives=$2
 selected=${*:3}
@@ -28,8 +30,9 @@ if [ ! -f "$authorities" ]; then
 fi
 
 mkdir -p "$archives"
-context=$(mktemp -d)
-trap 'rm -rf "$context"' EXIT
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+context=$scratch/context
 
 # libraries PROGRAM: prints the shared libraries of a program, or nothing if it is static.
 libraries() {
@@ -49,59 +52,67 @@ is_selected() {
     [[ -z $selected || " $selected " == *" $1 "* ]]
 }
 
-# image NAME:TAG CONTAINERFILE PROGRAM: builds an image from the files in the context.
+# prepare_context PROGRAM...: lays out the context like the stage `programs` of the Dockerfile.
+prepare_context() {
+    local program shared
+    rm -rf "$context"
+    install -D --mode 644 "$authorities" "$context/base$authorities"
+    for program in "$@"; do
+        install "$program" "$context"
+        mapfile -t shared < <(libraries "$program")
+        if [ ${#shared[@]} -gt 0 ]; then
+            cp --parents --dereference "${shared[@]}" "$context/base"
+            strip --strip-all "$context/${program##*/}"
+        fi
+    done
+}
+
+# image DOCKERFILE TARGET NAME PROGRAM...: builds a target from these programs, as TARGET.tar.
 image() {
-    local name=localhost/$1 archive=$archives/${1%%:*}.tar platform
-    platform=$(platform "$context/$3")
+    local name=$3 archive=$archives/$2.tar platform options
+    platform=$(platform "$4")
+    options=(--quiet --file "$1" --target "$2" --tag "$name" --platform "$platform" --build-context "programs=$context")
+    prepare_context "${@:4}"
     if command -v buildah >/dev/null; then
-        buildah build --quiet --isolation chroot --platform "$platform" --file "$2" --tag "$name" \
-            "$context" >/dev/null
+        buildah build --isolation chroot "${options[@]}" "$context" >/dev/null
         # buildah would append to an existing archive.
         rm -f "$archive.part"
         buildah push --quiet "$name" "docker-archive:$archive.part:$name"
         buildah rmi "$name" >/dev/null
     else
-        docker build --quiet --platform "$platform" --file "$2" --tag "$name" "$context" >/dev/null
+        docker build "${options[@]}" "$context" >/dev/null
         docker save --output "$archive.part" "$name"
-    fi
-    local size
-    size=$(stat --format %s "$archive.part")
-    if [ "$published" = yes ] && [ "${PROFILE:-dist}" = dist ] && [ "$size" -ge "$size_max" ]; then
-        echo "warning: $archive has $size bytes, the goal is less than $size_max" >&2
+        docker rmi "$name" >/dev/null
     fi
     mv "$archive.part" "$archive"
-    echo "$archive: $name, $platform, $((size / 1000000)) MB"
+    echo "$archive: $name, $platform, $(($(stat --format %s "$archive") / 1000000)) MB"
 }
 
-published=yes
-if is_selected pause; then
-    cc -static -O2 -s -o "$context/pause" "$checkout/e2e/cluster/pause/pause.c"
-    image pause:1 "$checkout/e2e/cluster/pause/Containerfile" pause
-    rm "$context/pause"
-fi
-
-cp "$authorities" "$context"
-while read -r image program dir; do
-    is_selected "$image" || continue
-    containerfile=$checkout/$dir/Containerfile
-    mapfile -t shared < <(libraries "$programs/$program")
-    if [ ${#shared[@]} -gt 0 ]; then
-        published=no
-        mkdir -p "$context/libraries"
-        cp --parents --dereference "${shared[@]}" "$context/libraries"
-        strip --strip-all -o "$context/$program" "$programs/$program"
-        sed '/^FROM /a COPY libraries /' "$containerfile" >"$context/Containerfile"
-        containerfile=$context/Containerfile
-    else
-        cp "$programs/$program" "$context"
+for target in pyramid-operator pyramid-writer pyramid-pusher pyramid pyramid-orders; do
+    is_selected "$target" || continue
+    program=$programs/${target/pyramid-orders/orders}
+    image "$checkout/Dockerfile" "$target" "localhost/$target:$version" "$program"
+    size=$(stat --format %s "$archives/$target.tar")
+    if [ -z "$(libraries "$program")" ] && [ "${PROFILE:-dist}" = dist ] && [ "$size" -ge "$size_max" ]; then
+        echo "warning: the image $target has $size bytes, the goal is less than $size_max" >&2
     fi
-    image "$image:$version" "$containerfile" "$program"
-    rm "$context/$program"
-done <<'IMAGES'
-pyramid-operator pyramid-operator operator
-pyramid-writer pyramid-writer dataplane/writer
-pyramid-pusher pyramid-pusher sidecar
-pyramid pyramid dataplane/cli
-pyramid-orders orders docs/examples/orders
-pyramid-probe pyramid-probe e2e/cluster/probe
-IMAGES
+done
+
+test_dockerfile=$checkout/e2e/cluster/Dockerfile
+if is_selected pause; then
+    cc -static -O2 -s -o "$scratch/pause" "$checkout/e2e/cluster/pause.c"
+    image "$test_dockerfile" pause localhost/pause:1 "$scratch/pause"
+fi
+if is_selected pyramid-probe; then
+    image "$test_dockerfile" pyramid-probe "localhost/pyramid-probe:$version" "$programs/pyramid-probe"
+fi
+# This image is large, so it is built again only if its inputs have changed.
+if is_selected seaweedfs; then
+    name=$(sed -n 's/^ *image: //p' "$checkout/docs/examples/evaluation-s3/s3.yaml")
+    inputs="$name $(cat "$checkout/.tools/weed" "$test_dockerfile" "$0" | cksum)"
+    if [ ! -f "$archives/seaweedfs.tar" ] || ! grep -qsxF "$inputs" "$archives/seaweedfs.inputs"; then
+        strip --strip-all -o "$scratch/weed" "$checkout/.tools/weed"
+        image "$test_dockerfile" seaweedfs "$name" "$scratch/weed" /bin/sh
+        echo "$inputs" >"$archives/seaweedfs.inputs"
+    fi
+fi

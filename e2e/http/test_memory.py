@@ -1,4 +1,4 @@
-"""Runs a pusher in a cgroup with the default memory limit of its container. This requires root."""
+"""Runs a pusher in a cgroup with the default memory limit of its container, as if on 64 cores. This requires root."""
 
 import asyncio
 import collections
@@ -14,6 +14,7 @@ from pathlib import Path
 import harness
 
 LIMIT_BYTES = 128 << 20
+CORES = 64
 PORT = 7420
 HEADERS = b" HTTP/1.1\r\nHost: localhost\r\nPyramid-Version: 1\r\n"
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
@@ -51,6 +52,13 @@ class Memory(harness.TestCase):
             swap.write_text("0")
         return group
 
+    def build_many_cores(self):
+        """Returns the library for `LD_PRELOAD`."""
+        library = self.directory / "many_cores.so"
+        source = Path(__file__).resolve().parents[1] / "src/many_cores.c"
+        subprocess.run(["cc", "-shared", "-fPIC", f"-DCORES={CORES}", source, "-o", library], check=True)
+        return library
+
     def start_stalled_application(self):
         """Serves a handler that answers position checks, and never finishes a push with records."""
         self.pushes, finished = [], threading.Event()
@@ -85,10 +93,13 @@ class Memory(harness.TestCase):
         self.start_stalled_application()
         self.pusher = self.start(
             "sh", "-c", 'echo 0 >"$0" && exec "$@"', self.create_cgroup() / "cgroup.procs",
+            "env", f"LD_PRELOAD={self.build_many_cores()}",
             "pyramid-pusher", "--writer=127.0.0.1:7400", "--tls=.pyramid/tls/pusher", "--pod-name=pod",
             "--subscriptions=s=http://127.0.0.1:8081/", f"--store-dir={self.directory}/.pyramid/objects",
             f"--local-listen=127.0.0.1:{PORT}", "--ops-listen=127.0.0.1:0", stdout=subprocess.PIPE)
         self.assertTrue(self.pusher.stdout.readline(), self.logged())
+        self.assertIn("many_cores.so", Path(f"/proc/{self.pusher.pid}/maps").read_text())
+        self.assertLess(len(os.listdir(f"/proc/{self.pusher.pid}/task")), CORES)
         self.until("a push stalls", lambda: self.pushes)
         try:
             written = asyncio.run(asyncio.wait_for(self.load(), harness.DEADLINE_SECONDS))

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Releases programs to a registry on loopback, and installs from it on a new local cluster whose nodes
-# have only the pause image. The bucket is that of the evaluation manifest.
+# have none of Pyramid's images. The bucket is that of the evaluation manifest.
 # Usage: install-test.sh PROGRAMS ARCH LAUNCHER, from the root of the checkout. LAUNCHER is the program
 # pyramid-cluster, which is not released. `make release-test` runs it.
 set -euo pipefail
@@ -50,18 +50,8 @@ start_registry
     PREBUILT="$programs" OUT="$dir/out"
 (cd "$dir/out/files" && sha256sum --check SHA256SUMS)
 
-# The cluster cannot reach Docker Hub, so this image replaces that of SeaweedFS.
-step "Push an image with weed and a shell"
-mkdir -p "$dir/s3/bin"
-cp --dereference .tools/weed /bin/sh "$dir/s3/bin"
-ldd /bin/sh | grep -o '/[^ ]*' | xargs cp --parents --dereference --target-directory "$dir/s3"
-printf 'FROM scratch\nCOPY . /\nENV PATH=/bin\n' >"$dir/Containerfile"
-buildah=(buildah --root "$dir/buildah" --runroot "$dir/buildah-run" --storage-driver vfs)
-"${buildah[@]}" build --quiet --isolation chroot --file "$dir/Containerfile" --tag s3 "$dir/s3"
-"${buildah[@]}" push --quiet --tls-verify=false s3 "docker://$registry/seaweedfs:test"
-
 step "Start the cluster"
-e2e/cluster/images.sh "$programs" "$dir/preloaded" pause
+e2e/cluster/images.sh "$programs" "$dir/preloaded" pause seaweedfs
 exports=$(PYRAMID_IMAGES=$dir/preloaded "$launcher" up --state "$dir/cluster")
 eval "$exports"
 running=yes
@@ -73,7 +63,7 @@ for node in $(kubectl get nodes --output jsonpath='{.items[*].metadata.name}'); 
 done
 
 step "Start the S3 server"
-sed "s|image: .*/seaweedfs:.*|image: $registry/seaweedfs:test|" docs/examples/evaluation-s3/s3.yaml | kubectl apply -f -
+kubectl apply -f docs/examples/evaluation-s3/s3.yaml
 kubectl rollout status --namespace pyramid-s3 statefulset/s3 --timeout=300s
 
 step "Install the chart without any image value"

@@ -17,12 +17,14 @@
 //!
 //! Tests that need no nodes use a standalone [`ApiServer`] on loopback, which does not need root.
 //!
-//! Load balancers, Ingress and the enforcement of network policies are deliberately absent.
+//! The components have the settings of kubeadm wherever one host allows it. Load balancers and
+//! Ingress are deliberately absent.
 
 mod api_server;
 mod audit;
 mod certificates;
 mod control_plane;
+mod disruptions;
 mod host;
 mod layout;
 mod node;
@@ -33,17 +35,22 @@ mod unit;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 pub use self::api_server::ApiServer;
 pub use self::audit::{ApiCall, RbacGrant};
+pub use self::disruptions::ExpectedCrashes;
+use self::disruptions::{DisruptionLog, container_statuses, elements};
 use self::host::CleanupProcess;
 use self::layout::ClusterLayout;
 pub use self::layout::{NODES, node_name};
@@ -64,6 +71,9 @@ const VOLUME_TEMPLATE: &str = include_str!("../cluster/manifests/volume.yaml");
 pub struct Cluster {
     layout: ClusterLayout,
     tools: ToolPaths,
+    disruptions: Arc<Mutex<DisruptionLog>>,
+    /// The task that fills `disruptions`.
+    pod_watch: Option<AbortOnDropHandle<()>>,
     /// Tears the cluster down when this value is dropped. Only [`Self::start`] sets it.
     cleanup: Option<CleanupProcess>,
 }
@@ -100,7 +110,7 @@ impl Cluster {
             let dir = cluster.collect_on_teardown()?;
             return Err(error.context(format!("logs are in {}", dir.display())));
         }
-        Ok(cluster)
+        Ok(cluster.with_pod_watch())
     }
 
     /// Opens the running cluster in this state directory.
@@ -111,7 +121,7 @@ impl Cluster {
             "no cluster is running in {}; start it first",
             state.display()
         );
-        Ok(cluster)
+        Ok(cluster.with_pod_watch())
     }
 
     /// Opens the cluster in this state directory, whether or not it is running.
@@ -156,7 +166,51 @@ impl Cluster {
 
     fn new(state: &Path) -> anyhow::Result<Self> {
         let tools = ToolPaths::find()?;
-        Ok(Self { layout: ClusterLayout::from_state_dir(state)?, tools, cleanup: None })
+        let layout = ClusterLayout::from_state_dir(state)?;
+        Ok(Self { layout, tools, disruptions: Arc::default(), pod_watch: None, cleanup: None })
+    }
+
+    /// Returns whether the addresses of a cluster in this state directory are unused on this host.
+    pub fn has_free_addresses(state: &Path) -> anyhow::Result<bool> {
+        let address = ClusterLayout::from_state_dir(state)?.host();
+        Ok(std::net::UdpSocket::bind((address, 0)).is_err())
+    }
+
+    /// Watches all Pods, because an evicted one may be gone before [`Self::ensure_undisrupted`].
+    #[expect(clippy::disallowed_methods, reason = "the task is aborted with the cluster")]
+    fn with_pod_watch(mut self) -> Self {
+        let kubectl = self.watch_command(&["pods", "--all-namespaces", "-o=jsonpath={@}{'\\n'}"]);
+        let disruptions = Arc::clone(&self.disruptions);
+        let watch = watch_lines(kubectl, move |line| {
+            if let Some(pod) = line.ok().and_then(|line| serde_json::from_str(line).ok()) {
+                disruptions.lock().observe(&pod);
+            }
+            false
+        });
+        self.pod_watch = Some(AbortOnDropHandle::new(tokio::spawn(async { drop(watch.await) })));
+        self
+    }
+
+    /// Lets the Pods whose names start with `prefix` exit and restart, but not run out of memory.
+    pub fn expect_crashes(&self, namespace: &str, prefix: &str) -> ExpectedCrashes {
+        self.disruptions.lock().expect_crashes(namespace, prefix)
+    }
+
+    /// Checks the Pods of all namespaces.
+    ///
+    /// # Errors
+    /// Lists the evictions, restarts and OOM kills since the previous call, except those from
+    /// [`Self::kill_pod`], [`Node::kill`] and [`Self::expect_crashes`].
+    pub async fn ensure_undisrupted(&self) -> anyhow::Result<()> {
+        let is_watching = self.pod_watch.as_ref().is_some_and(|watch| !watch.is_finished());
+        ensure!(is_watching, "the watch of the Pods is not running");
+        // The watch may be behind.
+        let pods = self.kubectl_json(&["get", "pods", "--all-namespaces"]).await?;
+        let mut disruptions = self.disruptions.lock();
+        elements(&pods, "/items").for_each(|pod| disruptions.observe(pod));
+        let unexpected = disruptions.take_unreported();
+        ensure!(unexpected.is_empty(), "no test caused this:\n{}", unexpected.join("\n"));
+        Ok(())
     }
 
     /// Returns whether startup completed and all units are still running.
@@ -202,6 +256,7 @@ impl Cluster {
             self.import_images(&images),
         );
         ready.and(store).and(imported)?;
+        unit::prioritize_containers()?;
         layout.mark_started()
     }
 
@@ -393,8 +448,8 @@ impl Cluster {
     /// Polls `condition` until it returns true. Errors are retried too, because many requests fail
     /// while nodes and servers restart.
     ///
-    /// Each pause is as long as the preceding poll. Most polls start a process, which on a busy
-    /// machine takes CPU time from the work being waited for.
+    /// Each pause is four times as long as the preceding poll. Most polls start a process, which on
+    /// a busy machine takes CPU time from the work being waited for.
     ///
     /// # Errors
     /// Fails on timeout, with the last error of `condition` as the cause.
@@ -413,7 +468,7 @@ impl Cluster {
                     Ok(false) => last = None,
                     Err(error) => last = Some(error),
                 }
-                sleep(poll_start.elapsed().clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await;
+                sleep((poll_start.elapsed() * 4).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await;
             }
         };
         let outcome = timeout(within, polling).await;
@@ -440,28 +495,20 @@ impl Cluster {
         is_wanted: impl Fn(&str) -> bool,
     ) -> anyhow::Result<()> {
         let mut last = String::new();
-        let watching = async {
-            loop {
-                let mut kubectl = self.kubectl_command();
-                kubectl.arg("get").args(get).arg("--watch").kill_on_drop(true);
-                kubectl.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-                let mut child = kubectl.spawn().context("start kubectl")?;
-                let output = child.stdout.take().context("standard output is not piped")?;
-                let mut lines = BufReader::new(output).lines();
-                while let Some(line) = lines.next_line().await? {
-                    if is_wanted(&line) {
-                        return anyhow::Ok(());
-                    }
-                    last = line;
-                }
-                // The API server is unreachable or has closed the watch.
-                let output = child.wait_with_output().await?;
-                last = String::from_utf8_lossy(&output.stderr).into_owned();
-                sleep(POLL_INTERVAL).await;
-            }
-        };
+        let watching = watch_lines(self.watch_command(get), |line| {
+            let (Ok(text) | Err(text)) = line;
+            text.clone_into(&mut last);
+            line.is_ok_and(&is_wanted)
+        });
         let outcome = timeout(within, watching).await;
         outcome.with_context(|| format!("{what}: not within {within:?}; last line was {last:?}"))?
+    }
+
+    fn watch_command(&self, get: &[&str]) -> Command {
+        let mut kubectl = self.kubectl_command();
+        kubectl.arg("get").args(get).arg("--watch").kill_on_drop(true);
+        kubectl.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        kubectl
     }
 
     fn kubectl_command(&self) -> Command {
@@ -486,6 +533,7 @@ impl Cluster {
         let found = self.kubectl_json(&["get", "pod", pod, "--namespace", namespace]).await?;
         let host_network = found.pointer("/spec/hostNetwork").and_then(Value::as_bool);
         ensure!(host_network != Some(true), "{namespace}/{pod} uses the host network");
+        self.disruptions.lock().expect_kill(&found);
         for group in unit::cgroup_dirs(&containers(&found))? {
             // The sandbox process is in no container, but it shares their network namespace.
             if let Some(process) = unit::cgroup_processes(&group)?.first() {
@@ -558,6 +606,10 @@ impl Node<'_> {
     /// Kills the kubelet, containerd and all Pods of the node, like a power failure. Files are
     /// kept.
     pub async fn kill(&self) -> anyhow::Result<()> {
+        let on_node = format!("--field-selector=spec.nodeName={}", self.name());
+        let pods =
+            self.cluster.kubectl_json(&["get", "pods", "--all-namespaces", &on_node]).await?;
+        elements(&pods, "/items").for_each(|pod| self.cluster.disruptions.lock().expect_kill(pod));
         let layout = &self.cluster.layout;
         let containers = node::containers(layout, self.number)?;
         unit::stop(layout, &self.name()).await?;
@@ -602,7 +654,7 @@ kubectl --namespace pyramid-system create secret generic bucket \
   --from-literal=accessKeyId="$S3_ACCESS_KEY" --from-literal=secretAccessKey="$S3_SECRET_KEY"
 "#;
 
-/// The shell command that installs the chart as the quickstart does. More flags can be appended.
+/// The shell command that installs the chart with its default values. More flags can be appended.
 pub const INSTALL_COMMAND: &str = r#"
 helm install pyramid helm/pyramid --namespace pyramid-system --wait --timeout 600s \
   --set defaultWriter.spec.objectStore.bucket="$S3_BUCKET" \
@@ -611,7 +663,29 @@ helm install pyramid helm/pyramid --namespace pyramid-system --wait --timeout 60
 
 /// The minimum and maximum interval between two polls of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(4);
+
+/// Passes each line of a watch to `is_last` until it returns true. If the watch ends, its error
+/// output is passed, and it is started again.
+async fn watch_lines(
+    mut kubectl: Command,
+    mut is_last: impl FnMut(Result<&str, &str>) -> bool,
+) -> anyhow::Result<()> {
+    loop {
+        let mut child = kubectl.spawn().context("start kubectl")?;
+        let output = child.stdout.take().context("standard output is not piped")?;
+        let mut lines = BufReader::new(output).lines();
+        while let Some(line) = lines.next_line().await? {
+            if is_last(Ok(&line)) {
+                return Ok(());
+            }
+        }
+        // The API server is unreachable or has closed the watch.
+        let output = child.wait_with_output().await?;
+        is_last(Err(&String::from_utf8_lossy(&output.stderr)));
+        sleep(POLL_INTERVAL).await;
+    }
+}
 
 /// Removes the host's proxy settings, so that requests go directly to the cluster.
 fn without_proxies(command: &mut Command) {
@@ -622,12 +696,7 @@ fn without_proxies(command: &mut Command) {
 
 /// Returns the containerd ids of a Pod's containers.
 fn containers(pod: &Value) -> Vec<String> {
-    let lists = ["initContainerStatuses", "containerStatuses"];
-    let states = lists
-        .iter()
-        .filter_map(|list| pod.pointer(&format!("/status/{list}"))?.as_array())
-        .flatten();
-    let ids = states.filter_map(|state| state["containerID"].as_str());
+    let ids = container_statuses(pod).filter_map(|state| state["containerID"].as_str());
     ids.filter_map(|id| id.strip_prefix("containerd://")).map(str::to_owned).collect()
 }
 

@@ -9,7 +9,7 @@
 //! server ([`seaweed`]) behind a [`fault_proxy`]. A [`volume`] is a disk that can fill up or lose
 //! power, a [`network`] can lose packets, and a [`counting_proxy`] measures traffic. A [`producer`]
 //! appends with the client library. [`cluster`] runs a real Kubernetes cluster, and [`probe`] is
-//! the client that runs inside its Pods.
+//! the client that runs inside its Pods. Tests of memory limits run as if on [`many_cores`].
 
 #![allow(clippy::missing_errors_doc, reason = "callers handle every error by failing the test")]
 
@@ -20,6 +20,7 @@ pub mod fault_proxy;
 pub mod history;
 pub mod identities;
 pub mod load;
+pub mod many_cores;
 pub mod metrics;
 pub mod network;
 pub mod probe;

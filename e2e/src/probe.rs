@@ -124,9 +124,9 @@ pub struct IssueArgs {
 impl IssueArgs {
     /// Sends the request and returns the fields of the issued certificate.
     pub async fn run(self) -> anyhow::Result<ProbeOutcome> {
+        let token = String::from_utf8(read_all(&self.token)?)?.trim().to_owned();
         let config = self.bootstrap_dir.config()?;
         let bundle_pem = self.bootstrap_dir.bundle_pem()?;
-        let token = String::from_utf8(read_all(&self.token)?)?.trim().to_owned();
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let csr_pem = self.request(&key)?;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);

@@ -481,6 +481,7 @@ mod tests {
         assert!(error.ends_with("no disk\n"), "{error}");
     }
 
+    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn kill_fails_if_the_program_already_exited() {
         let dir = TestDir::new().unwrap();
@@ -493,6 +494,7 @@ mod tests {
         assert_eq!(error.to_string(), "sample had already exited: exit status: 3");
     }
 
+    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn paused_program_stays_stopped_until_resumed() {
         let dir = TestDir::new().unwrap();

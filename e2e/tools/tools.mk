@@ -1,9 +1,10 @@
 # Installs the programs that tests and benchmarks need. The top-level Makefile includes this file.
 #
 # Most programs come from conda-forge, and environment.yml pins them. The others come from their
-# makers, in the versions below and in the two Go modules beside this file:
+# makers, in the versions below and in the Go modules beside this file:
 #
 #   etcd, CoreDNS, Prometheus  Go modules, because conda-forge has only old versions
+#   kube-router                a Go module, which conda-forge lacks
 #   NATS, ts-proto             a Go module and an npm package, which conda-forge lacks
 #   fake-gcs-server, Azurite   a Go module and an npm package, which conda-forge lacks
 #   Kafka                      Maven artifacts, which only `make bench` and `make kafka-test` need
@@ -34,8 +35,10 @@ REQUIREMENTS := docs/examples/orders-python/requirements.txt docs/examples/chunk
 
 CONDA := $(PYRAMID_TOOLS)/conda-$(call checksum,e2e/tools/environment.yml)
 DOCS_TOOLS := $(PYRAMID_TOOLS)/docs-$(call checksum,e2e/tools/docs.yml)
+HELM3 := $(PYRAMID_TOOLS)/helm3-$(call checksum,e2e/tools/helm3.yml)
 ETCD := $(PYRAMID_TOOLS)/etcd-$(call checksum,e2e/tools/etcd/go.mod)/etcd
 COREDNS := $(PYRAMID_TOOLS)/coredns-$(call checksum,e2e/tools/coredns/*)/coredns
+KUBE_ROUTER := $(PYRAMID_TOOLS)/kube-router-$(call checksum,e2e/tools/kube-router/*)/kube-router
 PYTHON := $(PYRAMID_TOOLS)/python-$(call checksum,$(REQUIREMENTS))
 PYTHON_CLIENTS := $(PYRAMID_TOOLS)/python-clients-$(call checksum,e2e/clients/requirements.txt)
 NODE_CLIENTS := $(PYRAMID_TOOLS)/node-clients-$(call checksum,e2e/clients/package.json)
@@ -65,11 +68,12 @@ GO_FLAGS := -trimpath -ldflags "-s -w"
 tools: $(CONDA)/installed ## install SeaweedFS, Kubernetes, helm and the linters from conda-forge
 	$(call link,$(CONDA)/bin/*)
 
-api-tools: tools $(ETCD) ## also build etcd, for tests with an API server
+api-tools: tools $(ETCD) $(HELM3)/installed ## also install etcd and Helm 3, for tests with an API server
 	$(call link,$(ETCD))
+	@ln -sfn $(HELM3)/bin .tools/helm3
 
-cluster-tools: cluster-packages api-tools $(COREDNS) ## also build CoreDNS, for the local cluster
-	$(call link,$(COREDNS))
+cluster-tools: cluster-packages api-tools $(COREDNS) $(KUBE_ROUTER) ## also build CoreDNS and kube-router, for the local cluster
+	$(call link,$(COREDNS) $(KUBE_ROUTER))
 
 monitoring-tools: api-tools $(PROMETHEUS)
 	$(call link,$(PROMETHEUS)/*)
@@ -78,7 +82,7 @@ stores-tools: $(STORES)/installed $(AZURITE) $(FAKE_GCS)
 	$(call link,$(STORES)/bin/minio $(STORES)/bin/garage $(AZURITE)/node_modules/.bin/azurite-blob $(FAKE_GCS))
 
 cluster-packages:
-	@missing=; for need in containerd runc ip=iproute2 iptables nft=nftables conntrack buildah; do \
+	@missing=; for need in containerd runc ip=iproute2 iptables ipset conntrack buildah; do \
 		command -v $${need%=*} >/dev/null || missing="$$missing $${need#*=}"; done; \
 	[ -e /usr/lib/cni/bridge ] || [ -e /opt/cni/bin/bridge ] || \
 		missing="$$missing containernetworking-plugins"; \
@@ -91,7 +95,8 @@ cluster-packages:
 $(CONDA)/installed: ENVIRONMENT := environment.yml
 $(STORES)/installed: ENVIRONMENT := stores.yml
 $(DOCS_TOOLS)/installed: ENVIRONMENT := docs.yml
-$(CONDA)/installed $(STORES)/installed $(DOCS_TOOLS)/installed:
+$(HELM3)/installed: ENVIRONMENT := helm3.yml
+$(CONDA)/installed $(STORES)/installed $(DOCS_TOOLS)/installed $(HELM3)/installed:
 	$(call require,micromamba,the tools come from conda-forge. Install micromamba$(comma) a single program \
 		(brew install micromamba$(comma) or see https://mamba.readthedocs.io). make demo and make check do not need it)
 	rm -rf $(@D)
@@ -107,8 +112,8 @@ $(SYFT)/installed:
 	touch $@
 
 $(ETCD): PACKAGE := go.etcd.io/etcd/server/v3
-$(COREDNS): PACKAGE := .
-$(ETCD) $(COREDNS):
+$(COREDNS) $(KUBE_ROUTER): PACKAGE := .
+$(ETCD) $(COREDNS) $(KUBE_ROUTER):
 	$(require_go)
 	CGO_ENABLED=0 go build -C e2e/tools/$(@F) $(GO_FLAGS) -o $@.part $(PACKAGE)
 	mv $@.part $@

@@ -33,8 +33,8 @@ writer:
     # The pull policy of the Writer image.
     pullPolicy: IfNotPresent
   # The security context of Writer Pods. "runAsNonRoot" and "seccompProfile" are always set. On
-  # OpenShift, which assigns the group itself, set fsGroup to null. Changing this restarts Writers.
-  # Settings that violate the restricted Pod Security Standard are rejected.
+  # OpenShift, which assigns the group itself, the default fsGroup is left out. Changing this restarts
+  # Writers. Settings that violate the restricted Pod Security Standard are rejected.
   podSecurityContext:
     fsGroup: 65532
     fsGroupChangePolicy: OnRootMismatch
@@ -95,7 +95,7 @@ operator:
   statusIntervalSeconds: 30
   # The resources of each replica, which caches all Streams and Subscriptions. Set the memory limit
   # to at least 128 MiB plus 8 KiB per object: 256Mi is enough for 16,000 objects, and 1Gi for
-  # 100,000.
+  # 100,000. The Pods of the chart's hooks and of `helm test` get the same resources.
   resources:
     requests:
       cpu: 50m
@@ -103,7 +103,8 @@ operator:
     limits:
       memory: 256Mi
   # The PriorityClass of the Pods. Consider "system-cluster-critical", because Pods that request a
-  # pusher are refused while no replica is running.
+  # pusher are refused while no replica is running. For such a class, the chart adds the
+  # ResourceQuota that GKE requires.
   priorityClassName: ""
   # The labels that a node must have to run the operator.
   nodeSelector: {}
@@ -223,8 +224,9 @@ monitoring:
 networkPolicy:
   # Create NetworkPolicies for the operator and for each Writer.
   enabled: true
-  # The API server's ports as seen from the operator's Pods: the Service port and the target port.
-  apiServerPorts: [443, 6443]
+  # The API server's ports as seen from the operator's Pods: the Service port and the target port,
+  # for example `[443, 6443]`. Empty allows any TCP port.
+  apiServerPorts: []
   # The API server's addresses, for example `["10.0.0.1/32"]`. Empty allows any address.
   apiServerCIDRs: []
   # The NetworkPolicy peers from which the API server calls the webhook, for example
@@ -253,5 +255,5 @@ selfTest:
 crds:
   # Upgrade the three CRDs in `helm upgrade`. Helm never rolls them back or deletes them. To manage
   # them yourself, disable this, install with --skip-crds, and apply the output of `helm show crds`
-  # before each installation and upgrade.
+  # before each installation and upgrade. With Helm 3, this only checks that they are current.
   upgrade: true

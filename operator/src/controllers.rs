@@ -62,6 +62,8 @@ async fn run_cached(
     if !is_synced {
         return;
     }
+    // The lease alone is not reported, so that the alert also fires if the caches never sync.
+    cache.context.metrics.set_leader(true);
     let ReflectorStores { writers, streams, subscriptions, .. } = &cache.stores;
     cache.context.metrics.export_objects(objects::ObjectCaches {
         writers: writers.clone(),

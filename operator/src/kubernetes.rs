@@ -10,9 +10,10 @@
 //! MiB would exhaust the memory of every replica at startup, so an oversized list page is requested
 //! again with a smaller limit, which the following pages keep.
 //!
-//! The API server also sends managed fields and the last applied configuration, each of which is
-//! larger than the rest of a Stream. Caches use [`strip_metadata`] and its variants to keep only a
-//! bounded amount of the metadata that the operator reads.
+//! Tenants can also make metadata undecodable, which [`sanitize`] undoes. The API server sends
+//! the last applied configuration, which is larger than the rest of a Stream. Caches use
+//! [`strip_metadata`] and its variants to keep only a bounded amount of the metadata that the
+//! operator reads.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use kube::runtime::{utils, watcher};
 use kube::{Client, Resource};
 use parking_lot::Mutex;
 use pyramid_crds::condition::MESSAGE_BYTES_MAX;
-use pyramid_crds::{Writer, annotation};
+use pyramid_crds::{Writer, annotation, sanitize};
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, TRUST_BUNDLE_KEY};
 use pyramid_runtime::Backoff;
 use pyramid_runtime::text::{error_chain, truncate};
@@ -93,7 +94,7 @@ pub(crate) fn error_message(error: &kube::Error) -> String {
 ///
 /// Fails if the configuration is missing or invalid.
 pub(crate) async fn connect() -> kube::Result<Client> {
-    Client::try_default().await.map(with_timeout)
+    Client::try_default().await.map(with_timeout).map(sanitize::responses)
 }
 
 fn with_timeout(unlimited: Client) -> Client {
@@ -475,6 +476,23 @@ mod tests {
         let event = "{\"type\":\"ADDED\",\"object\":{\"metadata\":{\"name\":\"a\"}}}\n";
         assert!(watch(PartialResponse::Part(event)).await.unwrap());
         assert!(watch(PartialResponse::Nothing).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watch_event_with_bad_managed_fields_is_decoded() {
+        let event = concat!(
+            r#"{"type":"ADDED","object":{"metadata":{"managedFields":"#,
+            r#"[{"time":"9999-12-31T23:59:59Z"}]}}}"#,
+            "\n"
+        );
+        let is_decoded = async |client: Client| {
+            let api = Api::<ConfigMap>::all(client);
+            let events = api.watch(&WatchParams::default(), "0").await.unwrap();
+            events.boxed().next().await.unwrap().is_ok()
+        };
+        let client = config_maps(PartialResponse::Part(event)).into_client();
+        assert!(!is_decoded(client.clone()).await);
+        assert!(is_decoded(sanitize::responses(client)).await);
     }
 
     /// Returns an object in which every tenant-controlled field is large.

@@ -3,16 +3,14 @@
 use std::error::Error;
 use std::io::Write as _;
 use std::net::SocketAddr;
-use std::num::NonZero;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
 use pyramid_operator::{Config, release, run};
-use pyramid_runtime::open_files;
 use pyramid_runtime::text::error_chain;
+use pyramid_runtime::{open_files, threads};
 use pyramid_telemetry::logs;
-use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -21,8 +19,7 @@ use tokio_util::sync::CancellationToken;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The maximum number of worker threads. The operator needs little CPU, and each thread retains
-/// freed memory, which would dominate memory usage on a node with many cores.
+/// The maximum number of worker threads. The operator needs little CPU.
 const WORKERS_MAX: usize = 4;
 
 /// Runs Writers, configures their permissions, issues certificates and injects pushers.
@@ -77,19 +74,13 @@ fn main() -> ExitCode {
     logs::log_panics();
     let config =
         Config { settings, namespace, pod, webhook_listen, issuer_listen, ops_listen, identity };
-    match (runtime(), check_release) {
+    match (threads::runtime(WORKERS_MAX), check_release) {
         (Ok(runtime), None) => runtime.block_on(supervise(config)),
         (Ok(runtime), Some(writer)) => {
             exit_code(runtime.block_on(release::check(&config, writer.as_deref())))
         }
         (Err(error), _) => report_error(&error),
     }
-}
-
-fn runtime() -> std::io::Result<Runtime> {
-    let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.enable_all().worker_threads(cores.min(WORKERS_MAX)).build()
 }
 
 async fn supervise(config: Config) -> ExitCode {

@@ -250,7 +250,8 @@ impl Metrics {
             Unit::Seconds,
             self.reconcile_duration.clone(),
         );
-        registry.register("leader", "1 if this replica is the leader. Stable", self.leader.clone());
+        let help = "1 if this replica is the leader and has synced its caches. Stable";
+        registry.register("leader", help, self.leader.clone());
         let help = "Admin calls to Writers, by method and result";
         registry.register("admin_calls", help, self.admin_calls.clone());
         registry.register_with_unit(

@@ -398,7 +398,6 @@ async fn run_as_leader(
     };
     let (term, transitions) = (leadership.term(), leadership.transitions());
     context.writers.set_term(term);
-    context.metrics.set_leader(true);
     tracing::info!(transitions, %term, "acquired leadership");
     let stop = CancellationToken::new();
     let mut controllers = spawn_controllers(&context, &stop);

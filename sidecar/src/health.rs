@@ -51,7 +51,7 @@ struct HealthInputs {
     serving: bool,
     stopping: bool,
     links: Vec<AttachmentStatus>,
-    /// The reason why no Writer is known yet.
+    /// The reason why a subscription has no Writer yet.
     waiting_for: Option<String>,
     /// The number of streams that have never caught up.
     lagging_streams: usize,
@@ -157,11 +157,16 @@ impl HealthSampler {
 
     fn snapshot(&self) -> HealthInputs {
         let (streams, lagging) = self.board.count_lagging();
+        let links = self.board.links();
+        let routes = Arc::clone(&self.routes.borrow());
+        let unknown_subscription = (routes.delivery_count() < links.len()).then_some(
+            "a Subscription is not in the bootstrap configuration yet; check `kubectl get psub`",
+        );
         let mut inputs = HealthInputs {
             serving: self.serving.load(Ordering::Acquire),
             stopping: self.stop.is_cancelled(),
-            links: self.board.links(),
-            waiting_for: self.routes.borrow().waiting_for().map(str::to_owned),
+            links,
+            waiting_for: routes.waiting_for().or(unknown_subscription).map(str::to_owned),
             lagging_streams: lagging,
             streams,
             was_caught_up: self.was_caught_up.load(Ordering::Acquire),

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Parser;
 use pyramid_pusher::{Config, ListenAddresses, config, graceful_stop, pod};
-use pyramid_runtime::open_files;
+use pyramid_runtime::{open_files, threads};
 use pyramid_telemetry::logs;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -59,9 +59,13 @@ struct PodArgs {
 /// The exit code for invalid settings.
 const EX_CONFIG: u8 = 78;
 
-#[tokio::main]
-async fn main() -> ExitCode {
-    let ended = run(Command::parse()).await;
+/// The maximum number of worker threads. Chunks are decoded on other threads.
+const WORKERS_MAX: usize = 2;
+
+fn main() -> ExitCode {
+    let command = Command::parse();
+    let runtime = threads::runtime(WORKERS_MAX).context("start the runtime");
+    let ended = runtime.and_then(|runtime| runtime.block_on(run(command)));
     let Err(error) = ended else { return ExitCode::SUCCESS };
     // A failure to write to standard error cannot be reported.
     drop(writeln!(std::io::stderr(), "pyramid-pusher: {error:#}"));

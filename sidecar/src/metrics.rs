@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_client::read::BatchOrigin;
@@ -11,10 +12,12 @@ use pyramid_telemetry::metrics::{
     Collector, Counter, Counters, Histogram, Label, Registry, Scrape, Unit, WatchCertificate,
     register, register_certificate,
 };
+use tokio::sync::watch;
 
 use crate::application;
 use crate::cursor_request::{self, Reply};
 use crate::negotiation::{ProtocolViolation, PushAction, PushSummary, next_step};
+use crate::routes::Routes;
 use crate::status::StatusBoard;
 
 /// The prefix of all metric names.
@@ -192,9 +195,15 @@ impl Metrics {
     }
 
     /// Builds the registry with all metrics of the pusher.
-    pub(crate) fn registry(&self, board: StatusBoard, certificate: WatchCertificate) -> Registry {
+    pub(crate) fn registry(
+        &self,
+        board: StatusBoard,
+        routes: watch::Receiver<Arc<Routes>>,
+        certificate: WatchCertificate,
+    ) -> Registry {
         let mut registry = Registry::with_prefix(PREFIX);
         self.register(&mut registry);
+        register(&mut registry, RoutesCollector(routes));
         register(&mut registry, StatusCollector(board));
         register_certificate(&mut registry, certificate);
         registry
@@ -259,6 +268,21 @@ impl Metrics {
             "Subscription connections to the Writer that were lost or refused",
             self.attach_failures.clone(),
         );
+    }
+}
+
+/// Collects the gauges from the routes at scrape time.
+struct RoutesCollector(watch::Receiver<Arc<Routes>>);
+
+impl Collector for RoutesCollector {
+    fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
+        scrape.gauge(
+            "read_fallback",
+            None,
+            "1 while chunks are read through the Writer, because the pusher could not read them \
+             from the object store",
+            u64::from(self.0.borrow().has_read_fallback()),
+        )
     }
 }
 

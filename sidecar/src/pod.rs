@@ -277,7 +277,10 @@ impl UpstreamPool {
             missing.insert(format!("stream {stream}"));
         }
         for what in missing.difference(&self.logged_missing) {
-            tracing::warn!("{what} is not in the bootstrap configuration yet; waiting for it");
+            tracing::warn!(
+                "{what} is not in the bootstrap configuration yet; the kubelet adds it within \
+                 about a minute once `kubectl get pstr,psub` shows it as ready"
+            );
         }
         for what in self.logged_missing.difference(&missing) {
             tracing::info!("{what} is now available");

@@ -261,7 +261,7 @@ pub(crate) async fn serve(
         routes.clone(),
         graceful_stop.stop_token().clone(),
     ));
-    let registry = metrics.registry(board.clone(), parts.certificate);
+    let registry = metrics.registry(board.clone(), routes.clone(), parts.certificate);
     let (mut watching, ops) = serve_ops(ops, &vitals, registry);
     watching.spawn(board.clone().log_stalls());
     let budget = ByteBudget::new(saturating_u32(READ_AHEAD_BYTES));

@@ -86,6 +86,23 @@ impl Routes {
         self.deliveries.get(subscription)
     }
 
+    /// Returns the number of subscriptions that have a route.
+    pub(crate) fn delivery_count(&self) -> usize {
+        self.deliveries.len()
+    }
+
+    /// Returns whether the chunks of any Writer are currently read through that Writer.
+    pub(crate) fn has_read_fallback(&self) -> bool {
+        let falls_back = |it: &Arc<Upstream>| it.fetcher.as_ref().is_none_or(Fetcher::is_suspended);
+        match &self.streams {
+            StreamRoutes::Single(upstream) => falls_back(upstream),
+            StreamRoutes::Namespace { upstreams, .. } => {
+                let delivering = self.deliveries.values().map(|route| &route.upstream);
+                delivering.chain(upstreams.values()).any(falls_back)
+            }
+        }
+    }
+
     /// Returns the reason why there are no routes yet.
     pub(crate) fn waiting_for(&self) -> Option<&str> {
         self.waiting_for.as_deref()

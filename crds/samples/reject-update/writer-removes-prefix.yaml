@@ -1,4 +1,4 @@
-# rejected by a rule: objectStore.prefix cannot be added, changed or removed
+# rejected by a rule: objectStore.prefix cannot be added, changed or removed; if the Writer has never been ready, run `kubectl delete pwr NAME --namespace NAMESPACE` and try again
 apiVersion: pyramid.dev/v1
 kind: Writer
 metadata:

@@ -391,7 +391,11 @@ impl ReadTask {
             while let Some(item) = reader.next().await {
                 let ReadEvent::Batches(batches) = item? else { continue };
                 let is_expected = fetcher.is_none() || batches.origin == BatchOrigin::Chunk;
-                ensure!(is_expected, "expected chunks, but the Writer sent the records itself");
+                ensure!(
+                    is_expected,
+                    "expected chunks, but the Writer sent the records itself; check that this machine \
+                     can read from the object store"
+                );
                 let count = batches.batches.iter().map(|batch| u64::from(batch.record_count)).sum();
                 read += count;
                 progress.add(count);

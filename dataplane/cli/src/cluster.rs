@@ -28,6 +28,7 @@ use kube::api::{ApiResource, DynamicObject, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::core::Status;
 use kube::{Api, Client, Config, Resource};
+use pyramid_crds::sanitize;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap, CONFIG_MAP, TRUST_BUNDLE_KEY};
 use pyramid_runtime::text::error_chain;
@@ -204,7 +205,7 @@ impl Args {
         let home = || std::env::home_dir().map(|home| home.join(".cache"));
         let cache = cache_home.filter(|path| path.is_absolute()).or_else(home);
         Ok(Cluster {
-            client: Client::try_from(config).context("load kubeconfig")?,
+            client: Client::try_from(config).map(sanitize::responses).context("load kubeconfig")?,
             server,
             namespace,
             account: service_account.unwrap_or_else(|| DEFAULT_ACCOUNT.to_owned()),

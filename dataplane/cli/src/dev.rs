@@ -118,9 +118,9 @@ pub(crate) struct Args {
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Number of replicas. Several replicas run as child processes on 127.0.0.1, 127.0.0.2 and so
-    /// on, share --max-memory-bytes, and are restarted when they die. Default: the number that the
-    /// data directory was created with, or 1.
+    /// Number of replicas. Several replicas run as child processes with ports 100 apart, share
+    /// --max-memory-bytes, and are restarted when they die. Default: the number that the data
+    /// directory was created with, or 1.
     #[arg(long, env = "PYRAMID_REPLICAS", value_name = "N",
         value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|it| it.parse::<u8>()))]
     replicas: Option<u8>,
@@ -276,8 +276,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         "--read-only needs a Writer with only one replica; run `pyramid recover` into a new \
          directory, or read one replica's directory with `pyramid-writer --read-only`"
     );
-    let mut served_on = vec![listen.writer, listen.admin];
-    served_on.extend(replicas.iter().map(|replica| replica.writer));
+    let served_on = [listen.writer, listen.admin];
     let certificates = DevCertificates::open(&dir.path, &served_on, Arc::new(SystemClock))?;
     let store = SelectedStore::choose(args.store.clone(), &dir)?;
     let count = u8::try_from(replicas.len())?;

@@ -1,5 +1,6 @@
 //! `pyramid install-check`: diagnoses a Pyramid installation and suggests a fix for each problem.
 
+mod disruptions;
 mod pods;
 mod round_trip;
 mod update;
@@ -133,6 +134,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         report(vec![checker.check_operator().await])?;
         report(checker.check_root().await.into_iter().collect())?;
         report(checker.check_injection(injected_namespace.as_deref()).await)?;
+        report(checker.check_disruptions().await)?;
         // These roles are for users, who connect through the API server.
         if !cluster.is_in_pod {
             report(checker.check_rbac().await?)?;
@@ -314,6 +316,21 @@ impl InstallChecker {
         let pods =
             pods.unwrap_or_else(|error| vec![self.skipped_finding(pods::CHECK_NAME, &error)]);
         [webhook].into_iter().chain(pods).collect()
+    }
+
+    /// Checks the Pods with a pusher. The operator's namespace has none, so it stands for all.
+    async fn check_disruptions(&self) -> Vec<CheckFinding> {
+        let namespace = self.cluster.namespace.as_str();
+        let namespace = (namespace != self.system_namespace).then_some(namespace);
+        let findings = disruptions::check(&self.cluster, namespace).await;
+        findings.unwrap_or_else(|error| {
+            vec![if matches!(&error, kube::Error::Api(status) if status.code == 403) {
+                let message = "only checked for those who may list the applications' Pods";
+                CheckFinding::info(disruptions::CHECK_NAME, message)
+            } else {
+                self.skipped_finding(disruptions::CHECK_NAME, &error)
+            }]
+        })
     }
 
     /// Creates a Pod in dry-run mode, which exercises the webhook and the admission policy.

@@ -43,6 +43,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
+use pyramid_runtime::threads;
 
 use crate::exit::{EXIT_PROBLEMS, EXIT_USAGE, ProblemsError, UsageError};
 use crate::output::{Output, OutputClosed, OutputFormat, print_notice};
@@ -132,7 +133,7 @@ enum Command {
 fn main() -> ExitCode {
     let Args { command, output } = Args::parse();
     let mut output = Output::new(output);
-    let runtime = match pyramid_runtime::threads::runtime() {
+    let runtime = match threads::runtime(threads::WRITER_CORES_MAX) {
         Ok(runtime) => runtime,
         Err(error) => return report_error(&error.into()),
     };

@@ -6,7 +6,7 @@
 //! reconnect, which resumes at the last offset in the same stream id and epoch.
 //!
 //! The Writer itself reads the chunks whose version this build cannot decode, so batches and
-//! locations can alternate.
+//! locations can alternate. It also reads all chunks for a while after the fetcher has failed.
 //!
 //! A reader with a budget reads in several calls, each with a `window` of reserved memory.
 //!
@@ -30,6 +30,7 @@ use pyramid_protocol::pb::v1::read_response::Item as PbItem;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, batch};
+use pyramid_runtime::text::error_chain;
 use pyramid_storage::chunk::{self, ReadError};
 use pyramid_storage::{ChunkReader, Fetcher, object_store};
 use tokio::sync::mpsc;
@@ -149,6 +150,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 struct ReadDriver {
     client: Client,
     progress: ReadProgress,
+    /// The fetcher of the current call, unless it was suspended when the call started.
+    fetcher: Option<Fetcher>,
+    /// The Writer reads the chunks until this time, because one was missing or damaged.
+    fallback_until: Instant,
     /// This reader's account in the budget.
     share: BudgetShare,
     items: mpsc::Sender<Result<ReadEvent, Error>>,
@@ -164,8 +169,13 @@ struct ReadDriver {
     continues_stale_read: bool,
 }
 
-/// The number of chunk failures after which a reader with `falls_back` reads through the Writer.
+/// The number of chunk failures after which a reader falls back to the Writer.
 const CHUNK_FAILURES_MAX: u32 = 3;
+/// A single failure is enough if it took this long, as when a firewall drops the packets.
+const SLOW_CHUNK_FAILURE: Duration = Duration::from_secs(3);
+/// How long a fallback lasts. It is ten times the longest timeout of a fetch, so that trying an
+/// unreachable object store again costs little.
+const FALLBACK_DURATION: Duration = Duration::from_secs(300);
 
 /// The responses of one call, with lookahead.
 struct PeekableResponses {
@@ -185,7 +195,7 @@ enum ReadCallOutcome {
     Moved(String),
     /// The read must be reissued with this window.
     NextWindow(WindowRequest),
-    /// The read must be reissued, and the Writer reads chunks from now on.
+    /// The read must be reissued, so that the Writer reads the chunks.
     FallbackToWriter,
     /// The read must be reissued after a backoff.
     ConnectionLost(Refusal),
@@ -207,6 +217,8 @@ impl ReadDriver {
         Self {
             client,
             progress,
+            fetcher: None,
+            fallback_until: Instant::now(),
             share,
             items,
             retry: Retry::default(),
@@ -273,7 +285,13 @@ impl ReadDriver {
 
     /// Runs one `Read` call until it ends.
     async fn call(&mut self, writer: &ReplicaHandle, window: Window) -> CallResult<Infallible> {
+        let is_usable = |it: &Fetcher| !it.is_suspended() && Instant::now() >= self.fallback_until;
+        self.fetcher = self.progress.options().fetcher.clone().filter(is_usable);
         let request = pb::ReadRequest {
+            chunk_versions: match self.fetcher {
+                Some(_) => chunk::READABLE_VERSIONS.to_vec(),
+                None => Vec::new(),
+            },
             window_bytes: window.bytes as u64,
             chunk_failed: std::mem::take(&mut self.chunk_failed),
             ..self.progress.request()
@@ -435,9 +453,13 @@ impl ReadDriver {
             .progress
             .position()
             .ok_or(protocol_violation(ReadProtocolViolation::NotStarted))?;
-        let Some(fetcher) = &self.progress.options().fetcher else {
+        let Some(fetcher) = &self.fetcher else {
             return Err(connection_lost("the Writer sent a chunk location that was not requested"));
         };
+        // Another reader may have failed while this one was waiting for its permit.
+        if fetcher.is_suspended() {
+            return Err(ReadCallOutcome::FallbackToWriter);
+        }
         Ok(ChunkBatches::open(fetcher, location.clone(), reached.offset, open))
     }
 
@@ -450,6 +472,7 @@ impl ReadDriver {
     ) -> CallResult<()> {
         let end = Offset::new(location.next_offset);
         loop {
+            let started = Instant::now();
             let read = tokio::select! {
                 biased;
                 Err(outcome) = self.prefetch(end, messages) => return Err(outcome),
@@ -458,18 +481,26 @@ impl ReadDriver {
             match read {
                 Ok(Some(batches)) => self.deliver_batches(batches).await?,
                 Ok(None) => return self.progress.check_offset(end).map_err(protocol_violation),
-                Err(error) => return Err(self.handle_chunk_error(&error)),
+                Err(error) => return Err(self.handle_chunk_error(&error, started.elapsed())),
             }
         }
     }
 
     /// Handles a chunk error by requesting the chunk again or falling back to the Writer.
-    fn handle_chunk_error(&mut self, error: &ChunkError) -> ReadCallOutcome {
+    fn handle_chunk_error(&mut self, error: &ChunkError, took: Duration) -> ReadCallOutcome {
         self.chunk_failures += 1;
         self.chunk_failed = matches!(error, ChunkError::Read(error) if error.is_loss());
-        let is_exhausted = error.is_refused() || self.chunk_failures >= CHUNK_FAILURES_MAX;
-        if is_exhausted && self.progress.options().falls_back {
-            self.progress.disable_fetcher();
+        // `took` includes the pauses of a slow caller, whose locations expire routinely.
+        let is_timeout = took >= SLOW_CHUNK_FAILURE && !error.is_expired();
+        let is_exhausted =
+            error.is_refused() || self.chunk_failures >= CHUNK_FAILURES_MAX || is_timeout;
+        if is_exhausted && let Some(fetcher) = &self.fetcher {
+            if self.chunk_failed && !is_timeout {
+                // The object store responds, so the other readers keep using it.
+                self.fallback_until = Instant::now() + FALLBACK_DURATION;
+            } else {
+                fetcher.suspend(FALLBACK_DURATION, &error_chain(error));
+            }
             return ReadCallOutcome::FallbackToWriter;
         }
         classify_chunk_error(error)
@@ -545,8 +576,7 @@ fn protocol_violation(error: ReadProtocolViolation) -> ReadCallOutcome {
 }
 
 /// Maps a chunk error to a retry. An expired location is requested again, immediately if the read
-/// has advanced since receiving it. A retry also fixes corruption in transit. Corruption in the
-/// object store persists and is reported on every attempt.
+/// has advanced since receiving it. A retry also fixes corruption in transit.
 fn classify_chunk_error(error: &ChunkError) -> ReadCallOutcome {
     let ChunkError::Read(ReadError::Store(store)) = error else {
         return ReadCallOutcome::ConnectionLost(Refusal::unknown(
@@ -569,13 +599,17 @@ fn classify_chunk_error(error: &ChunkError) -> ReadCallOutcome {
 /// The error from reading a chunk. The reader then requests a new location from the Writer.
 #[derive(Debug, thiserror::Error)]
 enum ChunkError {
-    #[error("{0}")]
+    #[error(transparent)]
     Read(#[from] ReadError),
     #[error(transparent)]
     Batch(#[from] batch::Error),
 }
 
 impl ChunkError {
+    fn is_expired(&self) -> bool {
+        matches!(self, Self::Read(ReadError::Store(object_store::Error::Expired { .. })))
+    }
+
     /// Returns whether this reader is permanently unable to open the location.
     fn is_refused(&self) -> bool {
         matches!(self, Self::Read(ReadError::Store(object_store::Error::Refused { .. })))

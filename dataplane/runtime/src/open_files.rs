@@ -22,6 +22,9 @@ const RESERVED_DIVISOR: u64 = 4;
 /// The maximum number of reserved descriptors.
 const RESERVED_MAX: u64 = 1024;
 
+/// The highest soft limit that every version of macOS accepts. Its hard limit is usually infinite.
+const MACOS_OPEN_MAX: u64 = 10_240;
+
 /// The minimum interval between log messages about the limit.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -38,7 +41,8 @@ pub(crate) enum ClientKind {
 /// the soft limit often defaults to 1,024 for the sake of legacy programs.
 pub fn raise_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| {
-        if soft < hard { setrlimit(Resource::RLIMIT_NOFILE, hard, hard) } else { Ok(()) }
+        let limit = if cfg!(target_os = "macos") { hard.min(MACOS_OPEN_MAX) } else { hard };
+        if soft < limit { setrlimit(Resource::RLIMIT_NOFILE, limit, hard) } else { Ok(()) }
     });
     if let Err(error) = raised {
         tracing::warn!(%error, "failed to raise the open file limit");

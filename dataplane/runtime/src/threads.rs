@@ -6,6 +6,9 @@
 //! | [`Priority::Normal`] | one thread per core |
 //! | [`Priority::Low`] | one thread per core, with `nice` 10 |
 //!
+//! A Pod without a CPU limit sees all cores of its node, and each thread retains freed memory. Every
+//! pool therefore has a maximum size, so that a memory limit holds on any node.
+//!
 //! Linux's class `SCHED_IDLE` is deliberately not used: on a busy machine, its threads get no time
 //! to make progress or even to exit. See `docs/decisions/0013-chunk-build-priority.md`.
 
@@ -21,6 +24,9 @@ use tokio_util::task::AbortOnDropHandle;
 /// The `nice` increment for [`Priority::Low`] threads. Under full CPU contention, they get about a
 /// tenth of the time.
 const NICENESS: i32 = 10;
+
+/// The maximum size of each pool for CPU work in a Writer and in the CLI.
+pub const WRITER_CORES_MAX: usize = 8;
 
 /// The number of cores that a simulation assumes, so that its result is the same on every machine.
 const SIMULATED_CORES: usize = 2;
@@ -59,7 +65,7 @@ impl Threads {
     #[must_use]
     pub fn cores(self) -> usize {
         match self {
-            Self::Dedicated => available_parallelism().map_or(1, NonZero::get),
+            Self::Dedicated => cores_up_to(WRITER_CORES_MAX),
             Self::Inline => SIMULATED_CORES,
         }
     }
@@ -97,16 +103,24 @@ impl Threads {
     }
 }
 
-/// Creates the main runtime of a process that runs a Writer.
+/// Creates the main runtime of a program, with one worker thread per core, up to `workers_max`.
 ///
 /// # Errors
 ///
 /// Fails if the operating system cannot create an I/O driver.
-pub fn runtime() -> io::Result<Runtime> {
-    Builder::new_multi_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()
+pub fn runtime(workers_max: usize) -> io::Result<Runtime> {
+    Builder::new_multi_thread()
+        .enable_all()
+        .worker_threads(cores_up_to(workers_max))
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .build()
 }
 
-/// Creates a pool with one thread per core. The runtime only runs blocking tasks, so it needs
+fn cores_up_to(max: usize) -> usize {
+    available_parallelism().map_or(1, NonZero::get).min(max)
+}
+
+/// Creates a pool for background work. The runtime only runs blocking tasks, so it needs
 /// neither a driver thread nor a shutdown.
 fn pool(thread_name: &str, on_thread_start: fn()) -> Runtime {
     Builder::new_current_thread()
@@ -146,7 +160,8 @@ mod tests {
 
     #[test]
     fn blocking_threads_are_limited() {
-        let (runtime, barrier) = (runtime().unwrap(), Arc::new(Barrier::new(BLOCKING_THREADS_MAX)));
+        let runtime = runtime(1).unwrap();
+        let barrier = Arc::new(Barrier::new(BLOCKING_THREADS_MAX));
         let jobs = (0..4 * BLOCKING_THREADS_MAX).map(|_| {
             let barrier = Arc::clone(&barrier);
             runtime.spawn_blocking(move || {

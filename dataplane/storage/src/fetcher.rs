@@ -13,13 +13,16 @@ use std::{
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use pyramid_runtime::Threads;
 use tokio::{
     fs::File,
     io::{AsyncReadExt, AsyncSeekExt},
+    time::Instant,
 };
 
 pub use self::http::HttpSettings;
@@ -41,6 +44,8 @@ pub struct Fetcher {
     memory: Option<Arc<dyn ObjectStore>>,
     http: Option<Arc<http::Client>>,
     threads: Threads,
+    /// Clones share this, so that one reader's timeout spares the others theirs.
+    suspended_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Fetcher {
@@ -93,6 +98,27 @@ impl Fetcher {
     ) -> Result<Self, TrustError> {
         let client = http::Client::with_ca_pem(ca_pem, allows_plain_http)?;
         Ok(Self { http: Some(Arc::new(client)), ..self })
+    }
+
+    /// Asks all readers with a clone of this fetcher to read through the Writer for `duration`, and
+    /// logs the cause. A suspension that is in effect is not extended.
+    pub fn suspend(&self, duration: Duration, cause: &str) {
+        let now = Instant::now();
+        let mut until = self.suspended_until.lock();
+        if until.is_none_or(|until| until <= now) {
+            *until = Some(now + duration);
+            tracing::warn!(
+                cause,
+                retry_in = ?duration,
+                "cannot read from the object store, reading through the Writer"
+            );
+        }
+    }
+
+    /// Returns whether a [suspension](Self::suspend) is in effect.
+    #[must_use]
+    pub fn is_suspended(&self) -> bool {
+        self.suspended_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
     /// Opens a byte range of the object at `url`. `range` is relative to the range in the URL's
@@ -410,7 +436,7 @@ mod tests {
         let key = "a/b".parse().unwrap();
         let content = Bytes::from(vec![7; 5_000_000]);
         store.put(&key, content.clone(), Condition::Absent).await.unwrap();
-        let url = store.locate(&key, 0..5_000_000, std::time::Duration::ZERO).await.unwrap();
+        let url = store.locate(&key, 0..5_000_000, Duration::ZERO).await.unwrap();
         let fetcher = Fetcher::new().with_memory(store.clone());
         assert_eq!(read(&fetcher, &url, 0..5_000_000).await, Ok(content.clone()));
         assert_eq!(read(&fetcher, &url, 4_999_999..u64::MAX / 2).await, Ok(content.slice(..1)));

@@ -22,6 +22,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 
 use futures::future::{self, BoxFuture};
@@ -118,8 +119,17 @@ pub fn is_full(error: &io::Error) -> bool {
 /// The file that is locked on behalf of the whole directory.
 const LOCK_FILE: &str = "lock";
 
-/// The Linux boot id, which is random per boot and identical in all containers of a machine.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+/// Returns an id that is random per boot, and identical in all containers of a machine.
+fn boot_id() -> io::Result<String> {
+    if !cfg!(target_os = "macos") {
+        return fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    }
+    let output = Command::new("/usr/sbin/sysctl").args(["-n", "kern.bootsessionuuid"]).output()?;
+    if !output.status.success() || output.stdout.trim_ascii().is_empty() {
+        return Err(io::Error::other("sysctl did not report kern.bootsessionuuid"));
+    }
+    String::from_utf8(output.stdout).map_err(io::Error::other)
+}
 
 /// A directory in the file system, accessed with buffered writes, `fdatasync` and `flock`.
 #[derive(Debug)]
@@ -277,8 +287,8 @@ impl Drop for RealLock {
 
 impl Lock for RealLock {
     fn location(&self) -> io::Result<String> {
-        let (boot, file) = (fs::read_to_string(BOOT_ID)?, self.0.metadata()?);
-        Ok(format!("{} {} {}", boot.trim(), file.dev(), file.ino()))
+        let file = self.0.metadata()?;
+        Ok(format!("{} {} {}", boot_id()?.trim(), file.dev(), file.ino()))
     }
 }
 

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use pyramid_runtime::text::error_chain;
+use pyramid_runtime::threads;
 use pyramid_telemetry::logs;
 use pyramid_writer::config::Args;
 use pyramid_writer::replica::{self, Addresses, Environment};
@@ -25,7 +26,7 @@ fn main() -> ExitCode {
     if let Err(error) = logs::start(&args.logs) {
         return fail(EX_CONFIG, &error);
     }
-    let runtime = match pyramid_runtime::threads::runtime() {
+    let runtime = match threads::runtime(threads::WRITER_CORES_MAX) {
         Ok(runtime) => runtime,
         Err(error) => return fail(EX_CONFIG, &error),
     };

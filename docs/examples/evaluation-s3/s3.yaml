@@ -6,7 +6,7 @@ kind: Namespace
 metadata:
   name: pyramid-s3
   labels:
-    pod-security.kubernetes.io/enforce: restricted
+    pod-security.kubernetes.io/enforce: baseline
 ---
 apiVersion: v1
 kind: Service
@@ -33,10 +33,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
+      # OpenShift refuses a fixed user and assigns one. Elsewhere, the image runs as root without capabilities.
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        fsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
       containers:

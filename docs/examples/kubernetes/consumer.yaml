@@ -20,8 +20,6 @@ spec:
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65532
-        fsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
       containers:
@@ -39,5 +37,6 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
       volumes:
+        # A persistent volume also needs securityContext.fsGroup, except on OpenShift.
         - name: data
           emptyDir: {}

@@ -6,7 +6,8 @@
 source "$(dirname "${BASH_SOURCE[0]}")/demo-setup.sh"
 
 kills=5 orders_per_step=5
-mapfile -t lines <"$file"
+lines=()
+while IFS= read -r line; do lines+=("$line"); done <"$file"
 sent=0 longest_pause=0
 
 # send COUNT: passes the next orders to the producer, starting over at the end of the file.
@@ -45,11 +46,11 @@ send_until "replication" is_healthy
 
 step "2. Keep appending orders, and kill -9 the leader $kills times"
 for ((round = 1; round <= kills; round++)); do
-    killed=$(leader id) start=$(milliseconds)
+    killed=$(leader id)
     kill -9 "$(leader pid)"
     # The pause ends when the table has an order that was sent after the kill.
-    send_until "the failover" has_more_than "$sent"
-    pause=$(($(milliseconds) - start))
+    timed send_until "the failover" has_more_than "$sent"
+    pause=$took
     ((pause < longest_pause)) || longest_pause=$pause
     send_until "the return of replica $killed" is_healthy
     echo "killed replica $killed: new orders reached the table after $pause ms;" \
@@ -57,14 +58,14 @@ for ((round = 1; round <= kills; round++)); do
 done
 
 step "3. Wipe the leader's disk, and wait for its replacement"
-lost=$(leader id) pid=$(leader pid) start=$(milliseconds)
-machine=$(grep '"role":"leader"' replicas.json | sed 's/.*"address":"127.0.0.\([0-9]\).*/\1/')
+lost=$(leader id) pid=$(leader pid)
+pid_file=$(grep -lx "$pid" "$PYRAMID_DATA_DIR"/replica-*/pid)
 kill -STOP "$pid"
-rm -r "$PYRAMID_DATA_DIR/replica-$machine"
+rm -rf "${pid_file%/pid}"
 kill -9 "$pid"
 is_replaced() { is_healthy && ! grep -q "\"id\":$lost," replicas.json; }
-send_until "the replacement of replica $lost" is_replaced
-echo "replica $lost was replaced after $(($(milliseconds) - start)) ms"
+timed send_until "the replacement of replica $lost" is_replaced
+echo "replica $lost was replaced after $took ms"
 
 step "4. Append the rest of the file"
 send $((${#lines[@]} - sent % ${#lines[@]}))

@@ -1,7 +1,8 @@
 # shellcheck shell=bash
 # Sourced by demo.sh and demo-ha.sh. Changes to a temporary directory, defines their shared
-# functions, and stops their processes on exit.
+# functions, and stops their processes on exit. All three also run on macOS, with bash 3.2 and BSD tools.
 set -euo pipefail
+export LC_ALL=C
 
 here="$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)"
 programs="${PROGRAMS:-${CARGO_TARGET_DIR:-$here/../../../target}/debug}"
@@ -24,17 +25,24 @@ trap stop EXIT
 trap 'exit 130' INT TERM
 cd "$work"
 # Ignore the caller's settings, so that commands only reach the processes started here.
-unset "${!PYRAMID_@}"
+for name in ${!PYRAMID_*}; do unset "$name"; done
 export PYRAMID_DATA_DIR="$work/data"
 
 bold='' plain_text=''
 [[ ! -t 1 ]] || bold=$'\033[1m' plain_text=$'\033[0m'
 step() { printf '\n%s%s%s\n' "$bold" "$*" "$plain_text"; }
 fail() { printf '\nthe demo failed: %s\n' "$*" >&2; cat "$work"/*.log >&2; exit 1; }
-milliseconds() { local now=${EPOCHREALTIME/[.,]/}; echo $((now / 1000)); }
+# timed COMMAND...: runs the command, and sets `took` to its duration in milliseconds.
+timed() {
+    local TIMEFORMAT=%3R
+    { time "$@" 2>&4; } 4>&2 2>duration
+    took=$((10#$(tail -n 1 duration | tr -d .)))
+}
+# The wc of macOS pads its result with spaces.
+count() { wc "$1" | tr -d ' '; }
 # Prints the first numeric field with this name in a line of JSON.
 number() { grep -o "\"$1\":[0-9]*" | head -n 1 | cut -d : -f 2; }
-rows() { "$orders" --database orders.db --print | wc -l; }
+rows() { "$orders" --database orders.db --print | count -l; }
 # until_true WHAT COMMAND...: waits for the command to succeed.
 until_true() {
     local what="$1" end=$((SECONDS + wait_seconds))

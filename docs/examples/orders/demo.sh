@@ -13,7 +13,7 @@ kill_application() {
 }
 
 for ((n = 0; n < repeat; n++)); do cat "$file"; done >expected
-total=$(wc -l <expected)
+total=$(count -l <expected)
 
 step "1. Start an application with an empty SQLite table, a Writer and a pusher"
 start_pyramid --chunk-bytes 1048576
@@ -32,32 +32,30 @@ for ((n = 0; n < repeat; n++)); do
         start_application "$address"
     fi
 done
-start=$(milliseconds)
-until_true "delivering all orders" has_all
-echo "the table has all $(rows) orders, $(($(milliseconds) - start)) ms after the last append"
+timed until_true "delivering all orders" has_all
+echo "the table has all $(rows) orders, $took ms after the last append"
 compare_table
 
 step "3. Seal the remaining records, and check that the object store holds only encrypted chunks"
 "$pyramid" stream seal orders --wait
-mapfile -t chunks < <(find data/objects -name '*.pyc')
+chunks=()
+while read -r chunk; do chunks+=("$chunk"); done < <(find data/objects -name '*.pyc')
 info="$("$pyramid" stream info orders --output json)"
 [[ "$(number unshipped_bytes <<<"$info")" -eq 0 && "$(number chunk_count <<<"$info")" -eq ${#chunks[@]} ]] ||
     fail "some records are not in chunks: $info"
-plain=$(wc -c <expected) stored=$(number shipped_bytes <<<"$info")
+plain=$(count -c <expected) stored=$(number shipped_bytes <<<"$info")
 echo "${#chunks[@]} chunks, $stored bytes for $plain bytes of orders"
 echo "\"$marker\": $(grep -c "$marker" expected) lines of the file," \
-    "$(grep -rla "$marker" data/objects | wc -l) objects in the store"
+    "$(grep -rla "$marker" data/objects | count -l) objects in the store"
 ! grep -rqa "$marker" data/objects || fail "the object store contains an unencrypted record"
 "$pyramid" chunk inspect "${chunks[0]}" --kek-file data/kek | tail -n 1
 
 step "4. Kill the application, delete its database, and restart it"
 kill_application
 rm -f orders.db*
-start=$(milliseconds)
 start_application "$address"
-until_true "replaying the chunks" has_all
-took=$(($(milliseconds) - start))
-echo "caught up from the chunks: $total orders in $took ms, $((total * 1000 / took)) orders/s"
+timed until_true "replaying the chunks" has_all
+echo "caught up from the chunks: $total orders in $took ms"
 
 step "5. Compare the table with the file"
 compare_table

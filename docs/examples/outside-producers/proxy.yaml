@@ -91,6 +91,7 @@ spec:
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
+        # runAsNonRoot needs a number, and the image has a user name. On OpenShift, remove the next line.
         runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault

@@ -21,8 +21,6 @@ spec:
           # serviceAccountName: default-writer
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            fsGroup: 65532
             seccompProfile:
               type: RuntimeDefault
           containers:
@@ -53,8 +51,8 @@ spec:
                 - {name: kek, mountPath: /etc/pyramid/kek, readOnly: true}
           volumes:
             - name: s3
-              secret: {secretName: bucket, defaultMode: 0440}
+              secret: {secretName: bucket}
             # Preferably, use a Secret created from your backup of the key, so that the backup is
             # tested too.
             - name: kek
-              secret: {secretName: default-writer-kek, defaultMode: 0440}
+              secret: {secretName: default-writer-kek}

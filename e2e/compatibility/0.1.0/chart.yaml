@@ -297,7 +297,6 @@ properties:
       enabled: {type: boolean}
       apiServerPorts:
         type: array
-        minItems: 1
         items: {type: integer, minimum: 1, maximum: 65535}
       apiServerCIDRs:
         type: array

@@ -973,7 +973,7 @@ pyramid.dev/v1 Subscription:
             streamID: {format: int64, type: integer}
           required: [name, namespace]
           type: object
-        maxItems: 10
+        maxItems: 64
         type: array
         x-kubernetes-list-type: atomic
     type: object

@@ -32,7 +32,7 @@ const SERVICE_CIDR: &str = "10.96.0.0/16";
 /// The length in bytes of each of the two integers in an ECDSA signature.
 const SIGNATURE_INTEGER_LEN: usize = 32;
 
-/// An API server that runs until this process exits.
+/// An API server that runs until it is dropped or this process exits.
 #[derive(Debug)]
 pub struct ApiServer {
     dir: PathBuf,
@@ -51,10 +51,14 @@ impl ApiServer {
     /// Fails if a binary is missing or exits during startup. The error includes the logs.
     pub async fn shared() -> anyhow::Result<&'static Self> {
         static SHARED_SERVER: OnceCell<ApiServer> = OnceCell::const_new();
-        SHARED_SERVER.get_or_try_init(Self::start).await
+        SHARED_SERVER.get_or_try_init(|| Self::start(&[])).await
     }
 
-    async fn start() -> anyhow::Result<Self> {
+    /// Starts a separate server with additional flags.
+    ///
+    /// # Errors
+    /// Fails like [`Self::shared`].
+    pub async fn start(extra_flags: &[String]) -> anyhow::Result<Self> {
         let programs = api_server_programs()?;
         let dir = tempfile::Builder::new().prefix("pyramid-api-").tempdir()?.keep();
         let pki = dir.join("pki");
@@ -65,7 +69,7 @@ impl ApiServer {
         let address = (Ipv4Addr::LOCALHOST, free_port()?).into();
         ca.kubeconfig(&dir.join("kubeconfig"), "admin", address)?;
         let mut shell = Command::new("setsid")
-            .args(["sh", "-c", &script(&dir, &programs, address.port())?])
+            .args(["sh", "-c", &script(&dir, &programs, address.port(), extra_flags)?])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -124,7 +128,12 @@ impl ApiServer {
 }
 
 /// Builds the script that starts both processes, prints their ids and kills them on end of input.
-fn script(dir: &Path, programs: &[PathBuf; 2], port: u16) -> anyhow::Result<String> {
+fn script(
+    dir: &Path,
+    programs: &[PathBuf; 2],
+    port: u16,
+    extra_flags: &[String],
+) -> anyhow::Result<String> {
     let ports = EtcdPorts { client: free_port()?, peer: free_port()? };
     let mut api = api_server_flags(&dir.join("pki"), ports, port);
     api.extend(flags(&[
@@ -134,6 +143,7 @@ fn script(dir: &Path, programs: &[PathBuf; 2], port: u16) -> anyhow::Result<Stri
         ("endpoint-reconciler-type", "none".into()),
         ("authorization-mode", "RBAC".into()),
     ]));
+    api.extend_from_slice(extra_flags);
     let mut script = String::new();
     let all = [("etcd", etcd_args(&dir.join("etcd"), ports)), ("api", api)];
     for ((name, arguments), program) in all.into_iter().zip(programs) {

@@ -34,6 +34,7 @@ pub(super) fn write(layout: &ClusterLayout) -> anyhow::Result<()> {
         ("scheduler", "system:kube-scheduler", "", loopback),
         ("coredns", "system:coredns", "", loopback),
         ("proxy", "system:kube-proxy", "", plane),
+        ("router", "kube-router", "system:masters", plane),
     ] {
         ca.issue(file, name, group, &[], &[])?;
         ca.kubeconfig(&layout.kubeconfig(file), file, (server, API_PORT).into())?;

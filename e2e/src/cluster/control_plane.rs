@@ -10,9 +10,6 @@ use crate::cluster::unit::{ProcessUnit, UnitProgram};
 /// The name of the unit.
 pub(super) const UNIT_NAME: &str = "control-plane";
 
-/// A node without heartbeats becomes not ready after this time. The default is 50 s.
-const NODE_GRACE_PERIOD: &str = "12s";
-
 /// The port on which CoreDNS serves `/ready` once it has loaded all Services.
 pub(super) const DNS_READY_PORT: u16 = 8181;
 
@@ -92,6 +89,8 @@ pub(super) fn api_server_flags(pki: &Path, etcd: EtcdPorts, port: u16) -> Vec<St
         ("service-account-issuer", ACCOUNT_ISSUER.into()),
         ("service-account-key-file", pki("accounts.pub")),
         ("service-account-signing-key-file", pki("accounts.key")),
+        // kubeadm enables the first plugin, and OpenShift also the second.
+        ("enable-admission-plugins", "NodeRestriction,OwnerReferencesPermissionEnforcement".into()),
     ])
 }
 
@@ -107,7 +106,6 @@ fn api_server_args(layout: &ClusterLayout) -> Vec<String> {
         // DNS.
         ("kubelet-preferred-address-types", "InternalIP".into()),
         ("authorization-mode", "Node,RBAC".into()),
-        ("enable-admission-plugins", "NodeRestriction".into()),
         ("allow-privileged", "true".into()),
         // The control plane runs no kube-proxy, so it calls webhooks at their Pod addresses.
         ("enable-aggregator-routing", "true".into()),
@@ -130,7 +128,6 @@ fn controller_manager_args(layout: &ClusterLayout) -> Vec<String> {
         ("root-ca-file", path_string(&layout.pki("ca.crt"))),
         ("cluster-signing-cert-file", path_string(&layout.pki("ca.crt"))),
         ("cluster-signing-key-file", path_string(&layout.pki("ca.key"))),
-        ("node-monitor-grace-period", NODE_GRACE_PERIOD.into()),
         ("leader-elect", "false".into()),
     ])
 }
@@ -145,6 +142,7 @@ fn scheduler_args(layout: &ClusterLayout) -> Vec<String> {
     ])
 }
 
+/// Returns kubeadm's Corefile, without an upstream server.
 fn corefile(layout: &ClusterLayout) -> String {
     let config = path_string(&layout.kubeconfig("coredns"));
     format!(
@@ -154,8 +152,13 @@ fn corefile(layout: &ClusterLayout) -> String {
          \x20   kubernetes cluster.local in-addr.arpa ip6.arpa {{\n\
          \x20       kubeconfig {config}\n\
          \x20       pods insecure\n\
-         \x20       ttl 5\n\
+         \x20       ttl 30\n\
          \x20   }}\n\
+         \x20   cache 30 {{\n\
+         \x20       disable success cluster.local\n\
+         \x20       disable denial cluster.local\n\
+         \x20   }}\n\
+         \x20   loadbalance\n\
          }}\n"
     )
 }

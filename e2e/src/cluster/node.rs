@@ -1,5 +1,8 @@
-//! The unit of a node: containerd, kubelet and kube-proxy, with private `/run` and `/var` mounts.
+//! The unit of a node: containerd, kubelet, kube-proxy and kube-router, with private `/run` and
+//! `/var` mounts.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use serde_json::json;
@@ -26,7 +29,10 @@ pub(super) fn unit(
 ) -> anyhow::Result<ProcessUnit> {
     let dir = layout.node(number);
     for volume in 1..=VOLUMES_PER_NODE {
-        std::fs::create_dir_all(volume_path(layout, number, volume))?;
+        // A new ext4 volume has this directory, which only root can read.
+        let lost_and_found = volume_path(layout, number, volume).join("lost+found");
+        std::fs::create_dir_all(&lost_and_found)?;
+        std::fs::set_permissions(lost_and_found, Permissions::from_mode(0o700))?;
     }
     // On a real node, `/run` is in memory and does not survive a restart.
     let memory = dir.join("run");
@@ -67,12 +73,24 @@ pub(super) fn unit(
                     flag("kubeconfig", text(layout.kubeconfig(&node_name(number)))),
                     flag("hostname-override", node_name(number)),
                     flag("node-ip", layout.list(|family| family.node(number))),
+                    flag("node-labels", format!("topology.kubernetes.io/zone=zone-{number}")),
                 ],
             },
             UnitProgram {
                 name: "kube-proxy",
                 program: tools.program("kube-proxy"),
                 arguments: vec![flag("config", text(file("proxy.json")))],
+            },
+            UnitProgram {
+                name: "kube-router",
+                program: tools.program("kube-router"),
+                arguments: vec![
+                    flag("kubeconfig", text(layout.kubeconfig("router"))),
+                    flag("hostname-override", node_name(number)),
+                    flag("service-cluster-ip-range", layout.list(IpFamily::services)),
+                    flag("enable-ipv4", layout.primary_family().node(number).is_ipv4().to_string()),
+                    flag("enable-ipv6", true.to_string()),
+                ],
             },
         ],
     })
@@ -125,6 +143,8 @@ fn pod_network(layout: &ClusterLayout, number: u8) -> serde_json::Value {
     })
 }
 
+/// Every setting that differs from kubeadm's is listed in "Known gaps" in
+/// `docs/internals/testing.md`, because it can hide a fault.
 fn kubelet_config(layout: &ClusterLayout, number: u8) -> serde_json::Value {
     let name = node_name(number);
     json!({
@@ -144,24 +164,18 @@ fn kubelet_config(layout: &ClusterLayout, number: u8) -> serde_json::Value {
         // Pods must not inherit the host's search domains.
         "resolvConf": layout.node(number).join("resolv.conf"),
         "volumePluginDir": "/var/lib/kubelet/volume-plugins",
-        "podLogsDir": "/var/log/pods",
-        // These short intervals detect dead nodes and propagate changed Secrets within seconds.
-        "nodeStatusUpdateFrequency": "2s",
-        "nodeLeaseDurationSeconds": 4,
-        "syncFrequency": "5s",
-        "configMapAndSecretChangeDetectionStrategy": "Watch",
-        // All nodes share the host, so they must not enforce resource limits of their own.
+        // The nodes share one cgroup tree, in which each kubelet would remove the Pods of the
+        // others. Containers still have their limits.
         "cgroupDriver": "cgroupfs",
         "cgroupsPerQOS": false,
         "enforceNodeAllocatable": [],
         "failCgroupV1": false,
         "failSwapOn": false,
         "oomScoreAdj": 0,
-        "makeIPTablesUtilChains": false,
-        "localStorageCapacityIsolation": false,
+        // The host's disk may be nearly full, and a collected image cannot be pulled again.
         "imageGCHighThresholdPercent": 100,
         "evictionHard": {
-            "memory.available": "0%",
+            "memory.available": "100Mi",
             "nodefs.available": "0%",
             "nodefs.inodesFree": "0%",
             "imagefs.available": "0%",
@@ -173,16 +187,11 @@ fn kube_proxy_config(layout: &ClusterLayout, number: u8) -> serde_json::Value {
     json!({
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
-        "mode": "nftables",
         "hostnameOverride": node_name(number),
         "clusterCIDR": layout.list(IpFamily::cluster),
         "clientConnection": { "kubeconfig": layout.kubeconfig("proxy") },
-        // Leave the host's conntrack settings unchanged.
-        "conntrack": {
-            "maxPerCore": 0,
-            "tcpEstablishedTimeout": "0s",
-            "tcpCloseWaitTimeout": "0s",
-        },
+        // The size of the table is a setting of the host.
+        "conntrack": { "maxPerCore": 0 },
     })
 }
 

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 
 /// The binaries that `make cluster-tools` links into `.tools`.
-const LINKED_TOOLS: [&str; 9] = [
+const LINKED_TOOLS: [&str; 10] = [
     "etcd",
     "kube-apiserver",
     "kube-controller-manager",
     "kube-scheduler",
     "kube-proxy",
+    "kube-router",
     "kubelet",
     "kubectl",
     "coredns",
@@ -19,12 +20,13 @@ const LINKED_TOOLS: [&str; 9] = [
 ];
 
 /// The binaries that come from the distribution, with their Debian packages.
-const SYSTEM_TOOLS: [(&str, &str); 9] = [
+const SYSTEM_TOOLS: [(&str, &str); 10] = [
     ("containerd", "containerd"),
     ("ctr", "containerd"),
     ("runc", "runc"),
     ("ip", "iproute2"),
-    ("nft", "nftables"),
+    ("iptables", "iptables"),
+    ("ipset", "ipset"),
     ("conntrack", "conntrack"),
     ("sysctl", "procps"),
     ("nsenter", "util-linux"),

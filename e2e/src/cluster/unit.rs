@@ -293,6 +293,21 @@ const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// The parent cgroup of the containers of all nodes.
 const PARENT_CGROUP: &str = "k8s.io";
 
+/// Gives all containers together the CPU weight of ten processes. On a real node, the kubelet ranks
+/// Pods above the system's daemons. With the default weight, the units and kubectl starve them.
+pub(super) fn prioritize_containers() -> anyhow::Result<()> {
+    let root = Path::new(CGROUP_ROOT);
+    let (dir, file, weight) = if root.join("cgroup.controllers").exists() {
+        std::fs::write(root.join("cgroup.subtree_control"), "+cpu")
+            .context("enable CPU weights")?;
+        (root.join(PARENT_CGROUP), "cpu.weight", "1000")
+    } else {
+        (root.join("cpu").join(PARENT_CGROUP), "cpu.shares", "10240")
+    };
+    std::fs::create_dir_all(&dir)?;
+    std::fs::write(dir.join(file), weight).context("set the CPU weight of the containers")
+}
+
 /// Returns the possible cgroup directories of these containers, for both cgroup v1 and v2.
 pub(super) fn cgroup_dirs(containers: &[String]) -> anyhow::Result<Vec<PathBuf>> {
     let in_hierarchy = |root: &Path| {

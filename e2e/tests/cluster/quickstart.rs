@@ -1,10 +1,11 @@
-//! Runs the commands of `docs/start/kubernetes.md` verbatim.
+//! Runs the commands of `docs/start/kubernetes.md` verbatim, with stand-ins for Docker and kind.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
-use pyramid_e2e::process::{DEADLINE, log_line};
+use pyramid_e2e::process::{DEADLINE, log_line, program};
+use tokio::sync::Notify;
 
 use crate::scenarios::replicas::ReplicatedWriter;
 use crate::scenarios::shop::Shop;
@@ -16,15 +17,12 @@ const JOB_ORDERS: u64 = 2;
 /// The minimum number of orders: those of the Job and some from the producer.
 const ORDERS_MIN: u64 = 50;
 
-/// Deletes the Writer, its claims, its key and the CA, which the quickstart retains. The CRDs stay,
-/// and the next release adopts them. The objects in the bucket stay too, under the old cluster id.
-///
-/// The Pods go first, because a namespace that still has Pods is checked again only after half of
-/// their grace period.
-const CLEANUP_SCRIPT: &str = "
-kubectl delete --namespace pyramid-system statefulsets,pods --all --grace-period=1 --timeout=600s
-kubectl delete namespace pyramid-system --timeout=600s
-";
+/// How long the Pods must stay up. The kubelet checks some limits only once a minute.
+const UPTIME_MIN: Duration = Duration::from_secs(300);
+const UPTIME_POLL_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Notified once the quickstart leaves enough CPU time for the scenarios on another cluster.
+pub(crate) static IDLE: Notify = Notify::const_new();
 
 /// A shell block of a page, with the heading above it.
 #[derive(Debug, PartialEq, Eq)]
@@ -63,50 +61,59 @@ fn shell_blocks_are_extracted_with_their_headings() {
 
 pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop { cluster, namespace: "shop" };
-    let mut installed = None;
     let mut complete = None;
-    for ShellBlock { heading, lines } in shell_blocks(QUICKSTART_DOC) {
-        if heading == "Install" {
-            installed = Some(Instant::now());
-        }
-        if heading == "Check the result" {
-            let start = installed.context("the page has no Install section before the check")?;
-            wait_for_orders(&shop, start).await?;
-            shop.wait_producer().await?;
-        }
+    // The page promises that the installation can be repeated after the removal.
+    let again = shell_blocks(QUICKSTART_DOC).into_iter().find(|block| block.heading == "Install");
+    for ShellBlock { heading, lines } in shell_blocks(QUICKSTART_DOC).into_iter().chain(again) {
         if heading == "Remove" {
-            let counts = "jsonpath={.items[*].status.containerStatuses[*].restartCount}";
-            let pods = ["get", "pods", "--namespace", "pyramid-system", "--output", counts];
-            let restarts = cluster.kubectl(&pods).await?;
-            ensure!(restarts.split(' ').all(|count| count == "0"), "Pods restarted: {restarts}");
+            check_raft_port_is_closed(cluster).await?;
+            check_pods_stay_up(cluster).await?;
+            let pyramid = program("pyramid")?;
+            cluster.shell(&format!("{} install-check --namespace shop", pyramid.display())).await?;
             // Every acknowledged order must be stored once and in sequence.
             complete = Some(ReplicatedWriter::default_in(cluster).finish(&shop, JOB_ORDERS).await?);
         }
-        let output = cluster.shell(&lines).await.with_context(|| format!("section {heading:?}"))?;
-        if heading == "Install" {
-            cluster
-                .kubectl(&["get", "--namespace=pyramid-system", "secret/default-writer-kek"])
-                .await?;
-        }
+        let script = format!("PATH=$PWD/e2e/cluster/kind-stand-ins:$PATH\n{lines}");
+        let output =
+            cluster.shell(&script).await.with_context(|| format!("section {heading:?}"))?;
         log_line(&format!("## {heading}\n{output}"));
+        if heading == "Install" {
+            ensure!(shop.orders().await? > 0, "the installation has delivered no order");
+        }
     }
     let orders = complete.context("the page has no Remove section")?;
     ensure!(orders >= ORDERS_MIN, "only {orders} orders were delivered");
-    cluster.shell(CLEANUP_SCRIPT).await?;
-    // The next installation would refuse to found its Writer beside these objects.
-    let store = cluster.s3().open().await?;
-    for key in cluster.s3().list("").await? {
-        store.delete(&key).await?;
-    }
     Ok(())
 }
 
-/// Waits until orders from the Job and the producer have been delivered.
-async fn wait_for_orders(shop: &Shop<'_>, start: Instant) -> anyhow::Result<()> {
-    let has_arrived = async |count| Ok(shop.orders().await? >= count);
-    let cluster = shop.cluster;
-    cluster.wait_for("the first order", DEADLINE, async || has_arrived(1).await).await?;
-    log_line(&format!("first push {:.1?} after helm install", start.elapsed()));
-    let more = "orders of Job and producer";
-    cluster.wait_for(more, DEADLINE, async || has_arrived(ORDERS_MIN).await).await
+/// Shows that the commands ran with enforced NetworkPolicies.
+async fn check_raft_port_is_closed(cluster: &Cluster) -> anyhow::Result<()> {
+    let get = async |port: u16| {
+        let path = format!("/api/v1/namespaces/pyramid-system/pods/default-writer-0:{port}/proxy");
+        cluster.try_kubectl(&["get", "--raw", &format!("{path}/readyz")], None).await
+    };
+    let is_closed = async || {
+        let is_serving = get(7403).await?.success;
+        Ok(is_serving && get(7401).await?.stderr.contains("connection refused"))
+    };
+    cluster.wait_for("the NetworkPolicy closes the Raft port", DEADLINE, is_closed).await
+}
+
+async fn check_pods_stay_up(cluster: &Cluster) -> anyhow::Result<()> {
+    ReplicatedWriter::default_in(cluster).wait_healthy(3).await?;
+    let running = "--field-selector=status.phase=Running";
+    let columns = "--output=custom-columns=NAME:.metadata.name,UID:.metadata.uid";
+    let pods =
+        async || cluster.kubectl(&["get", "pods", "--all-namespaces", running, columns]).await;
+    let before = pods().await?;
+    IDLE.notify_one();
+    let start = Instant::now();
+    while start.elapsed() < UPTIME_MIN {
+        tokio::time::sleep(UPTIME_POLL_INTERVAL).await;
+        cluster.ensure_undisrupted().await?;
+    }
+    let after = pods().await?;
+    ensure!(after == before, "Pods were replaced:\n{before}\n{after}");
+    log_line(&format!("these Pods stayed up for {UPTIME_MIN:?}:\n{after}"));
+    Ok(())
 }

@@ -1,11 +1,14 @@
-//! The table of all scenarios, and the tests that run them on four clusters.
+//! The table of all scenarios, and the tests that run them on five clusters.
 //!
 //! A typical scenario creates its own namespace, appends numbered records, injects a fault, and
 //! then checks the application's table for lost, duplicated or reordered records.
 //!
 //! `make cluster-test SCENARIOS="mesh:: broadcast"` selects scenarios by parts of their names, or
 //! by their mark. A cluster starts only if one of its scenarios is selected. With
-//! `PYRAMID_CLUSTER`, all but the recovery run on the cluster that has this state directory.
+//! `PYRAMID_CLUSTER`, all but the quickstart and the recovery run on the cluster that has this
+//! state directory.
+//!
+//! Every scenario also fails if a Pod is evicted, restarts or runs out of memory without its doing.
 
 mod admission;
 mod authorization;
@@ -17,6 +20,7 @@ mod delivery;
 mod display;
 mod fake_webhooks;
 mod faults;
+mod first_day;
 mod http;
 mod mesh;
 mod metrics;
@@ -34,6 +38,7 @@ mod volumes;
 mod webhook;
 mod wiring;
 
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
 
 use anyhow::ensure;
@@ -86,7 +91,7 @@ const CONCURRENCY: usize = 5;
 /// The state of the cluster that a scenario needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Pyramid is not installed. The scenario leaves the cluster that way.
+    /// Pyramid is not installed. The cluster runs beside that of the next stage.
     Quickstart,
     /// The chart is installed by [`install`], and other scenarios run at the same time.
     Concurrent,
@@ -111,6 +116,10 @@ impl Scenario {
     fn matches(&self, word: &str) -> bool {
         self.mark == word || self.name.contains(word)
     }
+
+    async fn run_on(&self, cluster: &Cluster) -> anyhow::Result<()> {
+        timed(self.name, undisrupted(cluster, (self.run)(cluster))).await
+    }
 }
 
 /// Builds the table of scenarios.
@@ -128,8 +137,8 @@ macro_rules! scenarios {
 /// All scenarios, in the order in which each stage starts them.
 ///
 /// `make cluster-smoke` runs those with the mark `smoke`. They must belong to the first three
-/// stages, which share a cluster. They must not wait for long timers, measure a duration, or
-/// depend on another scenario.
+/// stages. They must not take longer than the quickstart, measure a duration, or depend on another
+/// scenario.
 const SCENARIOS: &[Scenario] = scenarios! {
     Quickstart {
         #[smoke] quickstart::commands_work_as_documented,
@@ -147,6 +156,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         deletion::retention_deletes_old_chunks,
         deletion::replaced_stream_halts_its_consumer,
         deletion::recreated_retained_stream_is_the_same,
+        deletion::stream_stays_on_its_writer_and_can_be_copied,
         deletion::recreated_namespace_needs_approval,
         deletion::recreated_writer_adopts_its_volume,
         deletion::deleted_writer_loses_its_volume,
@@ -159,6 +169,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         #[smoke] authorization::issuer_trusts_only_valid_tokens,
         authorization::revoked_access_stops_traffic_until_restored,
         volumes::lost_volume_is_never_reinitialized,
+        first_day::mistyped_bucket_is_corrected,
         mesh::earlier_proxy_starts_first,
         mesh::prepended_proxy_starts_first,
         mesh::appended_proxy_starts_last,
@@ -167,6 +178,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         shop::lost_database_is_refilled_from_bucket,
         #[smoke] validation::server_validates_samples,
         validation::server_validates_update_samples,
+        validation::new_object_cannot_have_a_deletion_time,
         validation::helm_rejects_invalid_values,
         validation::server_accepts_rendered_charts,
         validation::incompatible_pods_are_rejected,
@@ -265,6 +277,17 @@ async fn timed<T>(name: &str, step: impl Future<Output = anyhow::Result<T>>) -> 
     outcome
 }
 
+/// Runs a scenario and then checks all Pods. Of concurrent scenarios, the next one to end fails.
+async fn undisrupted(
+    cluster: &Cluster,
+    scenario: LocalBoxFuture<'_, anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    match (scenario.await, cluster.ensure_undisrupted().await) {
+        (Err(error), Err(disruptions)) => Err(error.context(disruptions)),
+        (outcome, pods) => outcome.and(pods),
+    }
+}
+
 /// Runs the selected scenarios of a stage, and continues after failures.
 ///
 /// # Errors
@@ -272,7 +295,7 @@ async fn timed<T>(name: &str, step: impl Future<Output = anyhow::Result<T>>) -> 
 async fn run(cluster: &Cluster, stage: Stage) -> anyhow::Result<()> {
     let concurrency = if stage == Stage::Concurrent { CONCURRENCY } else { 1 };
     let runs = selected(stage).into_iter().map(|scenario| async move {
-        timed(scenario.name, (scenario.run)(cluster)).await.is_err().then_some(scenario.name)
+        scenario.run_on(cluster).await.is_err().then_some(scenario.name)
     });
     let failed: Vec<_> = stream::iter(runs).buffer_unordered(concurrency).collect().await;
     let failed: Vec<_> = failed.into_iter().flatten().collect();
@@ -280,14 +303,21 @@ async fn run(cluster: &Cluster, stage: Stage) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn start_cluster(dir: &TestDir) -> Cluster {
-    timed("start the cluster", Cluster::start(&dir.join("cluster"))).await.unwrap()
+pub(crate) async fn start_cluster(dir: &TestDir) -> Cluster {
+    let mut states = (0..100).map(|number| dir.join(format!("cluster-{number}")));
+    let state = states.find(|state| Cluster::has_free_addresses(state).unwrap()).unwrap();
+    timed("start the cluster", Cluster::start(&state)).await.unwrap()
 }
 
 /// Returns the cluster in `PYRAMID_CLUSTER`, or a new one.
 async fn open_or_start_cluster(dir: &TestDir) -> Cluster {
     match env_var("PYRAMID_CLUSTER") {
-        Some(state) => Cluster::open(Path::new(&state)).unwrap(),
+        Some(state) => {
+            let cluster = Cluster::open(Path::new(&state)).unwrap();
+            // The Pods still show the restarts that earlier runs have caused.
+            drop(cluster.ensure_undisrupted().await);
+            cluster
+        }
         None => start_cluster(dir).await,
     }
 }
@@ -301,23 +331,36 @@ async fn ensure_installed(cluster: &Cluster, install: &str) {
     }
 }
 
+/// Runs each selected scenario of a stage on a new cluster, and panics if one fails.
+async fn run_on_own_clusters(stage: Stage) {
+    for scenario in selected(stage) {
+        let dir = TestDir::new().unwrap();
+        let cluster = start_cluster(&dir).await;
+        scenario.run_on(&cluster).await.unwrap();
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_duplicated_or_reordered() {
-    if !has_selected(&[Stage::Quickstart, Stage::Concurrent, Stage::Exclusive]) {
-        return;
+    let quickstart = run_on_own_clusters(Stage::Quickstart);
+    if !has_selected(&[Stage::Concurrent, Stage::Exclusive]) {
+        return quickstart.await;
     }
+    // This cluster starts first and ends last, so it restores the host's sysctls.
     let dir = TestDir::new().unwrap();
     let cluster = open_or_start_cluster(&dir).await;
-    // A failed quickstart leaves its installation behind, so the other stages cannot run.
-    run(&cluster, Stage::Quickstart).await.unwrap();
-    if has_selected(&[Stage::Concurrent, Stage::Exclusive]) {
+    // Each stage runs even if another one fails.
+    let quickstart =
+        AssertUnwindSafe(quickstart).catch_unwind().inspect(|_| quickstart::IDLE.notify_one());
+    let (quickstart, concurrent) = tokio::join!(quickstart, async {
+        quickstart::IDLE.notified().await;
         ensure_installed(&cluster, &install()).await;
-        let concurrent = run(&cluster, Stage::Concurrent).await;
-        // Both stages run even if the first one failed.
-        let exclusive = run(&cluster, Stage::Exclusive).await;
-        concurrent.unwrap();
-        exclusive.unwrap();
-    }
+        run(&cluster, Stage::Concurrent).await
+    });
+    let exclusive = run(&cluster, Stage::Exclusive).await;
+    concurrent.unwrap();
+    exclusive.unwrap();
+    assert!(quickstart.is_ok(), "the quickstart failed");
 }
 
 /// These scenarios need their own cluster, because they use up most of its volumes.
@@ -337,7 +380,8 @@ async fn planned_handovers_are_short() {
     let dir = TestDir::new().unwrap();
     let cluster = open_or_start_cluster(&dir).await;
     ensure_installed(&cluster, INSTALL_COMMAND).await;
-    timed("planned handovers", replicas::measure_handovers(&cluster).boxed_local()).await.unwrap();
+    let handovers = replicas::measure_handovers(&cluster).boxed_local();
+    timed("planned handovers", undisrupted(&cluster, handovers)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -349,14 +393,10 @@ async fn earlier_revision_is_upgraded() {
     let dir = TestDir::new().unwrap();
     let cluster = start_cluster(&dir).await;
     let phases = compatibility::upgrade_from(&cluster, Path::new(&revision)).boxed_local();
-    timed("the upgrade test", phases).await.unwrap();
+    timed("the upgrade test", undisrupted(&cluster, phases)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_cluster_is_recovered() {
-    for scenario in selected(Stage::Recovery) {
-        let dir = TestDir::new().unwrap();
-        let cluster = start_cluster(&dir).await;
-        timed(scenario.name, (scenario.run)(&cluster)).await.unwrap();
-    }
+    run_on_own_clusters(Stage::Recovery).await;
 }

@@ -8,6 +8,9 @@ use pyramid_e2e::process::{DEADLINE, TestDir, wait_until};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
+use crate::scenarios::shop::Shop;
+use crate::scenarios::start_cluster;
+
 /// A Pod with a volume that can run on any node.
 const POD_MANIFEST: &str = r#"
 apiVersion: apps/v1
@@ -31,6 +34,52 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: { requests: { storage: 1Gi } }
 "#;
+
+/// Pods that exceed a limit of the disk, exceed a limit of memory, and crash.
+const DISRUPTED_PODS: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: { name: disk }
+spec:
+  containers:
+    - { name: main, image: "localhost/pause:1", resources: { limits: { ephemeral-storage: 1 } } }
+---
+apiVersion: v1
+kind: Pod
+metadata: { name: memory }
+spec:
+  containers:
+    - name: main
+      image: localhost/pyramid-probe:0.1.0
+      args: [issue, --token=/dev/zero]
+      resources: { limits: { memory: 64Mi } }
+---
+apiVersion: v1
+kind: Pod
+metadata: { name: crash }
+spec:
+  containers: [{ name: main, image: "localhost/pyramid-probe:0.1.0", args: [unknown] }]
+"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn limits_are_enforced_and_disruptions_are_noticed() {
+    let dir = TestDir::new().unwrap();
+    let cluster = start_cluster(&dir).await;
+    let shop = Shop::new(&cluster, "limits").await.unwrap();
+    shop.apply(DISRUPTED_PODS).await.unwrap();
+    for (pod, state) in [
+        ("disk", "{.status.reason}=Evicted"),
+        ("memory", "{.status.containerStatuses[0].lastState.terminated.reason}=OOMKilled"),
+        ("crash", "{.status.containerStatuses[0].state.waiting.reason}=CrashLoopBackOff"),
+    ] {
+        shop.wait(&["pod", pod, &format!("--for=jsonpath={state}")]).await.unwrap();
+    }
+    shop.kubectl(&["delete", "pods", "--all"]).await.unwrap();
+    let error = cluster.ensure_undisrupted().await.unwrap_err().to_string();
+    for words in ["disk was evicted", "memory ran out of memory", "crash restarted"] {
+        assert!(error.contains(words), "{error}");
+    }
+}
 
 async fn pod_has_state(cluster: &Cluster, ready: &str) -> anyhow::Result<bool> {
     let path = "jsonpath={.status.conditions[?(@.type=='Ready')].status}";

@@ -16,7 +16,7 @@ const SCRIPT: &str = r#"
 wait_for() { until "$@"; do sleep 0.2; done; }
 shows() { pyramid sub status billing | grep -E -- "$1"; }
 start_pusher() {
-    pyramid-pusher --writer 127.0.0.1:7400,127.0.0.2:7400,127.0.0.3:7400 --tls tls-billing \
+    pyramid-pusher --writer 127.0.0.1:7400,127.0.0.1:7500,127.0.0.1:7600 --tls tls-billing \
         --subscriptions billing --pod-name billing-1 --store-dir .pyramid/objects \
         --local-listen 127.0.0.1:0 --ops-listen 127.0.0.1:0 2>>pusher.log &
     pusher=$!

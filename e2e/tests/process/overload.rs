@@ -12,8 +12,8 @@ use futures::{StreamExt, stream};
 use pyramid_e2e::check::MinActivity;
 use pyramid_e2e::history::Fault;
 use pyramid_e2e::load::{Endpoint, PROGRESS_TIMEOUT};
-use pyramid_e2e::metrics;
 use pyramid_e2e::process::{Process, log_line, wait_until};
+use pyramid_e2e::{many_cores, metrics};
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
@@ -73,8 +73,11 @@ async fn overload_stays_within_all_limits() {
         ("--max-memory-bytes", MEMORY_BYTES.to_string()),
         ("--max-wal-bytes", WAL_BYTES.to_string()),
     ];
-    suite.options = TestEnvOptions { flags, ..TestEnvOptions::default() };
+    suite.options = TestEnvOptions { flags, has_many_cores: true, ..TestEnvOptions::default() };
     let overload = async |run: &mut TestRun| {
+        for process in [&run.env.running.writer, &run.env.running.pusher] {
+            many_cores::check_threads(process.as_ref().context("a process is not running")?.id()?)?;
+        }
         run.env.api.put_streams([FLOOD_STREAM]).await?;
         run.wait_for_load().await?;
         overload(run).await?;

@@ -8,6 +8,7 @@ use anyhow::{Context, ensure};
 use pyramid_e2e::fault_proxy::FaultProxy;
 use pyramid_e2e::identities::Identities;
 use pyramid_e2e::load::{Endpoint, TargetService};
+use pyramid_e2e::many_cores;
 use pyramid_e2e::network::TEST_IP;
 use pyramid_e2e::process::{Process, ProcessSpec, TestDir, free_port, log_line, program};
 use pyramid_e2e::readers::ReaderConfig;
@@ -42,6 +43,8 @@ pub(crate) struct TestEnvOptions {
     /// Whether the Writer has three replicas, each with a disk of `disk_bytes`. The test must run
     /// in a private network.
     pub(crate) is_replicated: bool,
+    /// Whether a single Writer and the pusher run as if on [`many_cores`].
+    pub(crate) has_many_cores: bool,
     /// Additional flags for the Writer.
     pub(crate) flags: Vec<(&'static str, String)>,
     /// The command that starts the application, or `None` for the sample application.
@@ -88,7 +91,14 @@ impl TestEnv {
         options: TestEnvOptions,
         streams: &[&str],
     ) -> anyhow::Result<Self> {
+        let has_many_cores = options.has_many_cores;
         let mut env = Self::prepare(options).await?;
+        if has_many_cores {
+            let library = many_cores::build_library(&env.dir.join("")).await?;
+            let preload = format!("LD_PRELOAD={}", library.display());
+            env.writer = env.writer.through("env", [&preload]);
+            env.pusher = env.pusher.through("env", [&preload]);
+        }
         if let Some(cluster) = &mut env.cluster {
             cluster.bootstrap(CLUSTER_ID).await?;
         } else {
@@ -107,6 +117,7 @@ impl TestEnv {
             flags,
             application,
             pushes_over_http,
+            ..
         } = options;
         let dir = TestDir::new()?;
         let ports = Ports::allocate()?;

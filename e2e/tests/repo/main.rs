@@ -14,6 +14,8 @@ mod dependencies;
 mod documents;
 mod files;
 mod listings;
+mod portability;
+mod quickstart;
 mod unchanged;
 
 use std::fs;
@@ -26,16 +28,18 @@ const SOURCE_DIRS: [&str; 10] =
     [".cargo", ".ci", ".github", "crds", "dataplane", "docs", "e2e", "helm", "operator", "sidecar"];
 
 /// The source files at the root.
-const ROOT_FILES: [&str; 9] = [
+const ROOT_FILES: [&str; 11] = [
     "CONTRIBUTING.md",
     "Cargo.lock",
     "Cargo.toml",
+    "Dockerfile",
     "LICENSE",
     "Makefile",
     "README.md",
     "SECURITY.md",
     "clippy.toml",
     "deny.toml",
+    "rust-toolchain.toml",
 ];
 
 /// The directories that builds create inside of the source. Hidden entries are ignored too.

@@ -53,8 +53,7 @@ fn passed_test_reruns_after_each_kind_of_change() {
     assert_eq!(run("echo ran", None), (Some(0), true));
 
     // A program that contains the path of a page depends on that page.
-    let mut reader = fs::read("/bin/sh").unwrap();
-    reader.extend(b"../docs/reference/metrics.md");
+    let reader = "#!/bin/sh\n# ../docs/reference/metrics.md\nexec /bin/sh \"$@\"\n";
     fs::write(at("target/reader"), reader).unwrap();
     let install = [at("target/reader"), at("target/deps/it-2")];
     assert!(Command::new("install").args(install).status().unwrap().success());

@@ -15,9 +15,10 @@ use pyramid_e2e::process::{Process, ProcessSpec, TestDir, free_port, program};
 use pyramid_e2e::seaweed::{Credentials, REGION, Seaweed};
 use pyramid_e2e::writer::{self, SMALL_SEGMENTS, WriterApi};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Offset, Records};
+use pyramid_protocol::{Offset, Records, StreamName};
 use pyramid_storage::object_store::{StoreOptions, StoreSettings};
 use pyramid_storage::{Fetcher, HttpSettings, ObjectStore};
+use tokio::time::Instant;
 
 pub(crate) struct TestEnv {
     pub(crate) bucket: Bucket,
@@ -114,13 +115,24 @@ impl TestEnv {
         stream: &str,
         from_chunks: bool,
     ) -> anyhow::Result<Vec<TableRow>> {
-        let start = Start::Offset(Offset::new(0));
-        let mut options = Options::new(stream.parse()?, start);
-        options.fetcher = from_chunks.then(|| fetcher(self.bucket.options.ca_file.clone()));
-        options.give_up_after = Some(DEADLINE);
-        let mut reader = Reader::new(self.api.client.clone(), options);
+        let name: StreamName = stream.parse()?;
+        let options_from = |offset| Options {
+            fetcher: from_chunks.then(|| fetcher(self.bucket.options.ca_file.clone())),
+            give_up_after: Some(DEADLINE),
+            ..Options::new(name.clone(), Start::Offset(Offset::new(offset)))
+        };
+        let started = Instant::now();
+        let mut options = options_from(0);
+        let mut reader = Reader::new(self.api.client.clone(), options.clone());
         let mut rows = Vec::new();
         while let Some(item) = reader.next().await {
+            // A fallback to the Writer would hide a fault of the direct path.
+            if options.fetcher.as_ref().is_some_and(Fetcher::is_suspended) {
+                ensure!(started.elapsed() < DEADLINE, "the chunks of {stream} cannot be fetched");
+                options = options_from(rows.len() as u64);
+                reader = Reader::new(self.api.client.clone(), options.clone());
+                continue;
+            }
             let ReadEvent::Batches(batches) = item? else { continue };
             for batch in &batches.batches {
                 batch.verify()?;

@@ -1,3 +1,4 @@
+---
 # Generated from the Rust types by `cargo run --bin crdgen`. Do not edit.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -159,7 +160,9 @@ spec:
                     pattern: ^[a-z0-9]+$
                     type: string
                     x-kubernetes-validations:
-                    - message: objectStore.account is immutable
+                    - message: >-
+                        objectStore.account is immutable; if the Writer has never been ready, run
+                        `kubectl delete pwr NAME --namespace NAMESPACE` and try again
                       rule: self == oldSelf
                   archiveIntervalSeconds:
                     description: >-
@@ -272,18 +275,26 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - fieldPath: .bucket
-                  message: objectStore.bucket is immutable
+                  message: >-
+                    objectStore.bucket is immutable; if the Writer has never been ready, run
+                    `kubectl delete pwr NAME --namespace NAMESPACE` and try again
                   rule: self.bucket == oldSelf.bucket
                 - fieldPath: .prefix
-                  message: objectStore.prefix cannot be added, changed or removed
+                  message: >-
+                    objectStore.prefix cannot be added, changed or removed; if the Writer has never
+                    been ready, run `kubectl delete pwr NAME --namespace NAMESPACE` and try again
                   rule: >-
                     has(self.prefix) == has(oldSelf.prefix) && (!has(self.prefix) || self.prefix ==
                     oldSelf.prefix)
                 - fieldPath: .endpoint
-                  message: objectStore.endpoint cannot be added or removed
+                  message: >-
+                    objectStore.endpoint cannot be added or removed; if the Writer has never been
+                    ready, run `kubectl delete pwr NAME --namespace NAMESPACE` and try again
                   rule: has(self.endpoint) == has(oldSelf.endpoint)
                 - fieldPath: .provider
-                  message: objectStore.provider is immutable
+                  message: >-
+                    objectStore.provider is immutable; if the Writer has never been ready, run
+                    `kubectl delete pwr NAME --namespace NAMESPACE` and try again
                   rule: self.provider == oldSelf.provider
                 - fieldPath: .account
                   message: >-

@@ -1,3 +1,4 @@
+---
 # Generated from the Rust types by `cargo run --bin crdgen`. Do not edit.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -195,8 +196,9 @@ spec:
               writerRef:
                 description: >-
                   The Writer that stores the Stream. If unset, the operator binds the Stream to
-                  the default Writer. Immutable once set, so omit it from manifests and use "kubectl
-                  apply" rather than "kubectl replace".
+                  the Writer that has the records of a previous Stream with this name, or else to
+                  the default Writer. Immutable once set, so use "kubectl apply" rather than "kubectl
+                  replace".
                 properties:
                   name:
                     description: The name of the Writer.

@@ -1,3 +1,4 @@
+---
 # Generated from the Rust types by `cargo run --bin crdgen`. Do not edit.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -586,7 +587,7 @@ spec:
                 format: int32
                 type: integer
               streams:
-                description: "The delivery state of up to ten Streams or shards: halted ones first, then retrying ones, then those with an unknown lag, then those with the largest lag."
+                description: "The delivery state of the worst Streams or shards: halted ones first, then retrying ones, then those with an unknown lag, then those with the largest lag. It has up to ten entries, or as many as delivery.shards. Only the first ten have a message."
                 items:
                   description: The delivery state of one Stream or shard.
                   properties:
@@ -649,7 +650,7 @@ spec:
                   - name
                   - namespace
                   type: object
-                maxItems: 10
+                maxItems: 64
                 type: array
                 x-kubernetes-list-type: atomic
             type: object

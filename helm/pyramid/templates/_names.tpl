@@ -22,6 +22,23 @@ first value of a label wins, because YAML does not allow duplicate keys.
 {{- end }}
 
 {{/*
+The labels of a Pod. Takes the same list as "pyramid.labelsWith". The defaults keep service meshes
+out: a strict proxy would refuse the API server and the pushers, and a hook with one may never end.
+*/}}
+{{- define "pyramid.podLabels" -}}
+{{- $noMesh := dict "sidecar.istio.io/inject" "false" "istio.io/dataplane-mode" "none" "kuma.io/sidecar-injection" "disabled" }}
+{{- include "pyramid.labelsWith" (append . $noMesh) }}
+{{- end }}
+
+{{/*
+The annotations of a Pod. Takes a map, and adds the defaults that keep other meshes out.
+*/}}
+{{- define "pyramid.podAnnotations" -}}
+{{- $noMesh := dict "linkerd.io/inject" "disabled" "consul.hashicorp.com/connect-inject" "false" }}
+{{- mergeOverwrite $noMesh (. | default dict) | toYaml }}
+{{- end }}
+
+{{/*
 The selector labels of the operator's Pods. They are immutable.
 */}}
 {{- define "pyramid.operatorSelector" -}}
@@ -107,6 +124,8 @@ The NetworkPolicy rule for connections to the API server.
     {{- range .Values.networkPolicy.apiServerPorts }}
     - port: {{ . }}
       protocol: TCP
+    {{- else }}
+    - protocol: TCP
     {{- end }}
   {{- with .Values.networkPolicy.apiServerCIDRs }}
   to:
@@ -135,7 +154,12 @@ trustDomain: {{ .Values.pki.trustDomain | quote }}
 clusterDomain: {{ .Values.clusterDomain | quote }}
 writerImage: {{ include "pyramid.image" (dict "root" . "name" "pyramid-writer" "image" .Values.writer.image) | quote }}
 writerPullPolicy: {{ .Values.writer.image.pullPolicy }}
-writerSecurityContext: {{ .Values.writer.podSecurityContext | default dict | toJson }}
+{{- $security := .Values.writer.podSecurityContext | default dict }}
+{{- /* OpenShift refuses the default group, and assigns one from the range of the namespace. */}}
+{{- if and (.Capabilities.APIVersions.Has "security.openshift.io/v1") (eq (int $security.fsGroup) 65532) }}
+{{- $security = omit $security "fsGroup" }}
+{{- end }}
+writerSecurityContext: {{ toJson $security }}
 imagePullSecrets: {{ include "pyramid.secretNames" .Values.imagePullSecrets }}
 writerNamespaces: {{ include "pyramid.writerNamespaces" . }}
 {{- if .Values.networkPolicy.enabled }}

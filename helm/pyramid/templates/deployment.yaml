@@ -26,7 +26,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "pyramid.labelsWith" (list . $selector .Values.operator.podLabels) | nindent 8 }}
+        {{- include "pyramid.podLabels" (list . $selector .Values.operator.podLabels) | nindent 8 }}
       annotations:
         kubectl.kubernetes.io/default-container: operator
         # Settings are only read at startup, so a change has to restart the Pods.
@@ -35,9 +35,8 @@ spec:
         {{- $evictable := "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" }}
         {{- $named := get .Values.operator.podAnnotations $evictable }}
         {{ $evictable }}: {{ list $named "identity" | compact | join "," | quote }}
-        {{- with omit .Values.operator.podAnnotations $evictable "checksum/settings" "kubectl.kubernetes.io/default-container" }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- $others := omit .Values.operator.podAnnotations $evictable "checksum/settings" "kubectl.kubernetes.io/default-container" }}
+        {{- include "pyramid.podAnnotations" $others | nindent 8 }}
     spec:
       serviceAccountName: pyramid-operator
       {{- with .Values.imagePullSecrets }}

@@ -6,6 +6,9 @@ metadata:
   name: pyramid-sidecar-injector
   labels:
     {{- include "pyramid.labels" . | nindent 4 }}
+  annotations:
+    # AKS would add terms to the namespaceSelector, with which every upgrade would conflict.
+    admissions.enforcer/disabled: "true"
 webhooks:
   - name: inject.pyramid.dev
     admissionReviewVersions: ["v1"]

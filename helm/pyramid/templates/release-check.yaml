@@ -19,11 +19,9 @@ spec:
     metadata:
       labels:
         {{- $name := dict "app.kubernetes.io/name" "pyramid-release-check" }}
-        {{- include "pyramid.labelsWith" (list . $name .Values.operator.podLabels) | nindent 8 }}
-      {{- with .Values.operator.podAnnotations }}
+        {{- include "pyramid.podLabels" (list . $name .Values.operator.podLabels) | nindent 8 }}
       annotations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- include "pyramid.podAnnotations" .Values.operator.podAnnotations | nindent 8 }}
     spec:
       serviceAccountName: pyramid-operator
       restartPolicy: Never

@@ -35,6 +35,7 @@ const STALLED_REASONS: &[&str] = &[
     reasons::NAMESPACE_RECREATED,
     reasons::NOT_ALLOWED_BY_WRITER,
     reasons::OWNER_UNKNOWN,
+    reasons::RECORDS_ON_OTHER_WRITER,
     reasons::REF_NOT_PERMITTED,
     reasons::REFUSED_BY_WRITER,
     reasons::STREAM_LOST,
@@ -122,18 +123,23 @@ pub(super) enum DeclarationLookup {
     Failed(AdminError),
 }
 
+impl From<Result<Option<DeclarationState>, AdminError>> for DeclarationLookup {
+    fn from(result: Result<Option<DeclarationState>, AdminError>) -> Self {
+        match result {
+            Ok(Some(known)) => Self::Done(known),
+            Ok(None) => Self::Pending,
+            Err(error) => Self::Failed(error),
+        }
+    }
+}
+
 /// Returns [`DeclarationLookup::Pending`] while a large Writer's first listing is being read.
 pub(super) async fn look_up(
     cache: &Cache,
     writer: &WriterTarget,
     name: &ObjectKey,
 ) -> DeclarationLookup {
-    let known = cache.declarations.lookup(&cache.context.writers, writer, name).await;
-    match known {
-        Ok(Some(known)) => DeclarationLookup::Done(known),
-        Ok(None) => DeclarationLookup::Pending,
-        Err(error) => DeclarationLookup::Failed(error),
-    }
+    cache.declarations.lookup(&cache.context.writers, writer, name).await.into()
 }
 
 pub(super) async fn report_drift(cache: &Cache, object: &impl Resource<DynamicType = ()>) {

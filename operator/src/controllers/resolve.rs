@@ -12,11 +12,12 @@ use pyramid_crds::{Stream, Subscription};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::writers::WriterName;
 
-/// A source of Streams. They are shared instead of cloned because there may be thousands. A Stream
-/// that cannot be decoded counts as missing.
+/// A source of Streams. They are shared instead of cloned because there may be thousands.
 pub(crate) trait StreamLookup {
     fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>>;
     fn list_in_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>>;
+    /// Returns the Writer that a Stream had before it became undecodable.
+    fn last_writer(&self, namespace: &str, name: &str) -> Option<WriterName>;
 }
 
 /// The state of one resolved Stream.
@@ -75,30 +76,28 @@ pub(crate) fn resolve(
         .map(|reference| (reference.namespace_or(&own).to_owned(), reference.name.clone()))
         .collect();
     for (namespace, name) in named {
-        let found = streams.find(&namespace, &name);
-        match found.as_ref().and_then(|guarded| guarded.0.as_ref().ok()) {
+        match streams.find(&namespace, &name) {
             None => {
                 resolution.missing.insert(format!("{namespace}/{name}"));
             }
-            Some(stream) if !permits_subscription(stream, subscription) => {
+            Some(stream) if !permits_subscription(&stream, subscription) => {
                 resolution.forbidden.insert(format!("{namespace}/{name}"));
             }
             Some(stream) => {
-                resolution.streams.insert((namespace, name), resolve_stream(stream));
+                resolution.streams.insert((namespace, name), resolve_stream(&stream, streams));
             }
         }
     }
     let target = parking_target(subscription);
     let found = target.as_ref().and_then(|(namespace, name)| streams.find(namespace, name));
-    resolution.parking_target = found.and_then(|it| it.0.as_ref().ok().map(resolve_stream));
+    resolution.parking_target = found.map(|stream| resolve_stream(&stream, streams));
     let Some(selector) = subscription.spec.stream_selector.clone() else { return resolution };
     match Selector::try_from(selector) {
         Ok(selector) => {
             let all = streams.list_in_namespace(&own);
-            let readable = all.iter().filter_map(|guarded| guarded.0.as_ref().ok());
-            let selected = readable.filter(|stream| selector.matches(stream.labels()));
-            let selected =
-                selected.map(|stream| ((own.clone(), stream.name_any()), resolve_stream(stream)));
+            let selected = all.iter().filter(|stream| selector.matches(stream.labels()));
+            let selected = selected
+                .map(|stream| ((own.clone(), stream.name_any()), resolve_stream(stream, streams)));
             resolution.streams.extend(selected.filter(|(key, _)| Some(key) != target.as_ref()));
         }
         Err(error) => resolution.bad_selector = Some(error.to_string()),
@@ -113,7 +112,16 @@ pub(crate) fn parking_target(subscription: &Subscription) -> Option<(String, Str
     Some((target.namespace_or(own).to_owned(), target.name.clone()))
 }
 
-fn resolve_stream(stream: &Stream) -> ResolvedStream {
+/// An undecodable Stream stays in the Subscription, so that its delivery continues.
+fn resolve_stream(
+    guarded: &DeserializeGuard<Stream>,
+    streams: &impl StreamLookup,
+) -> ResolvedStream {
+    let Ok(stream) = &guarded.0 else {
+        let namespace = guarded.namespace().unwrap_or_default();
+        let writer = streams.last_writer(&namespace, &guarded.name_any());
+        return ResolvedStream { writer, is_programmed: false };
+    };
     let writer = WriterName::from_stream(stream);
     let conditions = stream.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
     ResolvedStream { writer, is_programmed: is_true(conditions, types::PROGRAMMED) }
@@ -122,12 +130,14 @@ fn resolve_stream(stream: &Stream) -> ResolvedStream {
 /// Returns whether the Stream permits all of the Subscription's service accounts to read it. Any
 /// account that can attach to a Subscription can read its Streams, so a Subscription that is open
 /// to a whole namespace needs a wildcard entry.
-fn permits_subscription(stream: &Stream, subscription: &Subscription) -> bool {
+fn permits_subscription(stream: &DeserializeGuard<Stream>, subscription: &Subscription) -> bool {
     let namespace = subscription.namespace().unwrap_or_default();
     let own = stream.namespace().unwrap_or_default();
     if own == namespace {
         return true;
     }
+    // The change that made the Stream undecodable may also have revoked the permission.
+    let Ok(stream) = &stream.0 else { return false };
     let entries = stream.spec.readers.iter().flatten();
     let accounts: BTreeSet<&str> = entries
         .filter(|entry| entry.namespace_or(&own) == namespace)
@@ -146,6 +156,16 @@ impl StreamLookup for Cache {
     fn list_in_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {
         self.stream_index.owned_by(namespace)
     }
+
+    /// Reads `pyramid-bootstrap`, which keeps that route even if the operator restarts.
+    fn last_writer(&self, namespace: &str, name: &str) -> Option<WriterName> {
+        let bootstrap = self.bootstrap_config(namespace)?;
+        let full_name = format!("{namespace}/{name}");
+        let (namespace, name) = bootstrap.writer_of(&full_name)?.split_once('/')?;
+        let writer = WriterName { namespace: namespace.to_owned(), name: name.to_owned() };
+        // Tenants can edit the ConfigMap.
+        self.writer(&writer).is_some().then_some(writer)
+    }
 }
 
 #[cfg(test)]
@@ -163,6 +183,10 @@ pub(crate) mod tests {
             let is_in = |stream: &&Stream| stream.namespace().as_deref() == Some(namespace);
             let found = self.0.iter().filter(is_in).cloned();
             found.map(|stream| Arc::new(DeserializeGuard(Ok(stream)))).collect()
+        }
+
+        fn last_writer(&self, _namespace: &str, _name: &str) -> Option<WriterName> {
+            None
         }
     }
 
@@ -201,6 +225,41 @@ pub(crate) mod tests {
         assert_eq!(resolved_names(&resolution), ["shop/bills", "shop/orders"]);
         let writer = WriterName { namespace: "a".into(), name: "w".into() };
         assert_eq!(resolution.writer(), Some(&writer));
+    }
+
+    /// Every namespace has an undecodable Stream `orders`, which was on the Writer a/w.
+    struct UndecodableStreams;
+
+    impl StreamLookup for UndecodableStreams {
+        fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>> {
+            let stream = serde_json::json!({
+                "metadata": {"namespace": namespace, "name": name},
+                "spec": {"deletionPolicy": "Later"},
+            });
+            Some(Arc::new(serde_json::from_value(stream).unwrap()))
+        }
+
+        fn list_in_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {
+            self.find(namespace, "orders").into_iter().collect()
+        }
+
+        fn last_writer(&self, _namespace: &str, _name: &str) -> Option<WriterName> {
+            Some(WriterName { namespace: "a".into(), name: "w".into() })
+        }
+    }
+
+    #[test]
+    fn undecodable_stream_does_not_count_as_deleted() {
+        for spec in ["{streams: [{name: orders}]}", "{streamSelector: {}}"] {
+            let resolution = resolve(&subscription(spec), &UndecodableStreams);
+            assert_eq!(resolved_names(&resolution), ["shop/orders"]);
+            assert_eq!(resolution.writer().unwrap().to_string(), "a/w");
+        }
+        let foreign = subscription("{streams: [{name: orders, namespace: web}]}");
+        assert_eq!(
+            resolve(&foreign, &UndecodableStreams).forbidden,
+            ["web/orders".to_owned()].into()
+        );
     }
 
     #[test]

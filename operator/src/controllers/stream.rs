@@ -4,6 +4,7 @@
 mod bind;
 mod decide;
 pub(crate) mod declaration;
+mod search;
 
 use std::sync::Arc;
 
@@ -22,6 +23,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use self::decide::{StreamAction, StreamDecision, StreamObservation, decide};
+use self::search::{SearchResults, search};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{
     DesiredState, FAILURE_CACHE_TTL, ObjectKey, StreamStats,
@@ -37,8 +39,8 @@ use crate::writer_client::AdminError;
 
 /// The number of Streams that are reconciled concurrently.
 const CONCURRENCY: u16 = 16;
-/// The step limit of one reconciliation. It covers lookup, declaration, reopening and the status
-/// update.
+/// The step limit of one reconciliation. It covers lookup, search, declaration, reopening and the
+/// status update.
 const STEPS_MAX: usize = 8;
 /// The condition types that this controller owns.
 const CONDITION_TYPES: [&str; 5] =
@@ -83,6 +85,7 @@ struct StreamReconciliation<'a> {
     /// The availability of the bound Writer.
     availability: WriterAvailability,
     lookup: DeclarationLookup,
+    search_results: Option<SearchResults>,
     namespace_uid: Option<String>,
     is_purged: bool,
 }
@@ -99,6 +102,7 @@ impl<'a> StreamReconciliation<'a> {
             namespace,
             name,
             lookup: DeclarationLookup::Pending,
+            search_results: None,
             namespace_uid: None,
             is_purged: false,
         }
@@ -118,6 +122,9 @@ impl<'a> StreamReconciliation<'a> {
                         // The end of the listing enqueues the Stream. Only a failure needs a timer.
                         return Ok(Requeue::After(FAILURE_CACHE_TTL));
                     }
+                }
+                StreamAction::Search => {
+                    self.search_results = Some(search(self.cache, &self.name).await);
                 }
                 StreamAction::ReadNamespace => {
                     self.namespace_uid = Some(self.read_namespace_uid().await?);
@@ -161,7 +168,8 @@ impl<'a> StreamReconciliation<'a> {
         let Self { cache, stream, namespace, .. } = self;
         let bound = WriterName::from_stream(stream);
         // The decision needs the other Writers only if the Stream has none.
-        let own = bound.as_ref().and_then(|name| cache.writer(name)).filter(|it| it.0.is_ok());
+        let own = bound.as_ref().and_then(|name| cache.writer(name));
+        let is_writer_undecodable = own.as_ref().is_some_and(|writer| writer.0.is_err());
         let writers = own.map_or_else(|| cache.stores.writers.state(), |writer| vec![writer]);
         let writers: Vec<_> =
             writers.iter().filter_map(|guarded| guarded.0.clone().ok().map(Arc::new)).collect();
@@ -173,10 +181,12 @@ impl<'a> StreamReconciliation<'a> {
             stream,
             namespace_uid: self.namespace_uid.as_deref(),
             writers: &writers,
+            is_writer_undecodable,
             availability: &self.availability,
             operator_namespace: &cache.context.namespace,
             trust_domain: &cache.trust_domain(),
             lookup: &self.lookup,
+            search_results: self.search_results.as_ref(),
             is_purged: self.is_purged,
             is_reattached: cache
                 .declarations
@@ -293,6 +303,7 @@ impl<'a> StreamReconciliation<'a> {
             StreamAction::Idle
             | StreamAction::Requeue
             | StreamAction::LookUp(_)
+            | StreamAction::Search
             | StreamAction::ReadNamespace
             | StreamAction::Put { .. }
             | StreamAction::Open { .. }

@@ -150,6 +150,20 @@ fn webhook_port_can_be_limited_to_the_api_server() {
 }
 
 #[test]
+fn api_server_ports_are_restricted_only_on_request() {
+    for (values, port) in [
+        (json!({}), json!({"protocol": "TCP"})),
+        (json!({"apiServerPorts": [8443]}), json!({"port": 8443, "protocol": "TCP"})),
+    ] {
+        let release = Release::with(&json!({"networkPolicy": values}));
+        for name in ["pyramid-operator", "pyramid-release-check"] {
+            let egress = list(&release.object("NetworkPolicy", name)["spec"]["egress"]);
+            assert_eq!(egress.last(), Some(&json!({"ports": [port]})), "{name}");
+        }
+    }
+}
+
+#[test]
 fn intervals_reach_the_settings() {
     let release = Release::with(&json!({
         "operator": {"statusIntervalSeconds": 1},

@@ -12,7 +12,7 @@ use kube::runtime::reflector;
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher;
 use kube::{Api, ResourceExt as _};
-use pyramid_crds::{Stream, Subscription};
+use pyramid_crds::{Stream, Subscription, sanitize};
 use pyramid_e2e::process::wait_until;
 use pyramid_operator::pki::issuer::{self, AccessCache, Issuer};
 use pyramid_operator::settings::PkiSettings;
@@ -346,7 +346,8 @@ async fn unannotated_holder_needs_an_access_list() {
         let expected = (IssueOutcome::NotReady, Some((Reason::Unavailable, text)));
         assert_eq!(service.outcome(token).await, expected);
     }
-    service.tasks.spawn(streams.run(env.client.clone(), CancellationToken::new()));
+    let client = sanitize::responses(env.client.clone());
+    service.tasks.spawn(streams.run(client, CancellationToken::new()));
     wait_until("Streams are read", DEADLINE, async || Ok(access.is_ready())).await.unwrap();
     for token in &tokens {
         let text = "no Stream or Subscription grants access to service account issuer-named/web; \

@@ -1,4 +1,4 @@
-//! Tests of behavior that depends on API server guarantees. All tests share one real API server and
+//! Tests of behavior that depends on API server guarantees. Most tests share one real API server and
 //! etcd on loopback; no other cluster components run.
 //!
 //! `make api-tools` installs both binaries and helm.
@@ -7,6 +7,7 @@
 
 mod authority;
 mod chart;
+mod clouds;
 mod examples;
 mod issuer;
 mod lease;

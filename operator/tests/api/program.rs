@@ -1,14 +1,16 @@
 //! Tests that run the operator as a process, with objects that it cannot deserialize. This happens
-//! when the CRDs are newer than the operator.
+//! when the CRDs are newer than the operator, or when a tenant forges metadata.
 
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Stdio;
 
 use http::Request;
+use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Api;
-use kube::api::{Patch, PatchParams};
+use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams};
+use pyramid_crds::{Stream, sanitize};
 use pyramid_e2e::process::{TestDir, wait_until};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
@@ -164,5 +166,82 @@ async fn repair(env: &TestEnv) {
         wait_until(&format!("InvalidSpec is cleared on {plural}"), DEADLINE, is_cleared)
             .await
             .unwrap();
+    }
+}
+
+/// Creates an object, and gives it managed fields that the Rust types reject.
+async fn create_with_managed_fields(
+    env: &TestEnv,
+    collection: &str,
+    object: &Value,
+    entry: &Value,
+) {
+    let create = Request::post(collection).header("content-type", "application/json");
+    send(env, create.body(object.to_string().into_bytes()).unwrap()).await.unwrap();
+    let mut full_entry = json!({
+        "manager": "tenant",
+        "operation": "Update",
+        "apiVersion": object["apiVersion"],
+        "fieldsType": "FieldsV1",
+        "fieldsV1": {"f:x": {}},
+    });
+    json_patch::merge(&mut full_entry, entry);
+    let name = object["metadata"]["name"].as_str().unwrap();
+    let patch = Request::patch(format!("{collection}/{name}"))
+        .header("content-type", "application/merge-patch+json")
+        .body(json!({"metadata": {"managedFields": [full_entry]}}).to_string().into_bytes())
+        .unwrap();
+    let stored = env.client.request_text(patch).await.unwrap();
+    assert!(serde_json::from_str::<DynamicObject>(&stored).is_err(), "{stored}");
+}
+
+#[tokio::test]
+async fn undecodable_metadata_stops_no_controller() {
+    let _exclusive = WEBHOOK_LOCK.write().await;
+    let env = TestEnv::new("managed-fields").await;
+    install_crds(&env.client).await;
+    let late = json!({"time": "9999-12-31T23:59:59Z"});
+    let deep = json!({"fieldsV1": (0..200).fold(json!({}), |inner, _| json!({"f:x": inner}))});
+    let stream = |name: &str| {
+        let metadata = json!({"name": name});
+        json!({"apiVersion": "pyramid.dev/v1", "kind": "Stream", "metadata": metadata, "spec": {}})
+    };
+    let map = json!({"apiVersion": "v1", "metadata": {"name": "pyramid-bootstrap"}});
+    let maps = format!("/api/v1/namespaces/{}/configmaps", env.namespace);
+    create_with_managed_fields(&env, &maps, &map, &deep).await;
+    create_with_managed_fields(&env, &path(&env, "streams"), &stream("listed"), &late).await;
+    let other = TestEnv::new("deletion-time").await;
+    let metadata = json!({"name": "pyramid-bootstrap", "deletionTimestamp": late["time"]});
+    let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+    Api::<ConfigMap>::namespaced(sanitize::responses(other.client), &other.namespace)
+        .patch("pyramid-bootstrap", &PatchParams::apply("tenant"), &Patch::Apply(map))
+        .await
+        .unwrap();
+
+    let directory = TestDir::new().unwrap();
+    let kubeconfig = env.server.kubeconfig();
+    let operator = OperatorProcess {
+        namespace: &env.namespace,
+        kubeconfig: &kubeconfig,
+        settings: SETTINGS,
+        ops_port: 0,
+    };
+    let _operator = operator.start(&directory);
+    let api = Api::<Stream>::namespaced(sanitize::responses(env.client.clone()), &env.namespace);
+    let wait_for_generation = async |name: &str, generation: i64| {
+        let is_observed = async || {
+            let status = api.get(name).await?.status;
+            Ok(status.and_then(|status| status.observed_generation) == Some(generation))
+        };
+        wait_until("the Stream is reconciled", DEADLINE, is_observed).await.unwrap();
+    };
+    wait_for_generation("listed", 1).await;
+
+    create_with_managed_fields(&env, &path(&env, "streams"), &stream("watched"), &deep).await;
+    let revoke = Patch::Merge(json!({"spec": {"readers": []}}));
+    for name in ["listed", "watched"] {
+        api.patch(name, &PatchParams::default(), &revoke).await.unwrap();
+        wait_for_generation(name, 2).await;
+        api.delete(name, &DeleteParams::default()).await.unwrap();
     }
 }

@@ -37,17 +37,7 @@ impl TestEnv {
     /// Creates the test's namespace.
     pub(crate) async fn new(namespace: &str) -> Self {
         let server = ApiServer::shared().await.unwrap();
-        let file = Kubeconfig::read_from(server.kubeconfig()).unwrap();
-        let options = KubeConfigOptions::default();
-        let config = Config::from_custom_kubeconfig(file, &options).await.unwrap();
-        // Each test needs its own client, because a client is tied to its runtime.
-        let client = Client::try_from(config).unwrap();
-        wait_until("the API server is ready", READY_TIMEOUT, async || {
-            let request = Request::get("/readyz").body(Vec::new())?;
-            Ok(client.request_text(request).await.is_ok_and(|body| body == "ok"))
-        })
-        .await
-        .unwrap();
+        let client = connect(server).await;
         let env = Self { server, client, namespace: namespace.to_owned() };
         let namespaces: Api<Namespace> = Api::all(env.client.clone());
         let object = json!({"metadata": {"name": namespace}});
@@ -91,6 +81,22 @@ impl TestEnv {
         .await
         .unwrap();
     }
+}
+
+/// Returns an administrator's client once the server is ready.
+pub(crate) async fn connect(server: &ApiServer) -> Client {
+    let file = Kubeconfig::read_from(server.kubeconfig()).unwrap();
+    let options = KubeConfigOptions::default();
+    let config = Config::from_custom_kubeconfig(file, &options).await.unwrap();
+    // Each test needs its own client, because a client is tied to its runtime.
+    let client = Client::try_from(config).unwrap();
+    wait_until("the API server is ready", READY_TIMEOUT, async || {
+        let request = Request::get("/readyz").body(Vec::new())?;
+        Ok(client.request_text(request).await.is_ok_and(|body| body == "ok"))
+    })
+    .await
+    .unwrap();
+    client
 }
 
 /// The bounds for objects that tests write and read.

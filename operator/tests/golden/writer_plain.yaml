@@ -38,6 +38,12 @@ spec:
         app.kubernetes.io/instance: billing
         app.kubernetes.io/part-of: pyramid
         pyramid.dev/writer: billing
+        istio.io/dataplane-mode: none
+        kuma.io/sidecar-injection: disabled
+        sidecar.istio.io/inject: "false"
+      annotations:
+        consul.hashicorp.com/connect-inject: "false"
+        linkerd.io/inject: disabled
     spec:
       serviceAccountName: billing-writer
       automountServiceAccountToken: false

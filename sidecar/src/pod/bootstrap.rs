@@ -33,7 +33,10 @@ pub(crate) struct BootstrapConfig {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     /// The ConfigMap does not exist, or the kubelet has not mounted it yet.
-    #[error("the bootstrap configuration is not available yet")]
+    #[error(
+        "waiting for the ConfigMap pyramid-bootstrap, which the kubelet mounts within about a \
+         minute once the namespace has a Stream or Subscription"
+    )]
     Absent,
     #[error("failed to read the bootstrap configuration from {}", .path.display())]
     Unreadable { path: PathBuf, source: io::Error },

@@ -10,6 +10,7 @@ use pyramid_client::{ByteBudget, Client, connection, read};
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Cursor, KeyHash, Offset, Position, Records, Shard, StreamId};
 use pyramid_runtime::SeededEntropy;
+use pyramid_storage::object_store::{Fault, StoreOperation};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -299,7 +300,10 @@ async fn unreadable_chunk_does_not_stop_shards_after_it() {
     let fixture = Fixture::start(2).await;
     fixture.append("a", 1, &[0, 1], 1);
     fixture.writer.ship("a").await;
-    fixture.writer.store.lose(&fixture.writer.store.objects()[0].0);
+    // The long delays keep the read from falling back to the Writer.
+    for _ in 0..2 {
+        fixture.writer.store.fail_next(StoreOperation::Get, Fault::Busy(2 * DEADLINE));
+    }
     let (mut before, mut after) = (fixture.open("a", 0, 0), fixture.open("a", 1, 2));
     read_until(&mut before, |source| source.interruption().is_some()).await;
     fixture.append("a", 1, &[0, 1], 1);

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use pyramid_protocol::pb::v1::{PushState, Reason, Refusal};
 use pyramid_pusher::health::Readiness;
+use pyramid_storage::object_store::{Fault, StoreOperation};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -261,4 +263,18 @@ async fn metrics_reference_is_current() {
         assert!(written == current, "the metrics page is out of date; run `make reference`");
     }
     pusher.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreachable_bucket_is_bypassed_and_reported() {
+    let writer = writer_with_stream().await;
+    for _ in 0..1_000 {
+        writer.store.fail_next(StoreOperation::Get, Fault::FailBefore);
+    }
+    let application = FakeApplication::start().await;
+    let pusher = TestPusher::start(&writer, &application).await;
+    application.wait_for_values("a", &writer.values("a")).await;
+    wait_for_value(&pusher, "read_fallback", 1.0).await;
+    tokio::time::advance(Duration::from_secs(300)).await;
+    wait_for_value(&pusher, "read_fallback", 0.0).await;
 }

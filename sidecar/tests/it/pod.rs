@@ -64,13 +64,13 @@ async fn pod_may_start_before_anything_else() {
     wait_for_response(&pusher, "/startupz", OK_RESPONSE).await;
     wait_for_response(&pusher, "/healthz", OK_RESPONSE).await;
     let lost = |reason: &str| format!("no: 1 of 1 subscriptions are not attached: {reason}\n");
-    let absent = lost("the bootstrap configuration is not available yet");
-    wait_for_response(&pusher, "/readyz", (503, &absent)).await;
+    let absent = "waiting for the ConfigMap pyramid-bootstrap, which the kubelet mounts within \
+                  about a minute once the namespace has a Stream or Subscription";
+    wait_for_response(&pusher, "/readyz", (503, &lost(absent))).await;
     let mut local = local_client(&pusher);
     let status = local.get_stream(get("orders")).await.unwrap_err();
-    let message = "this pod has no Writer yet: the bootstrap configuration is not available yet; retry \
-     later";
-    assert_eq!((status.code(), status.message()), (Code::Unavailable, message));
+    let message = format!("this pod has no Writer yet: {absent}; retry later");
+    assert_eq!((status.code(), status.message()), (Code::Unavailable, &*message));
 
     // The configuration appears, but the issuer is down.
     let writer = writer_with_orders(&mut env, &application).await;
@@ -346,8 +346,9 @@ async fn changes_of_the_configuration_need_no_restart() {
         pod::Config { readiness: Readiness::Connected, ..env.config(&["projector", "later"]) };
     let pusher = env.pusher(config).await;
     first.wait_for_values(ORDERS_STREAM, &writer.values(ORDERS_STREAM)).await;
-    wait_for_response(&pusher, "/readyz", (503, "no: 1 of 2 subscriptions are not attached\n"))
-        .await;
+    let reason = "no: 1 of 2 subscriptions are not attached: a Subscription is not in the \
+                  bootstrap configuration yet; check `kubectl get psub`\n";
+    wait_for_response(&pusher, "/readyz", (503, reason)).await;
 
     // A subscription on another Writer is added.
     let other = env.writer("other", &["shop/items"]).await;

@@ -183,7 +183,6 @@ fn read_options(stream: &StreamAccess, query: &RecordsQuery) -> Options {
         stream_id: from.map(|from| from.stream_id),
         epoch: from.map(|from| from.epoch),
         fetcher: Some(stream.fetcher.clone()),
-        falls_back: true,
         ..Options::new(stream.name.clone(), start)
     }
 }

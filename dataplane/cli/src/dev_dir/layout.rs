@@ -1,9 +1,11 @@
 //! The replicas of a data directory that was created with `--replicas`.
 //!
-//! Replica N listens on 127.0.0.N and keeps its files in `replica-N`. All replicas use the same
-//! ports. The Raft membership stores the Writer and Raft addresses, so `replicas.json` records
-//! their ports before the cluster is bootstrapped.
+//! Replica N keeps its files in `replica-N`. All replicas listen on 127.0.0.1, the only IPv4
+//! loopback address of macOS, and their ports are [`PORT_STEP`] apart. The Raft membership stores the
+//! Writer and Raft addresses, so `replicas.json` records their ports before the cluster is
+//! bootstrapped.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -22,6 +24,10 @@ const PID_FILE: &str = "pid";
 
 /// The largest number of replicas.
 const REPLICAS_MAX: u8 = 5;
+
+/// The distance between the same port of two consecutive replicas. It is equal for all services, so
+/// that the CLI can derive each replica's Admin address from its Writer address.
+const PORT_STEP: u16 = 100;
 
 /// Free ports are picked below the ephemeral range, so that the OS does not give the port of a dead
 /// replica to another socket.
@@ -68,8 +74,8 @@ pub(crate) struct ListenAddresses {
 #[serde(deny_unknown_fields)]
 struct Membership {
     replicas: u8,
-    writer_port: u16,
-    raft_port: u16,
+    first_writer_port: u16,
+    first_raft_port: u16,
 }
 
 /// Returns whether any `replica-N` directory has a log.
@@ -104,19 +110,20 @@ pub(crate) fn plan_replicas(
     {
         ensure!(
             address.ip() == Ipv4Addr::LOCALHOST,
-            "{flag} {address}: the replicas listen on 127.0.0.1 to 127.0.0.{count}, so only the \
-             port can be changed; to use several machines, see `pyramid replica bootstrap --help`"
+            "{flag} {address}: the replicas listen on 127.0.0.1, so only the port can be \
+             changed; to use several machines, see `pyramid replica bootstrap --help`"
         );
     }
-    if let Some(Membership { writer_port, .. }) = recorded {
+    if let Some(Membership { first_writer_port, .. }) = recorded {
         ensure!(
-            [0, writer_port].contains(&writer.port()),
+            [0, first_writer_port].contains(&writer.port()),
             "--listen {writer}: the replicas in {} keep the port of their first start; pass \
-             --listen 127.0.0.1:{writer_port}",
+             --listen 127.0.0.1:{first_writer_port}",
             data_dir.display()
         );
     }
-    let (writer, raft) = recorded.map_or((writer.port(), 0), |it| (it.writer_port, it.raft_port));
+    let (writer, raft) =
+        recorded.map_or((writer.port(), 0), |it| (it.first_writer_port, it.first_raft_port));
     let [writer, admin, raft, ops] = pick_ports([writer, admin.port(), raft, ops.port()], count)?;
     let replica = |id| ReplicaInfo {
         id,
@@ -131,8 +138,12 @@ pub(crate) fn plan_replicas(
 
 /// Records the number of replicas and their ports. Call this once they are listening.
 pub(crate) fn write_membership(data_dir: &Path, replicas: &[ReplicaInfo]) -> anyhow::Result<()> {
-    let Some(ReplicaInfo { id, writer, raft, .. }) = replicas.last() else { return Ok(()) };
-    let record = Membership { replicas: *id, writer_port: writer.port(), raft_port: raft.port() };
+    let Some(first) = replicas.first() else { return Ok(()) };
+    let record = Membership {
+        replicas: u8::try_from(replicas.len())?,
+        first_writer_port: first.writer.port(),
+        first_raft_port: first.raft.port(),
+    };
     let path = data_dir.join(MEMBERSHIP_FILE);
     let json = format!("{}\n", serde_json::to_string(&record)?);
     dev_dir::write(&path, json.as_bytes()).with_context(|| format!("write {}", path.display()))
@@ -140,12 +151,13 @@ pub(crate) fn write_membership(data_dir: &Path, replicas: &[ReplicaInfo]) -> any
 
 fn read_membership(data_dir: &Path) -> anyhow::Result<Option<Membership>> {
     let path = data_dir.join(MEMBERSHIP_FILE);
-    let at = || format!("read {}", path.display());
     match fs::read(&path) {
-        Ok(json) => Ok(Some(serde_json::from_slice(&json).with_context(at)?)),
+        Ok(json) => serde_json::from_slice(&json).map(Some).with_context(|| {
+            format!("{} is damaged or from another version; use a new --data-dir", path.display())
+        }),
         // Starting without the file would hide the existing log behind a new one.
         Err(error) if error.kind() == ErrorKind::NotFound && !any_has_log(data_dir) => Ok(None),
-        Err(error) => Err(error).with_context(at),
+        Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
     }
 }
 
@@ -153,32 +165,46 @@ fn replica_dir(data_dir: &Path, id: u8) -> PathBuf {
     data_dir.join(format!("replica-{id}"))
 }
 
-fn address(id: u8, port: u16) -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, id], port))
+/// Returns a replica's address, given the same service's port on the first replica.
+fn address(id: u8, first_port: u16) -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::LOCALHOST, first_port + u16::from(id - 1) * PORT_STEP))
 }
 
-/// Replaces each 0 with a distinct port that is free on the addresses of all replicas.
+/// Returns whether these ports of the first replica give all replicas valid and distinct ports.
+/// Port 0 is ignored.
+fn ports_fit(first_ports: impl IntoIterator<Item = u16>, count: u8) -> bool {
+    let mut used = BTreeSet::new();
+    first_ports.into_iter().filter(|first| *first != 0).all(|first| {
+        let mut ports = (0..u16::from(count)).map(|index| first.checked_add(index * PORT_STEP));
+        ports.all(|port| port.is_some_and(|port| used.insert(port)))
+    })
+}
+
+/// Replaces each 0 among the first replica's ports, so that the ports of all replicas are free.
 fn pick_ports(mut ports: [u16; 4], count: u8) -> anyhow::Result<[u16; 4]> {
+    ensure!(
+        ports_fit(ports, count),
+        "each replica adds {PORT_STEP} to --listen, --admin-listen and --ops-listen, so these ports \
+         would collide or exceed 65535; choose other ports, or port 0 for a free one"
+    );
     for _ in 0..PICK_ATTEMPTS_MAX {
         let span = u64::from(PORT_RANGE.end - PORT_RANGE.start);
         let candidate = PORT_RANGE.start + u16::try_from(SystemEntropy.u64() % span)?;
-        let is_taken = ports.contains(&candidate);
+        let fits = ports_fit(ports.into_iter().chain([candidate]), count);
         let Some(port) = ports.iter_mut().find(|port| **port == 0) else { return Ok(ports) };
-        if !is_taken && is_free(candidate, count)? {
+        if fits && is_free(candidate, count)? {
             *port = candidate;
         }
     }
     bail!("no free port was found between {} and {}", PORT_RANGE.start, PORT_RANGE.end)
 }
 
-fn is_free(port: u16, count: u8) -> anyhow::Result<bool> {
-    for id in 1..=count {
-        match TcpListener::bind(address(id, port)) {
+fn is_free(first_port: u16, count: u8) -> anyhow::Result<bool> {
+    for address in (1..=count).map(|id| address(id, first_port)) {
+        match TcpListener::bind(address) {
             Ok(_listener) => {}
             Err(error) if error.kind() == ErrorKind::AddrInUse => return Ok(false),
-            Err(error) => {
-                bail!("listen on 127.0.0.{id}: {error}; add this address to the loopback interface")
-            }
+            Err(error) => bail!("listen on {address}: {error}"),
         }
     }
     Ok(true)
@@ -223,6 +249,21 @@ mod tests {
                 plan_error(dir, Some(count), "127.0.0.1:0").contains("created with --replicas 3")
             );
         }
+    }
+
+    #[test]
+    fn replicas_share_one_address_on_separate_ports() {
+        let dir = tempfile::tempdir().unwrap();
+        let replicas = plan_replicas(dir.path(), Some(3), listen_addresses("127.0.0.1:7400"));
+        let writers: Vec<_> = replicas.unwrap().iter().map(|it| it.writer.to_string()).collect();
+        assert_eq!(writers, ["127.0.0.1:7400", "127.0.0.1:7500", "127.0.0.1:7600"]);
+    }
+
+    #[test]
+    fn ports_must_neither_collide_nor_overflow() {
+        let cases = [[7400, 7700], [7400, 7600], [65_335, 0], [65_336, 0]];
+        let picked = cases.map(|[writer, admin]| pick_ports([writer, admin, 0, 0], 3).is_ok());
+        assert_eq!(picked, [true, false, true, false]);
     }
 
     #[test]

@@ -20,7 +20,7 @@ use pyramid_protocol::pb::v1::{self as pb, Effect, Reason};
 use pyramid_protocol::{Records, StreamName, checksum, records};
 use pyramid_runtime::millis;
 use serde_json::json;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::conditional::{self, ConditionArgs};
 use super::control::get_stream;
@@ -33,6 +33,9 @@ use crate::signals::{InterruptedError, ShutdownSignal};
 
 /// How long to wait for acknowledgements after Ctrl-C before printing a notice.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
+
+/// A default kubelet mounts a new ConfigMap into a running Pod within 90 s.
+const PUSHER_START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The maximum number of bytes in flight. On a slow connection, anything queued beyond this would
 /// time out before it is sent.
@@ -143,7 +146,11 @@ pub(super) async fn run(
     let jsonl = jsonl || key_field.is_some();
     let file = file.filter(|file| file != Path::new("-"));
     let (target, name) = backend.resolve_stream(name).await?;
-    let (access, client) = (target.access(), target.client().await?);
+    let access = target.access();
+    let client = target.client().await?;
+    if matches!(access, AccessMethod::Pusher) {
+        wait_for_pusher(&client, &name).await?;
+    }
     let progress = progress(file.as_ref(), records.is_empty());
     let source = match file {
         Some(file) => InputSource::File(file),
@@ -187,6 +194,19 @@ pub(super) async fn run(
         (AppendError::Refused(error), None) => error.context(format!("append to {name}")),
     })?;
     report(&name, &totals, &batches, start.elapsed(), output)
+}
+
+/// Waits until the pusher reaches a Writer. A Job that is deployed together with its Stream would
+/// otherwise use up its retries. A final refusal is left to the append, which explains it.
+async fn wait_for_pusher(client: &Client, name: &StreamName) -> anyhow::Result<()> {
+    let deadline = Instant::now() + PUSHER_START_TIMEOUT;
+    let request = pb::GetStreamRequest { stream: name.to_string() };
+    while let Err(ClientError::NoAnswer { last, .. }) = client.get_stream(request.clone()).await {
+        ensure!(Instant::now() < deadline, "no records were appended: {}", last.message);
+        print_notice(&format!("waiting for the pusher: {}", last.message));
+        sleep(Duration::from_millis(last.retry_after_ms.into())).await;
+    }
+    Ok(())
 }
 
 /// Prints the totals, and notes about skipped or suspicious lines.

@@ -153,7 +153,7 @@ pub(super) async fn read(
     };
     // Fetch chunks directly if possible, so that they do not pass through the Writer.
     let fetcher = Some(target.fetcher(chunks)?);
-    let options = Options { fetcher, falls_back: true, follow, ..options };
+    let options = Options { fetcher, follow, ..options };
     let mut scanner = Scanner::new(client, options, target.access());
     let mut selection = Selection {
         filter: RecordFilter { key, headers },

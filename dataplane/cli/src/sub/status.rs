@@ -1,6 +1,6 @@
 //! `pyramid sub list` and `status`.
 
-use pyramid_protocol::limits::SKIPS_MAX;
+use pyramid_protocol::limits::{SHARDS_MAX, SKIPS_MAX};
 use serde_json::{Value, json};
 
 use super::client::SubscriptionClient;
@@ -13,7 +13,7 @@ use crate::output::{Output, escape_for_terminal, format_table, format_time, plur
 /// The largest number of rows that a Writer returns for one subscription.
 pub(super) const STREAM_ROWS_MAX: u32 = 1000;
 
-const CONSOLE_ROWS_MAX: u32 = 50;
+const CONSOLE_ROWS_MAX: u32 = SHARDS_MAX;
 
 const UNKNOWN: &str = "unknown";
 
@@ -52,8 +52,8 @@ Examples:
   pyramid sub status billing -n shop           # A Subscription of a cluster
 
 The worst streams come first: halted ones, then retrying ones, then those with the largest lag. A
-Writer shows each stream once per pusher. A cluster shows the 10 streams in the Subscription's
-status. The totals in the first line cover all streams.
+Writer shows each stream once per pusher. A cluster shows 10 rows, or as many as a stream has
+shards. The totals in the first line cover all streams.
 
 Each shard has its own row, such as orders#5/32. Its LAG counts all records after its position, also
 those of other shards. If only one shard lags, it has a hot key.
@@ -83,7 +83,7 @@ pub(super) struct StatusArgs {
     all_namespaces: bool,
 
     /// Maximum number of rows per subscription, up to 1000.
-    #[arg(long, value_name = "N", default_value_t = 20,
+    #[arg(long, value_name = "N", default_value_t = SHARDS_MAX,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(STREAM_ROWS_MAX)))]
     max_rows: u32,
 }

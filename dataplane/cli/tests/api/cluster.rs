@@ -3,6 +3,7 @@
 
 mod data_path;
 mod install_check;
+mod socks;
 mod subscriptions;
 
 use std::os::unix::fs::PermissionsExt;
@@ -340,6 +341,7 @@ async fn check_data_path(cluster: &TestCluster) {
     assert_eq!(lines.next(), "milk");
     assert_eq!(following.interrupt().0, Some(0));
 
+    socks::check(cluster).await;
     check_all_namespaces(cluster).await;
 
     let checked = cluster.run(&["install-check"]);

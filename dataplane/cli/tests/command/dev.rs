@@ -191,7 +191,8 @@ async fn load_stays_within_the_smallest_memory_limit() {
     let file = dir.path().join("lines");
     std::fs::write(&file, text_bytes).unwrap();
 
-    let dev = DevProcess::start_with(&["--max-memory-bytes", &MEMORY_BYTES.to_string()]);
+    let dev =
+        DevProcess::start_on_many_cores(&["--max-memory-bytes", &MEMORY_BYTES.to_string()]).await;
     let streams = ["a", "b", "c", "d", "e"];
     for stream in streams {
         dev.run(["stream", "create", stream]).ok();

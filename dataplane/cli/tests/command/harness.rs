@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pyramid_e2e::many_cores;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -193,14 +194,28 @@ impl DevProcess {
     }
 
     pub(crate) fn start_with(flags: &[&str]) -> Self {
-        let mut dev = Self {
+        let mut dev = Self::new(flags);
+        dev.restart();
+        dev
+    }
+
+    /// Starts the process as if on [`many_cores`], and checks the number of its threads.
+    pub(crate) async fn start_on_many_cores(flags: &[&str]) -> Self {
+        let mut dev = Self::new(flags);
+        let library = many_cores::build_library(dev.dir.path()).await.unwrap();
+        let mut command = dev.dev();
+        dev.launch(command.env("LD_PRELOAD", library));
+        many_cores::check_threads(&dev.startup_info["pid"]).unwrap();
+        dev
+    }
+
+    fn new(flags: &[&str]) -> Self {
+        Self {
             dir: tempfile::tempdir().unwrap(),
             flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
             process: None,
             startup_info: Value::Null,
-        };
-        dev.restart();
-        dev
+        }
     }
 
     /// Creates the stream `orders` with these records.
@@ -224,7 +239,11 @@ impl DevProcess {
 
     /// Starts the process and waits until it is ready.
     pub(crate) fn restart(&mut self) {
-        let mut running = self.dev().stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap();
+        self.launch(&mut self.dev());
+    }
+
+    fn launch(&mut self, command: &mut Command) {
+        let mut running = command.stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap();
         let ready = OutputLines::new(running.0.stdout.take().unwrap()).next();
         self.startup_info = serde_json::from_str(&ready).unwrap();
         self.process = Some(running);

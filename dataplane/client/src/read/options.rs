@@ -37,10 +37,8 @@ pub struct Options {
     /// The limit on the encoded size of the batches, or 0 for none. It applies like `max_records`.
     pub max_bytes: u64,
     /// Fetches chunks from the object store. The Writer reads them for this reader if there is none,
-    /// or if this build cannot decode their version.
+    /// if it has failed in the last five minutes, or if this build cannot decode their version.
     pub fetcher: Option<Fetcher>,
-    /// Whether to let the Writer read the chunks if the fetcher cannot.
-    pub falls_back: bool,
     /// The memory limit, which readers may share. Batches count against it from before
     /// the Writer sends them until they are dropped. There is none by default.
     pub budget: ByteBudget,
@@ -62,7 +60,6 @@ impl Options {
             max_records: 0,
             max_bytes: 0,
             fetcher: None,
-            falls_back: false,
             budget: ByteBudget::unlimited(),
             give_up_after: None,
         }

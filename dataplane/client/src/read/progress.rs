@@ -4,7 +4,6 @@ use bytes::Bytes;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, ReadRequest, read_request};
 use pyramid_protocol::{Batch, Offset, Position, StoredBatch};
-use pyramid_storage::chunk::READABLE_VERSIONS;
 
 use crate::read::options::{Options, Start};
 
@@ -116,10 +115,7 @@ impl ReadProgress {
             epoch: self.position.map(|reached| reached.epoch).or(options.epoch),
             start: Some(start),
             follow: options.follow,
-            chunk_versions: match options.fetcher {
-                Some(_) => READABLE_VERSIONS.to_vec(),
-                None => Vec::new(),
-            },
+            chunk_versions: Vec::new(),
             max_records: self.records_left.unwrap_or(0),
             max_bytes: self.bytes_left.unwrap_or(0),
             window_bytes: 0,
@@ -154,11 +150,6 @@ impl ReadProgress {
         }
         self.position = Some(position);
         Ok(position)
-    }
-
-    /// Lets the Writer read chunks from now on.
-    pub(crate) fn disable_fetcher(&mut self) {
-        self.options.fetcher = None;
     }
 
     /// Checks that the read is at `offset`.

@@ -7,7 +7,6 @@ use pyramid_client::read::{Batches, Error, Options, ReadEvent, Start};
 use pyramid_client::{ByteBudget, Reader};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, StreamId};
-use pyramid_storage::Fetcher;
 use pyramid_storage::object_store::{Fault, StoreOperation};
 use tokio::time::{sleep, timeout};
 
@@ -149,38 +148,64 @@ async fn chunks_of_a_newer_version_arrive_through_the_writer() {
 
 #[tokio::test(start_paused = true)]
 async fn reader_falls_back_to_the_writer_for_chunks() {
-    let writer = writer_with_chunks(2).await;
-    let opens_nothing = Options { fetcher: Some(Fetcher::new()), ..options(&writer) };
-    let mut strict =
-        reader(&writer, Options { give_up_after: Some(Duration::ZERO), ..opens_nothing.clone() });
-    assert!(matches!(read_to_end(&mut strict).await, Some(Error::NoAnswer { .. })));
-    let before = writer.inspect(|state| state.locations);
-    let mut reader = reader(&writer, Options { falls_back: true, ..opens_nothing });
-    assert_reads_from(&mut reader, &writer, 0).await;
-    assert_eq!(read_to_end(&mut reader).await, None);
-    // The reader received the locations of one call and requested no more.
-    let reported = writer.inspect(|state| state.locations) - before;
-    assert!((1..=2).contains(&reported), "{reported}");
+    for (fault, attempts) in [(Fault::Refuse, 1), (Fault::FailBefore, 3), (Fault::Expire, 3)] {
+        let writer = writer_with_chunks(1).await;
+        for _ in 0..10 {
+            writer.store.fail_next(StoreOperation::Get, fault.clone());
+        }
+        assert_reads_from(&mut reader(&writer, options(&writer)), &writer, 0).await;
+        assert_eq!(writer.inspect(|state| state.locations), attempts, "{fault:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_slow_failure_diverts_all_readers_for_five_minutes() {
+    let writer = writer_with_chunks(1).await;
+    let shared = options(&writer);
+    let locations_after_a_read = async || {
+        assert_reads_from(&mut reader(&writer, shared.clone()), &writer, 0).await;
+        writer.inspect(|state| state.locations)
+    };
+    let (key, bytes) = writer.store.objects().pop().unwrap();
+    writer.store.lose(&key);
+    writer.store.fail_next(StoreOperation::Get, Fault::Delay(Duration::from_secs(5)));
+    assert_eq!(locations_after_a_read().await, 1);
+    writer.store.tamper(&key, bytes);
+    sleep(Duration::from_secs(299)).await;
+    assert_eq!(locations_after_a_read().await, 1);
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(locations_after_a_read().await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_readers_share_one_timeout() {
+    const DELAY: Duration = Duration::from_secs(5);
+    let writer = writer_with_chunks(1).await;
+    writer.store.lose(&writer.store.objects().pop().unwrap().0);
+    let shared = Options { budget: ByteBudget::new(64 << 20).partition(1, 1), ..options(&writer) };
+    let start = tokio::time::Instant::now();
+    let reads = (0..40).map(|_| async {
+        writer.store.fail_next(StoreOperation::Get, Fault::Delay(DELAY));
+        assert_reads_from(&mut reader(&writer, shared.clone()), &writer, 0).await;
+    });
+    futures::future::join_all(reads).await;
+    assert!(start.elapsed() < 2 * DELAY, "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn missing_chunk_is_reported_to_the_writer() {
     let writer = writer_with_chunks(2).await;
-    let (key, bytes) = writer.store.objects().pop().unwrap();
-    writer.store.lose(&key);
-    let mut reader = reader(&writer, options(&writer));
-    for _ in 0..20 {
-        next(&mut reader).await.unwrap().unwrap();
-    }
+    writer.store.lose(&writer.store.objects().pop().unwrap().0);
+    let shared = options(&writer);
+    read_to_end(&mut reader(&writer, shared.clone())).await;
+    assert!(!shared.fetcher.unwrap().is_suspended());
     assert_eq!(writer.inspect(|state| state.failed_chunks.first().copied()), Some(12));
-    writer.store.tamper(&key, bytes);
-    assert_reads_from(&mut reader, &writer, 12).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn reader_that_can_open_chunks_does_not_fall_back() {
     let writer = writer_with_chunks(3).await;
-    let mut reader = reader(&writer, Options { falls_back: true, ..options(&writer) });
+    let mut reader = reader(&writer, options(&writer));
     assert_reads_from(&mut reader, &writer, 0).await;
     assert_eq!(writer.inspect(|state| state.locations), 3);
 }

@@ -37,6 +37,7 @@ async fn file_descriptors_are_reserved_for_process_and_probes() {
     own.expect("the process can still open files");
 
     open_files::raise_limit();
-    assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (hard, hard));
+    let raised = if cfg!(target_os = "macos") { hard.min(10_240) } else { hard };
+    assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (raised, hard));
     connect(&clients).await.expect("the raised limit admits more clients");
 }

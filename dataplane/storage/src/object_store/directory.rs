@@ -423,6 +423,7 @@ fn write_synced(file: &mut File, bytes: &[u8]) -> io::Result<u32> {
     for (number, piece) in bytes.chunks(PIECE_BYTES).enumerate() {
         if number > 0 {
             file.sync_data()?;
+            #[cfg(target_os = "linux")]
             evict_from_page_cache(file);
         }
         file.write_all(piece)?;
@@ -435,9 +436,9 @@ fn write_synced(file: &mut File, bytes: &[u8]) -> io::Result<u32> {
 
 /// Frees the cached pages of a synced file. Most objects are never read again, and would displace
 /// the write-ahead log from the page cache.
+#[cfg(target_os = "linux")]
 fn evict_from_page_cache(file: &File) {
     // This is only a hint, so a failure is harmless.
-    #[cfg(target_os = "linux")]
     nix::fcntl::posix_fadvise(file, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED).ok();
 }
 

@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
+use pyramid_e2e::many_cores;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::Reason;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
@@ -522,6 +523,9 @@ impl WriterProcess {
     async fn start(dir: &TestDir) -> Self {
         let errors = dir.path().join("errors");
         let mut child = Command::from(dir.command(&["--max-memory-bytes", "268435456"]))
+            .env("LD_PRELOAD", many_cores::build_library(dir.path()).await.unwrap())
+            // Make glibc return large buffers to the OS, like the allocator of the release build.
+            .env("MALLOC_MMAP_THRESHOLD_", "131072")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(std::fs::File::create(&errors).unwrap())
@@ -548,6 +552,7 @@ impl WriterProcess {
         operator.put_streams(put).await.unwrap();
         let mut calls = WriterClient::new(to(&writer));
         append_and_read(&mut calls).await;
+        many_cores::check_threads(child.id().unwrap()).unwrap();
         let rss_before_kib = rss_kib(&child);
         Self { child, errors, writer, admin, calls, rss_before_kib }
     }

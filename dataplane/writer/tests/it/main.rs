@@ -18,6 +18,7 @@ mod cursors;
 mod golden;
 mod harness;
 mod history;
+#[cfg(target_os = "linux")]
 mod hostile;
 mod lag;
 mod limits;

@@ -33,7 +33,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Copy a stream of orders into a database table.
 #[derive(Debug, Parser)]
-#[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
+#[command(version, subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
 struct Args {
     #[command(subcommand)]
     command: Option<Command>,
@@ -68,7 +68,8 @@ enum Command {
     },
 }
 
-#[tokio::main]
+// The default is a thread for each core of the node, and each thread retains freed memory.
+#[tokio::main(worker_threads = 2)]
 async fn main() -> ExitCode {
     match run(Args::parse()).await {
         Ok(()) => ExitCode::SUCCESS,

@@ -2,13 +2,16 @@
 
 use anyhow::ensure;
 use pyramid_e2e::cluster::{BUCKET, Cluster, ENDPOINT};
-use pyramid_e2e::process::DEADLINE;
+use pyramid_e2e::process::{DEADLINE, TestDir, program};
 
 use super::metrics::PodMetrics;
 use super::shop::{
     CONSUMER_DEPLOYMENT, Shop, TIMEOUT_FLAG, dedicated_writer, example, objects as objects_of,
 };
 use super::upgrade::scale_operator;
+use crate::quickstart::shell_blocks;
+
+const WRITERS_DOC: &str = include_str!("../../../../docs/guides/use-several-writers.md");
 
 const STREAM: &str = "streams.pyramid.dev/orders";
 
@@ -54,6 +57,46 @@ pub(crate) async fn recreated_retained_stream_is_the_same(cluster: &Cluster) -> 
     shop.wait_orders(all + 20).await?;
     shop.finish_with_others(filled).await?;
     shop.delete().await
+}
+
+/// A stream is copied to a second Writer with the commands of the guide. When the copy's Stream is
+/// recreated, it never starts empty on the default Writer.
+pub(crate) async fn stream_stays_on_its_writer_and_can_be_copied(
+    cluster: &Cluster,
+) -> anyhow::Result<()> {
+    const COPY: &str = "streams.pyramid.dev/orders-2";
+    let shop = Shop::new(cluster, "two-writers").await?;
+    let home = TestDir::new()?;
+    let prelude = format!(
+        "mkdir -p {0}\ncd {0}\nexport XDG_CACHE_HOME={0} PATH=$(dirname {1}):$PATH",
+        home.join("copy").display(),
+        program("pyramid")?.display()
+    );
+    let script = |lines: &str| {
+        format!("{prelude}\n{}", lines.replace("--namespace shop", "--namespace two-writers"))
+    };
+    shop.apply_examples(&["stream"]).await?;
+    shop.wait_ready(&[STREAM]).await?;
+    Shop::system(cluster).apply(&dedicated_writer("second")).await?;
+    cluster.shell(&script("seq 3 | pyramid stream append orders --namespace shop")).await?;
+    for block in shell_blocks(WRITERS_DOC) {
+        cluster.shell(&script(&block.lines)).await?;
+    }
+
+    let unbound = "apiVersion: pyramid.dev/v1\nkind: Stream\nmetadata: {name: orders-2}\n";
+    let misbound = "spec: {writerRef: {name: default, namespace: pyramid-system}}\n";
+    shop.kubectl(&["delete", TIMEOUT_FLAG, COPY]).await?;
+    shop.apply(&format!("{unbound}{misbound}")).await?;
+    let holder = "Writer pyramid-system/second";
+    shop.wait_condition(COPY, "Stalled", "True/RecordsOnOtherWriter", holder).await?;
+
+    shop.kubectl(&["delete", TIMEOUT_FLAG, COPY]).await?;
+    shop.apply(unbound).await?;
+    shop.wait_condition(COPY, "Programmed", "True/Reattached", holder).await?;
+    shop.wait_ready(&[COPY]).await?;
+    let records = cluster.shell(&script("pyramid stream read orders-2 --namespace shop")).await?;
+    ensure!(records.trim_end() == "1\n2\n3", "unexpected records: {records}");
+    shop.delete_with_writer("second").await
 }
 
 /// With `deletionPolicy: Delete`, a new Stream of the same name starts at offset 0 at once, and the
@@ -214,6 +257,7 @@ pub(crate) async fn recreated_writer_adopts_its_volume(cluster: &Cluster) -> any
     system.apply(&writer).await?;
     let bound = "spec: {writerRef: {name: again, namespace: pyramid-system}}\n";
     shop.apply(&format!("{}{bound}", example("stream")?)).await?;
+    shop.wait_ready(&[STREAM]).await?;
     shop.apply_examples(&["job", "producer"]).await?;
     shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
     let metrics = PodMetrics::for_writer_pod(cluster, "again-writer-0");

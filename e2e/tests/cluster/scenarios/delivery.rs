@@ -11,7 +11,9 @@ use pyramid_e2e::process::{DEADLINE, log_line};
 use tokio::time::Instant;
 
 use super::metrics::PodMetrics;
-use super::shop::{CONSUMER_DEPLOYMENT, Shop, TIMEOUT_FLAG, is_complete, orders};
+use super::shop::{
+    CONSUMER_DEPLOYMENT, Shop, TIMEOUT_FLAG, consumer_with_claim, is_complete, orders,
+};
 
 /// The example consumer, which names the example Subscription.
 const CONSUMER_MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/consumer.yaml");
@@ -135,12 +137,8 @@ pub(crate) async fn leases_follow_health_and_load(cluster: &Cluster) -> anyhow::
 /// Starts the observer and the consumer on one volume, which also keeps all their Pods on one node.
 async fn start_with_shared_database(shop: &Shop<'_>) -> anyhow::Result<()> {
     let annotation = "      annotations:\n        pyramid.dev/subscriptions: orders-projector\n";
-    let consumer =
-        CONSUMER_MANIFEST.replace("emptyDir: {}", "persistentVolumeClaim: {claimName: database}");
-    ensure!(
-        consumer != CONSUMER_MANIFEST && consumer.contains(annotation),
-        "the example has changed"
-    );
+    let consumer = consumer_with_claim("database")?;
+    ensure!(consumer.contains(annotation), "the example has changed");
     shop.apply(
         "apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {name: database}\n\
          spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}\n",
@@ -157,6 +155,7 @@ async fn crash_one_application(shop: &Shop<'_>) -> anyhow::Result<()> {
     let pods = pods(shop, CONSUMER_NAME).await?;
     let (crashing, others) = pods.split_first().context("the consumer has no Pod")?;
     let pod = format!("pod/{crashing}");
+    let _crashes = shop.cluster.expect_crashes(shop.namespace, crashing);
     // The image of a running Pod can change, and the pusher's program refuses these arguments.
     let image = shop.get(&[&pod], "{.spec.initContainers[0].image}").await?;
     shop.kubectl(&["set", "image", &pod, &format!("orders={image}")]).await?;

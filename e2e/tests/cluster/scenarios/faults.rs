@@ -166,6 +166,8 @@ pub(crate) async fn consumer_survives_a_node_partition(cluster: &Cluster) -> any
     let shop = Shop::open_under_load(cluster, "node-cut").await?;
     let name = consumer_node(&shop).await?;
     let node = cluster.node_by_name(&name)?;
+    // An operator on that node exits, because it cannot renew its lease.
+    let _exits = cluster.expect_crashes(SYSTEM_NAMESPACE, "pyramid-operator");
     node.partition().await?;
     // By this point both ends have dropped their connections, which time out after 10 s.
     let noticed = wait_node_ready(cluster, &name, "Unknown").await;

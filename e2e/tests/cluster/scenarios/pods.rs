@@ -12,7 +12,9 @@ pub(crate) async fn restricted_pods_run_and_jobs_complete(cluster: &Cluster) -> 
     let shop = Shop::new(cluster, "restricted").await?;
     let rule = "pod-security.kubernetes.io/enforce=restricted";
     cluster.kubectl(&["label", "namespace", shop.namespace, rule]).await?;
-    shop.apply_examples(&["stream", "subscription", "consumer", "job", "producer"]).await?;
+    shop.apply_examples(&["stream", "subscription"]).await?;
+    shop.wait_subscribed().await?;
+    shop.apply_examples(&["consumer", "job", "producer"]).await?;
     // Verify that the policy is enforced.
     let result = shop.dry_run_pod(&[]).await?;
     ensure!(!result.success && result.stderr.contains("violates PodSecurity"), "{result:?}");
@@ -43,15 +45,23 @@ pub(crate) async fn restricted_pods_run_and_jobs_complete(cluster: &Cluster) -> 
 }
 
 /// A Pod starts receiving without a restart once its Subscription is created. The Pod runs as root
-/// and has a low `ndots`, and its pusher must work with both.
+/// and has a low `ndots`, and its pusher must work with both. A Job starts even before its Stream.
 pub(crate) async fn pod_waits_for_its_subscription(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "early-pod").await?;
     let annotation = "--annotations=pyramid.dev/subscriptions=orders-projector";
     let warned = shop.dry_run_pod(&[annotation]).await?;
     let text = "Warning: Subscription early-pod/orders-projector does not exist";
     ensure!(warned.success && warned.stderr.contains(text), "{warned:?}");
-    shop.apply_examples(&["stream", "job"]).await?;
-    let non_root = "securityContext:\n        runAsNonRoot: true\n        runAsUser: 65532";
+    let _retries = cluster.expect_crashes(shop.namespace, "orders-append");
+    shop.apply_examples(&["job"]).await?;
+    let is_explained = async || {
+        let log =
+            shop.kubectl(&["logs", "job/orders-append", "--container=pyramid-pusher"]).await?;
+        Ok(log.contains("once the namespace has a Stream"))
+    };
+    cluster.wait_for("the pusher logs what it waits for", DEADLINE, is_explained).await?;
+    shop.apply_examples(&["stream"]).await?;
+    let non_root = "securityContext:\n        runAsNonRoot: true";
     let unusual = "dnsConfig: {options: [{name: ndots, value: '3'}]}\n      \
                    securityContext:\n        runAsUser: 0";
     let consumer = example("consumer")?;
@@ -76,7 +86,9 @@ pub(crate) async fn readiness_follows_the_annotation(cluster: &Cluster) -> anyho
     const WAIT_AVAILABLE_FLAG: &str = "--for=condition=Available";
     const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
     let shop = Shop::new(cluster, "readiness").await?;
-    shop.apply_examples(&["stream", "job"]).await?;
+    shop.apply_examples(&["stream"]).await?;
+    shop.wait_ready(&["streams.pyramid.dev/orders"]).await?;
+    shop.apply_examples(&["job"]).await?;
     shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
     for (name, readiness) in
         [("caught-up", "CaughtUp"), ("connected", "Connected"), ("local", "Local")]

@@ -15,7 +15,9 @@ use tokio::time::timeout;
 use super::metrics::PodMetrics;
 use super::remote::bootstrap;
 use super::replicas::ReplicatedWriter;
-use super::shop::{CONSUMER_DEPLOYMENT, Shop, dedicated_writer, example, is_complete, orders};
+use super::shop::{
+    CONSUMER_DEPLOYMENT, Shop, consumer_with_claim, dedicated_writer, example, is_complete, orders,
+};
 use crate::quickstart::shell_blocks;
 
 const RECOVERY_DOC: &str = include_str!("../../../../docs/guides/recover-a-writer.md");
@@ -135,10 +137,7 @@ fn recovery_status(output: &str) -> anyhow::Result<Value> {
 
 /// Deploys the example consumer with a persistent database.
 async fn start_consumer(shop: &Shop<'_>) -> anyhow::Result<()> {
-    let consumer = example("consumer")?;
-    let lasting = consumer.replace("emptyDir: {}", "persistentVolumeClaim: {claimName: projector}");
-    ensure!(lasting != consumer, "the example has changed: {consumer}");
-    shop.apply(&lasting).await
+    shop.apply(&consumer_with_claim("projector")?).await
 }
 
 /// Creates the namespace `shop` with the database's claim.

@@ -24,8 +24,8 @@ use super::upgrade::{UPGRADE_SCRIPT, scale_operator, tag_next_version};
 const APPLICATION_NODE: u8 = 1;
 /// The orders per second. Five replicas with debug checks must keep up on two cores.
 const RATE: u64 = 40;
-/// How long the leader's node is cut off.
-const PARTITION_TIME: Duration = Duration::from_secs(30);
+/// How long the leader's node is cut off. It becomes not ready after at most 55 s.
+const PARTITION_TIME: Duration = Duration::from_secs(60);
 /// The number of handovers in [`measure_handovers`], its orders per second, and its goal.
 const HANDOVERS: usize = 20;
 const HANDOVER_RATE: u64 = 100;
@@ -348,13 +348,15 @@ pub(crate) async fn leader_is_deleted_killed_and_cut_off(cluster: &Cluster) -> a
 
     let leader = writer.lead_elsewhere().await?;
     let node = cluster.node_by_name(&leader.node_name.unwrap_or_default())?;
+    // An operator on that node exits, because it cannot renew its lease.
+    let _exits = cluster.expect_crashes(writer.home.namespace, "pyramid-operator");
     let cut_off = async {
         node.partition().await?;
         let flows = trial.shop.wait_more_orders(PARTITION_TIME.as_secs() * RATE).await;
         node.reconnect().await?;
         flows.and(writer.wait_healthy(3).await)
     };
-    trial.survive("the leader is cut off for 30 s", cut_off).await?;
+    trial.survive("the leader is cut off for a minute", cut_off).await?;
     trial.shop.check_new_stream().await?;
     writer.pyramid("install-check").await?;
     trial.finish().await
@@ -401,6 +403,7 @@ pub(crate) async fn damaged_volume_is_replaced(cluster: &Cluster) -> anyhow::Res
     let member = writer.wait_healthy(3).await?.swap_remove(1);
     let volume = writer.home.get(&[&writer.claim(1)], "{.spec.volumeName}").await?;
     let path = writer.home.get(&["pv", &volume], "{.spec.local.path}").await?;
+    let _crashes = cluster.expect_crashes(writer.home.namespace, &member.name);
     let damage = async {
         for file in std::fs::read_dir(format!("{path}/wal"))? {
             std::fs::File::options()

@@ -205,6 +205,7 @@ impl<'a> ShardedShop<'a> {
     /// Kills the pusher of one Pod, whose handler finishes its transactions, and waits for its restart.
     async fn kill_pusher(&self) -> anyhow::Result<()> {
         let pod = self.shop.pod_name("consumer").await?;
+        let _crashes = self.shop.cluster.expect_crashes(self.shop.namespace, &pod);
         let kill = self.script_until_success(&pod, &["kill-pusher"]);
         self.wait_for_restart(&pod, kill).await
     }

@@ -442,6 +442,15 @@ pub(crate) fn example(file: &str) -> anyhow::Result<String> {
     Ok(std::fs::read_to_string(format!("{dir}/{file}.yaml"))?)
 }
 
+/// Returns the example consumer with its database on this claim, which is writable only with a group.
+pub(crate) fn consumer_with_claim(claim: &str) -> anyhow::Result<String> {
+    let consumer = example("consumer")?;
+    ensure!(consumer.contains("emptyDir: {}"), "the example has changed: {consumer}");
+    Ok(consumer
+        .replace("emptyDir: {}", &format!("persistentVolumeClaim: {{claimName: {claim}}}"))
+        .replace("runAsNonRoot: true", "runAsNonRoot: true\n        fsGroup: 65532"))
+}
+
 /// Returns the example producer with this number of orders per second.
 pub(crate) fn producer_with_rate(rate: u64) -> anyhow::Result<String> {
     producer_with_args(&PRODUCER_ARGS.replace(r#""10""#, &format!(r#""{rate}""#)))
@@ -506,10 +515,8 @@ pub(crate) async fn lost_database_is_refilled_from_bucket(cluster: &Cluster) -> 
             from_chunks > 2 * (CHUNK_BYTES - RECORD_BYTES_MAX) && from_writer < CHUNK_BYTES,
             "{from_chunks} bytes from chunks, {from_writer} from the Writer"
         );
-        let writer = PodMetrics::for_default_writer(cluster);
-        let sent =
-            writer.sum("pyramid_writer_read_bytes_total", &[r#"source="object_store""#]).await?;
-        ensure!(sent == 0, "the Writer itself sent {sent} bytes of chunks");
+        let fallback = pusher.sum("pyramid_pusher_read_fallback", &[]).await?;
+        ensure!(fallback == 0, "the pusher has read chunks through the Writer");
         shop.kubectl(&["delete", "pod", &pod]).await?;
     }
     shop.delete().await

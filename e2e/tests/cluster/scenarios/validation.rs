@@ -158,6 +158,7 @@ pub(crate) async fn only_listed_appenders_can_append(cluster: &Cluster) -> anyho
     let stream = "spec: {appenders: [{serviceAccount: till}]}\n";
     shop.apply(&format!("{}{stream}", example("stream")?)).await?;
     shop.wait_ready(&["streams.pyramid.dev/orders"]).await?;
+    let _refusals = cluster.expect_crashes(shop.namespace, "thief");
     for account in ["till", "thief"] {
         shop.kubectl(&["create", "serviceaccount", account]).await?;
         let job = example("job")?
@@ -174,4 +175,18 @@ pub(crate) async fn only_listed_appenders_can_append(cluster: &Cluster) -> anyho
     let appended = shop.next_offset().await?;
     ensure!(appended == 2, "expected the 2 records of one Job, got {appended}");
     shop.delete().await
+}
+
+/// If this Stream were stored, the API server could no longer list any Streams.
+pub(crate) async fn new_object_cannot_have_a_deletion_time(
+    cluster: &Cluster,
+) -> anyhow::Result<()> {
+    let script = "kubectl apply --server-side --dry-run=server --filename - 2>&1 <<EOF || true
+apiVersion: pyramid.dev/v1
+kind: Stream
+metadata: {name: late, namespace: default, deletionTimestamp: '9999-12-31T23:59:59-23:00'}
+EOF";
+    let output = cluster.shell(script).await?;
+    ensure!(output.contains("cannot have metadata.deletionTimestamp"), "{output}");
+    Ok(())
 }

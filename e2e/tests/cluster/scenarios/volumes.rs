@@ -216,6 +216,8 @@ impl<'a> LostWriter<'a> {
             ))
             .await?;
         let writer = dedicated_writer(name).replace(&format!("prefix: {name}"), "prefix: lost");
+        // New Streams of other scenarios would wait for a shared Writer that never starts.
+        let writer = writer.replace("from: All", "from: Same");
         let key = "  encryption: {keySecretRef: {name: lost-writer-kek}}\n";
         self.system.apply(&format!("{writer}{key}")).await
     }
@@ -252,6 +254,8 @@ fn claim_ref(namespace: &str, name: &str) -> Value {
 pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> anyhow::Result<()> {
     let system = &Shop::system(cluster);
     let writer = LostWriter { system };
+    let _refusals = [WRITER_ON_COPY, WRITER_ON_ORIGINAL]
+        .map(|name| cluster.expect_crashes(system.namespace, name));
     system.apply(&dedicated_writer("lost")).await?;
     writer.wait_condition(&["Ready=True/Ready"]).await?;
     let original = writer.volume().await?;
@@ -262,7 +266,9 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     let shop = Shop::new(cluster, "volume-lost").await?;
     let bound = "spec: {writerRef: {name: lost, namespace: pyramid-system}}\n";
     shop.apply(&format!("{}{bound}", example("stream")?)).await?;
-    shop.apply_examples(&["subscription", "consumer", "producer"]).await?;
+    shop.apply_examples(&["subscription"]).await?;
+    shop.wait_subscribed().await?;
+    shop.apply_examples(&["consumer", "producer"]).await?;
     shop.wait_orders(20).await?;
     writer.wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"]).await?;
     ensure!(writer.is_ready().await, "the replica is not ready");

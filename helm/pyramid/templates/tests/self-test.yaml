@@ -74,10 +74,11 @@ metadata:
   name: pyramid-self-test
   namespace: {{ .Release.Namespace }}
   labels:
-    {{- include "pyramid.labelsWith" (list . (dict "app.kubernetes.io/name" "pyramid-self-test")) | nindent 4 }}
+    {{- include "pyramid.podLabels" (list . (dict "app.kubernetes.io/name" "pyramid-self-test") .Values.operator.podLabels) | nindent 4 }}
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation
+    {{- include "pyramid.podAnnotations" .Values.operator.podAnnotations | nindent 4 }}
 spec:
   serviceAccountName: pyramid-self-test
   {{- with .Values.imagePullSecrets }}
@@ -108,12 +109,11 @@ spec:
       env:
         - name: XDG_CACHE_HOME
           value: /cache
+      {{- /* A quota or LimitRange that admits the operator then also admits this Pod. */}}
+      {{- with .Values.operator.resources }}
       resources:
-        requests:
-          cpu: 10m
-          memory: 32Mi
-        limits:
-          memory: 128Mi
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true

@@ -303,6 +303,30 @@ impl DeclarationCache {
         }
     }
 
+    /// Works like [`Self::lookup`], but waits only for a Writer that was never asked. The retries
+    /// are left to the poller, so a silent Writer does not delay the objects of other Writers.
+    pub(crate) async fn lookup_without_retry(
+        &self,
+        writers: &writer_client::WriterPool,
+        writer: &WriterTarget,
+        name: &ObjectKey,
+    ) -> Result<Option<DeclarationState>, AdminError> {
+        {
+            let view = self.writer_state(writer);
+            let state = view.state.lock();
+            if state.is_synced {
+                return Ok(Some(state.lookup(name)));
+            }
+            if let Some((_, error)) = &state.last_failure {
+                return Err(error.clone());
+            }
+            if state.last_slow_listing.is_some() {
+                return Ok(None);
+            }
+        }
+        self.lookup(writers, writer, name).await
+    }
+
     /// Refreshes the cache from a listing and returns the names that have drifted. On failure, the
     /// pages received so far are applied and all other entries are kept.
     pub(crate) async fn read(

@@ -15,6 +15,10 @@ use tokio::sync::Notify;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout_at};
 
+/// The number of objects of one namespace that run at once: half of a controller's slots. A tenant
+/// can make the API server take until the timeout for every write to its objects.
+const RUNNING_PER_NAMESPACE_MAX: usize = 8;
+
 /// When to reconcile an object again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requeue {
@@ -56,6 +60,7 @@ struct QueueState {
     waiting: HashMap<Option<String>, VecDeque<String>>,
     /// The keys of `waiting`, in the order of their turns.
     turns: VecDeque<Option<String>>,
+    running: Vec<QueueKey>,
 }
 
 impl<K> Default for WorkQueue<K> {
@@ -136,7 +141,11 @@ impl QueueState {
             let (_, key) = self.delayed.pop_first()?;
             self.push(key);
         }
-        let namespace = self.turns.pop_front()?;
+        let turn = self.turns.iter().position(|namespace| {
+            let running = self.running.iter().filter(|key| key.namespace == *namespace);
+            running.count() < RUNNING_PER_NAMESPACE_MAX
+        })?;
+        let namespace = self.turns.remove(turn)?;
         let names = self.waiting.get_mut(&namespace)?;
         let name = names.pop_front()?;
         if names.is_empty() {
@@ -146,10 +155,12 @@ impl QueueState {
         }
         let key = QueueKey { namespace, name };
         self.entries.insert(key.clone(), EntryState::Running { is_pushed: false });
+        self.running.push(key.clone());
         Some(key)
     }
 
     fn finish(&mut self, key: QueueKey, requeue: Requeue) {
+        self.running.retain(|running| *running != key);
         if matches!(self.entries.remove(&key), Some(EntryState::Running { is_pushed: true })) {
             self.push(key);
         } else if let Requeue::After(delay) = requeue {
@@ -185,6 +196,17 @@ mod tests {
         let queue = WorkQueue::default();
         queue.extend(["a/3", "a/1", "a/3", "a/2", "b/1", "c/1", "c/2"].map(object));
         assert_eq!(start_all(&queue), ["a/3", "b/1", "c/1", "a/1", "c/2", "a/2"].map(object));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_namespace_leaves_slots_for_others() {
+        let queue = WorkQueue::default();
+        queue.extend((0..20).map(|number| object(&format!("a/{number}"))));
+        assert_eq!(start_all(&queue).len(), RUNNING_PER_NAMESPACE_MAX);
+        queue.push(object("b/1"));
+        assert_eq!(start_all(&queue), [object("b/1")]);
+        queue.finish(object("a/0"), Requeue::OnChange);
+        assert_eq!(start_all(&queue), [object("a/8")]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -380,11 +380,12 @@ impl Cache {
         self.enqueue_dependents(writer);
     }
 
-    /// Returns the Streams that are bound to the Writer or are still unbound.
+    /// Returns the Streams that are bound to the Writer, or may still search it for their records.
     fn dependent_streams(&self, writer: &WriterName) -> Vec<Arc<GuardedObject<Stream>>> {
         let uses = |guarded: &GuardedObject<Stream>| {
             let Ok(stream) = &guarded.0 else { return false };
-            WriterName::from_stream(stream).is_none_or(|bound| bound == *writer)
+            stream.status.as_ref().is_none_or(|status| status.stream_id.is_none())
+                || WriterName::from_stream(stream).is_none_or(|bound| bound == *writer)
         };
         self.stores.streams.state_filter(uses)
     }

@@ -23,6 +23,10 @@ pub(crate) const DELIVERY_TYPES: [&str; 2] = [types::DELIVERING, types::CAUGHT_U
 /// record that it has not accepted is at most this old.
 const CAUGHT_UP_LAG_MS_MAX: u64 = 5_000;
 
+/// The number of entries in a status without shards, and of those with a message. It is small,
+/// because the operator caches every status.
+const DETAILED_STREAMS_MAX: usize = 10;
+
 /// The status, reason and message of a condition.
 type Verdict = (ConditionStatus, &'static str, String);
 
@@ -35,7 +39,7 @@ pub(crate) struct DeliverySummary {
     lag_seconds: Option<i64>,
     parked_records: Option<i64>,
     last_parked_time: Option<Time>,
-    /// Up to ten streams or shards, the worst first.
+    /// Some streams or shards, the worst first.
     streams: Vec<StreamLag>,
     delivering: Verdict,
     caught_up: Verdict,
@@ -43,8 +47,6 @@ pub(crate) struct DeliverySummary {
 
 impl DeliverySummary {
     pub(super) fn new(stats: &pb::SubscriptionStats) -> Self {
-        let streams =
-            stats.streams.iter().take(STATUS_STREAMS_MAX).filter_map(stream_lag).collect();
         let has_parked = stats.parked_records > 0;
         let parked_time = Timestamp::from_second(to_seconds(stats.parked_time_ms)).ok();
         Self {
@@ -55,7 +57,7 @@ impl DeliverySummary {
             lag_seconds: stats.lag_ms.map(to_seconds),
             parked_records: Some(to_i64(stats.parked_records)),
             last_parked_time: parked_time.filter(|_| has_parked).map(Time),
-            streams,
+            streams: worst_streams(&stats.streams),
             delivering: delivering(stats),
             caught_up: caught_up(stats),
         }
@@ -143,6 +145,18 @@ impl DeliverySummary {
 /// A tenant's Writer or pusher chooses all texts, and the status is cached.
 fn as_name(text: &str) -> &str {
     truncate(text, DNS_SUBDOMAIN_LEN_MAX)
+}
+
+/// Returns the entries of the status. There are enough for all shards of one stream.
+fn worst_streams(rows: &[pb::StreamProgress]) -> Vec<StreamLag> {
+    let shards = rows.iter().filter_map(|row| row.report.as_ref()?.shard);
+    let shard_count = shards.map(|shard| shard.count as usize).max().unwrap_or(1);
+    let len = shard_count.clamp(DETAILED_STREAMS_MAX, STATUS_STREAMS_MAX);
+    let mut streams: Vec<_> = rows.iter().take(len).filter_map(stream_lag).collect();
+    for stream in streams.iter_mut().skip(DETAILED_STREAMS_MAX) {
+        stream.message = None;
+    }
+    streams
 }
 
 fn stream_lag(progress: &pb::StreamProgress) -> Option<StreamLag> {
@@ -404,6 +418,18 @@ pub(super) mod tests {
             DeliverySummary::new(&Stats { streams, ..idle() }).streams.len()
         };
         assert_eq!([(0..10).collect(), (0..11).collect()].map(shown), [10, 10]);
+    }
+
+    #[test]
+    fn status_has_room_for_all_shards_of_a_stream() {
+        let most = pyramid_protocol::limits::SHARDS_MAX;
+        for (count, expected) in [(8, 10), (16, 16), (most, most), (most + 1, most)] {
+            let mut row = halted().streams.remove(0);
+            row.report.as_mut().unwrap().shard = Some(pb::Shard { index: 0, count });
+            let shown = worst_streams(&vec![row; 100]);
+            assert_eq!(shown.len(), expected as usize);
+            assert_eq!(shown.iter().filter(|it| it.message.is_some()).count(), 10);
+        }
     }
 
     #[test]

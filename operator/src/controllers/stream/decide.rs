@@ -11,6 +11,7 @@ use pyramid_protocol::pb::{RECOVERED_UID, UNKNOWN_UID, v1 as pb};
 
 use super::bind::{WriterSelection, missing_writer_message, select_writer};
 use super::declaration::{permissions, settings};
+use super::search::{SearchResults, StreamPresence, writers_with};
 use crate::controllers::bootstrap::missing_entry_condition;
 use crate::controllers::cache::declarations::{Declaration, DesiredState};
 use crate::controllers::cache::writers::{
@@ -28,11 +29,15 @@ pub(super) struct StreamObservation<'a> {
     /// The UID of the Stream's namespace, if this reconciliation has read it.
     pub(super) namespace_uid: Option<&'a str>,
     pub(super) writers: &'a [Arc<Writer>],
+    /// Whether the bound Writer exists, but is not in `writers` because it cannot be decoded.
+    pub(super) is_writer_undecodable: bool,
     /// The availability of the bound Writer.
     pub(super) availability: &'a WriterAvailability,
     pub(super) operator_namespace: &'a str,
     pub(super) trust_domain: &'a str,
     pub(super) lookup: &'a DeclarationLookup,
+    /// The Writers with a stream of this name, if this reconciliation has searched for them.
+    pub(super) search_results: Option<&'a SearchResults>,
     /// Whether a `DeleteStream` call of this reconciliation has succeeded.
     pub(super) is_purged: bool,
     /// Whether this process has found the records of a previous Stream with this name.
@@ -63,6 +68,8 @@ pub(super) enum StreamAction {
     ReleaseIfWriterDeleted(WriterName),
     /// Look up the Writer's current declaration.
     LookUp(WriterTarget),
+    /// Search all Writers for the records of a previous Stream.
+    Search,
     /// Read the UID of the namespace.
     ReadNamespace,
     /// Declare the stream in the Writer.
@@ -88,10 +95,7 @@ pub(super) fn decide(state: &StreamObservation<'_>) -> StreamDecision {
     if stream.metadata.deletion_timestamp.is_some() {
         return decide_deletion(state);
     }
-    let pending = |text: &str| {
-        let accepted = DesiredCondition::new(types::ACCEPTED, Unknown, reasons::PENDING, text);
-        conditions(state, accepted, not_programmed_condition())
-    };
+    let pending = |text: &str| pending_conditions(state, text);
     let decision =
         |step, desired| StreamDecision { step, stream_id: known_stream_id(stream), desired };
     // Add the finalizer before declaring the stream, or a deletion in between would skip the purge.
@@ -103,43 +107,97 @@ pub(super) fn decide(state: &StreamObservation<'_>) -> StreamDecision {
     }
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let Some(reference) = &stream.spec.writer_ref else {
-        return match select_writer(own, state.writers, state.operator_namespace) {
-            WriterSelection::Existing { writer, ignored } => {
-                let text = format!("Binding to Writer {writer}");
-                decision(StreamAction::Bind { writer, ignored }, pending(&text))
-            }
-            WriterSelection::NoDefault(text) => decision(
-                StreamAction::Idle,
-                rejected_conditions(state, reasons::NO_DEFAULT_WRITER, text),
-            ),
-        };
+        return decide_unbound(state, own);
     };
     let name = WriterName::from_reference(reference, own);
+    if state.is_writer_undecodable {
+        let text = format!("Writer {name} cannot be decoded; see its conditions");
+        return rejection(state, StreamAction::Idle, reasons::WRITER_NOT_READY, text);
+    }
     let Some(writer) = find_writer(state.writers, &name) else {
         let text = missing_writer_message(&name, state.operator_namespace);
-        return decision(
-            StreamAction::Idle,
-            rejected_conditions(state, reasons::WRITER_NOT_FOUND, text),
-        );
+        return rejection(state, StreamAction::Idle, reasons::WRITER_NOT_FOUND, text);
     };
     if !allows_namespace(writer, own) {
         let text = format!(
             "Writer {name} only allows Streams from its own namespace; set its \
-             spec.allowedStreams.from to All, or recreate this Stream with another Writer"
+             spec.allowedStreams.from to All, or create a Stream with another name on another Writer"
         );
         let step = close_if_open(state, writer);
-        return decision(step, rejected_conditions(state, reasons::NOT_ALLOWED_BY_WRITER, text));
+        return rejection(state, step, reasons::NOT_ALLOWED_BY_WRITER, text);
     }
     let put = match put_request(stream, state.trust_domain) {
         Ok(put) => put,
         Err(error) => {
-            let desired = rejected_conditions(state, reasons::INVALID_SPEC, error.to_string());
-            return decision(StreamAction::Idle, desired);
+            return rejection(state, StreamAction::Idle, reasons::INVALID_SPEC, error.to_string());
         }
     };
     let text = format!("Accepted by Writer {name}");
     let accepted = DesiredCondition::new(types::ACCEPTED, True, reasons::ACCEPTED, text);
     decide_accepted(state, writer, put, &accepted)
+}
+
+/// Binds a Stream to the Writer that has its records, or to the default Writer if none has.
+fn decide_unbound(state: &StreamObservation<'_>, namespace: &str) -> StreamDecision {
+    let Some(results) = state.search_results else { return start_search(state) };
+    let holders = writers_with(results, &[StreamPresence::Stored, StreamPresence::Claimed]);
+    let selection = match *holders.as_slice() {
+        [] => select_writer(namespace, state.writers, state.operator_namespace),
+        [holder] if results.get(holder) == Some(&StreamPresence::Stored) => {
+            WriterSelection::Existing { writer: holder.clone(), ignored: Vec::new() }
+        }
+        _ => return records_on_other_writer(state, &holders, "set spec.writerRef"),
+    };
+    let (writer, ignored) = match selection {
+        WriterSelection::Existing { writer, ignored } => (writer, ignored),
+        WriterSelection::NoDefault(text) => {
+            return rejection(state, StreamAction::Idle, reasons::NO_DEFAULT_WRITER, text);
+        }
+    };
+    let unsearched = writers_with(results, &[StreamPresence::Listing, StreamPresence::Unknown]);
+    if let Some(other) = unsearched.into_iter().find(|other| **other != writer) {
+        let text = format!(
+            "Waiting for Writer {other}, which may have the records of a previous Stream with this \
+             name; see its conditions, or set spec.writerRef if this name is new"
+        );
+        return rejection(state, StreamAction::Requeue, reasons::WRITER_NOT_READY, text);
+    }
+    let desired = pending_conditions(state, &format!("Binding to Writer {writer}"));
+    let step = StreamAction::Bind { writer, ignored };
+    StreamDecision { step, stream_id: known_stream_id(state.stream), desired }
+}
+
+/// Returns a decision unless an empty stream may be created in the Writer `own`. The Stream names
+/// that Writer, so it does not wait for one that is unavailable.
+fn block_creation(state: &StreamObservation<'_>, own: &WriterName) -> Option<StreamDecision> {
+    let Some(results) = state.search_results else { return Some(start_search(state)) };
+    let mut holders = writers_with(results, &[StreamPresence::Stored, StreamPresence::Claimed]);
+    holders.retain(|holder| *holder != own);
+    if !holders.is_empty() {
+        let action = "delete this Stream and create it again with spec.writerRef set";
+        return Some(records_on_other_writer(state, &holders, action));
+    }
+    let is_listing = results.values().any(|presence| *presence == StreamPresence::Listing);
+    is_listing.then(|| StreamDecision { step: StreamAction::Requeue, ..start_search(state) })
+}
+
+fn start_search(state: &StreamObservation<'_>) -> StreamDecision {
+    let desired = pending_conditions(state, "Searching the Writers for records with this name");
+    StreamDecision { step: StreamAction::Search, stream_id: known_stream_id(state.stream), desired }
+}
+
+fn records_on_other_writer(
+    state: &StreamObservation<'_>,
+    holders: &[&WriterName],
+    action: &str,
+) -> StreamDecision {
+    let holders: Vec<_> = holders.iter().map(|name| format!("Writer {name}")).collect();
+    let text = format!(
+        "A previous Stream with this name has left records on {}; {action} to the Writer whose \
+         records you want, or use another name; see docs/guides/use-several-writers.md",
+        holders.join(" and ")
+    );
+    rejection(state, StreamAction::Idle, reasons::RECORDS_ON_OTHER_WRITER, text)
 }
 
 /// Closes a stream that its Writer used to allow and that would otherwise keep accepting appends.
@@ -197,6 +255,11 @@ fn decide_accepted(
     if let Some(lost) = known_id.filter(|_| known_id != declared_id) {
         let text = lost_stream_message(&name, lost);
         return outcome(StreamAction::Idle, known_id, False, reasons::STREAM_LOST, text);
+    }
+    if known.declared.is_none()
+        && let Some(blocked) = block_creation(state, &name)
+    {
+        return blocked;
     }
     let uid = state.stream.metadata.uid.as_deref().unwrap_or_default();
     let namespace_uid = match (&known.declared, state.namespace_uid) {
@@ -386,6 +449,21 @@ fn put_request(
         permissions: Some(permissions(stream, trust_domain)?),
         expected: None,
     })
+}
+
+fn pending_conditions(state: &StreamObservation<'_>, text: &str) -> Vec<DesiredCondition> {
+    let accepted = DesiredCondition::new(types::ACCEPTED, Unknown, reasons::PENDING, text);
+    conditions(state, accepted, not_programmed_condition())
+}
+
+fn rejection(
+    state: &StreamObservation<'_>,
+    step: StreamAction,
+    reason: &'static str,
+    text: String,
+) -> StreamDecision {
+    let desired = rejected_conditions(state, reason, text);
+    StreamDecision { step, stream_id: known_stream_id(state.stream), desired }
 }
 
 fn rejected_conditions(

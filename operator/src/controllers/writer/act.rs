@@ -665,7 +665,6 @@ fn fingerprint<K: Serialize>(object: &K, is_wanted: bool) -> u64 {
         object.remove("status");
     }
     if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
-        metadata.remove("managedFields");
         metadata.remove("resourceVersion");
         if is_wanted {
             metadata.remove("uid");

@@ -4,7 +4,7 @@ use std::process::{Child, Stdio};
 
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use pyramid_crds::{Stream, Writer};
@@ -65,6 +65,26 @@ pub(super) async fn check(fixture: &DataPathFixture) {
     let refused = cluster.run(&["install-check"]);
     assert_eq!(refused.code, Some(3), "{refused:?}");
     assert!(refused.stdout.contains("FAILED  root           Refused: why.\n"), "{refused:?}");
+
+    check_evicted_pod(cluster).await;
+}
+
+/// The Pod is found from its own namespace and from the operator's.
+async fn check_evicted_pod(mut cluster: TestCluster) {
+    let pod = json!({
+        "metadata": {"name": "app", "labels": {"pyramid.dev/injected": "true"}},
+        "spec": {"containers": [{"name": "main", "image": "none"}]},
+    });
+    create::<Pod>(&cluster, cluster.namespace, pod).await;
+    let evicted = json!({"status": {"phase": "Failed", "reason": "Evicted", "message": "why"}});
+    let pods: Api<Pod> = Api::namespaced(cluster.client.clone(), cluster.namespace);
+    pods.patch_status("app", &PatchParams::default(), &Patch::Merge(evicted)).await.unwrap();
+    for namespace in [cluster.namespace, "pyramid-system"] {
+        cluster.namespace = namespace;
+        let output = cluster.run(&["install-check"]);
+        let line = "FAILED  disruptions    Pods with a pusher were evicted: checked/app (why)\n";
+        assert!(output.stdout.contains(line), "{output:?}");
+    }
 }
 
 /// Creates a ready operator with the chart values `new`, and a webhook that matches no Pod.

@@ -34,6 +34,8 @@ struct Fixture {
     writers: Vec<Arc<Writer>>,
     availability: WriterAvailability,
     lookup: DeclarationLookup,
+    search_results: Option<SearchResults>,
+    is_writer_undecodable: bool,
     is_purged: bool,
     is_reattached: bool,
     is_in_bootstrap: bool,
@@ -47,6 +49,8 @@ impl Fixture {
             writers: vec![writer(WRITER_YAML)],
             availability: WriterAvailability::Up,
             lookup,
+            search_results: Some(SearchResults::new()),
+            is_writer_undecodable: false,
             is_purged: false,
             is_reattached: false,
             is_in_bootstrap: true,
@@ -64,6 +68,8 @@ impl Fixture {
             operator_namespace: "pyramid-system",
             trust_domain: "td",
             lookup: &self.lookup,
+            search_results: self.search_results.as_ref(),
+            is_writer_undecodable: self.is_writer_undecodable,
             is_purged: self.is_purged,
             is_reattached: self.is_reattached,
             is_in_bootstrap: self.is_in_bootstrap,
@@ -243,6 +249,77 @@ fn recreated_stream_is_reopened_and_reattached() {
     let fixture = Fixture::new(declared_lookup("mine", 2, false));
     assert_eq!(summary(&fixture.decide(&later))[2], ("Programmed", "True", "Reattached"));
     assert_eq!(summary(&fixture.decide(&bound))[2], ("Programmed", "True", "Programmed"));
+}
+
+fn writer_name(name: &str) -> WriterName {
+    WriterName { namespace: "pyramid-system".into(), name: name.into() }
+}
+
+/// Returns a fixture with the empty default Writer `w` and these results of the search.
+fn searched(results: &[(&str, StreamPresence)]) -> Fixture {
+    let annotated = "pyramid-system, annotations: {pyramid.dev/is-default-writer: 'true'}}\nspec";
+    Fixture {
+        writers: vec![writer(&WRITER_YAML.replace("pyramid-system}\nspec", annotated))],
+        search_results: Some(results.iter().map(|(name, it)| (writer_name(name), *it)).collect()),
+        ..Fixture::new(empty_lookup())
+    }
+}
+
+#[test]
+fn undecodable_writer_is_not_reported_as_missing() {
+    let fixture = Fixture { writers: Vec::new(), is_writer_undecodable: true, ..searched(&[]) };
+    let decision = fixture.decide(&stream("", BOUND_SPEC, ""));
+    assert_eq!(decision.step, StreamAction::Idle);
+    assert_eq!(decision.desired[0].reason, reasons::WRITER_NOT_READY);
+}
+
+#[test]
+fn writers_are_searched_only_before_binding_or_creating() {
+    let mut fixture = Fixture { search_results: None, ..searched(&[]) };
+    for spec in ["", BOUND_SPEC] {
+        assert_eq!(fixture.decide(&stream("", spec, "")).step, StreamAction::Search);
+    }
+    fixture.lookup = declared_lookup("other", 2, true);
+    assert!(matches!(fixture.decide(&stream("", BOUND_SPEC, "")).step, StreamAction::Put { .. }));
+}
+
+#[test]
+fn recreated_stream_is_bound_to_the_writer_of_its_records() {
+    let decision = searched(&[("old", StreamPresence::Stored)]).decide(&stream("", "", ""));
+    assert_eq!(
+        decision.step,
+        StreamAction::Bind { writer: writer_name("old"), ignored: Vec::new() }
+    );
+}
+
+#[test]
+fn stream_that_cannot_follow_its_records_stalls() {
+    use StreamPresence::{Claimed, Stored};
+    for (spec, results) in [
+        (BOUND_SPEC, vec![("old", Stored)]),
+        (BOUND_SPEC, vec![("old", Claimed)]),
+        ("", vec![("old", Claimed)]),
+        ("", vec![("old", Stored), ("w", Stored)]),
+    ] {
+        let decision = searched(&results).decide(&stream("", spec, ""));
+        assert_eq!(decision.step, StreamAction::Idle);
+        assert_eq!(summary(&decision)[3], ("Stalled", "True", "RecordsOnOtherWriter"));
+        assert!(decision.desired[3].message.contains("Writer pyramid-system/old"));
+    }
+}
+
+#[test]
+fn unavailable_writer_delays_only_unbound_streams() {
+    let step = |name: &str, presence: StreamPresence, spec: &str| {
+        searched(&[(name, presence)]).decide(&stream("", spec, "")).step
+    };
+    assert_eq!(step("old", StreamPresence::Unknown, ""), StreamAction::Requeue);
+    assert!(matches!(step("old", StreamPresence::Unknown, BOUND_SPEC), StreamAction::Put { .. }));
+    // The default Writer is right whether or not it has the records.
+    assert!(matches!(step("w", StreamPresence::Unknown, ""), StreamAction::Bind { .. }));
+    for spec in ["", BOUND_SPEC] {
+        assert_eq!(step("old", StreamPresence::Listing, spec), StreamAction::Requeue);
+    }
 }
 
 #[test]

@@ -20,11 +20,23 @@ const AZURE_IDENTITY_LABEL: &str = "azure.workload.identity/use";
 /// only when a Pod is created, so a change has to replace the Pods.
 const ACCOUNT_CHECKSUM: &str = "checksum/service-account";
 
+/// The labels that keep service meshes out. Writers have their own mutual TLS, and a strict proxy
+/// would refuse the operator and every pusher outside its mesh. The chart's Pods have the same ones.
+const NO_MESH_LABELS: &[(&str, &str)] = &[
+    ("istio.io/dataplane-mode", "none"),
+    ("kuma.io/sidecar-injection", "disabled"),
+    ("sidecar.istio.io/inject", "false"),
+];
+/// The annotations that keep other meshes out.
+const NO_MESH_ANNOTATIONS: &[(&str, &str)] =
+    &[("consul.hashicorp.com/connect-inject", "false"), ("linkerd.io/inject", "disabled")];
+
 /// Returns the metadata of the Pods. The operator's `own_labels` take precedence.
 pub(super) fn metadata(spec: &WriterSpec, own_labels: BTreeMap<String, String>) -> ObjectMeta {
-    let PodSettings { labels, mut annotations, service_account_annotations, .. } =
+    let PodSettings { labels, annotations, service_account_annotations, .. } =
         spec.pod.clone().unwrap_or_default();
-    let mut labels = labels.unwrap_or_default();
+    let mut annotations = with_defaults(annotations, NO_MESH_ANNOTATIONS);
+    let mut labels = with_defaults(labels, NO_MESH_LABELS);
     labels.extend(own_labels);
     let storage = &spec.object_store;
     if storage.provider == Provider::Azure && storage.credentials_secret_ref.is_none() {
@@ -32,9 +44,17 @@ pub(super) fn metadata(spec: &WriterSpec, own_labels: BTreeMap<String, String>) 
     }
     if let Some(of_account) = service_account_annotations {
         let checksum = hex::encode(Sha256::digest(json!(of_account).to_string()));
-        annotations.get_or_insert_default().insert(ACCOUNT_CHECKSUM.to_owned(), checksum);
+        annotations.insert(ACCOUNT_CHECKSUM.to_owned(), checksum);
     }
-    ObjectMeta { labels: Some(labels), annotations, ..ObjectMeta::default() }
+    ObjectMeta { labels: Some(labels), annotations: Some(annotations), ..ObjectMeta::default() }
+}
+
+fn with_defaults(
+    entries: Option<BTreeMap<String, String>>,
+    defaults: &[(&str, &str)],
+) -> BTreeMap<String, String> {
+    let defaults = defaults.iter().map(|&(key, value)| (key.to_owned(), value.to_owned()));
+    defaults.chain(entries.unwrap_or_default()).collect()
 }
 
 /// Adds the Writer's settings to `pod`.
@@ -125,6 +145,12 @@ mod tests {
     fn own_labels_take_precedence() {
         let labels = json!({"pod": {"labels": {"app.kubernetes.io/name": "pyramid-operator"}}});
         assert_eq!(template(&labels), template(&json!({})));
+    }
+
+    #[test]
+    fn writer_can_opt_into_a_mesh() {
+        let template = template(&json!({"pod": {"annotations": {"linkerd.io/inject": "enabled"}}}));
+        assert_eq!(template["metadata"]["annotations"]["linkerd.io/inject"], "enabled");
     }
 
     #[test]

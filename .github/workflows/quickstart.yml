@@ -1,0 +1,60 @@
+name: Quickstart
+
+on:
+  schedule:
+    - cron: "47 2 * * *"
+  pull_request:
+    paths:
+      - .dockerignore
+      - .github/workflows/quickstart.yml
+      - Dockerfile
+      - docs/examples/evaluation-s3/**
+      - docs/examples/kubernetes/**
+      - docs/start/kubernetes.md
+      - docs/start/quickstart.sh
+      - e2e/cluster/kind-test.sh
+      - helm/**
+      - operator/**
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  # Like a new user, this job has no cache and installs only what the page names.
+  kind:
+    name: kind on ${{ matrix.runner }}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: helm/kind-action@v1
+        with:
+          version: v0.31.0
+          install_only: true
+      - uses: azure/setup-helm@v4
+        with:
+          version: v4.2.0
+      - run: e2e/cluster/kind-test.sh
+      - name: Collect the state of the cluster
+        if: failure()
+        run: |
+          kind export logs --name pyramid kind-logs
+          kind export kubeconfig --name pyramid
+          kubectl get pods,events --all-namespaces
+      - uses: actions/upload-artifact@v6
+        if: failure()
+        with:
+          name: kind-logs-${{ matrix.runner }}
+          path: kind-logs
+          retention-days: 14

@@ -1,0 +1,176 @@
+//! Installs and upgrades the chart with Helm 3 and 4, and with imitations of AKS, GKE and
+//! `OpenShift`. A release owns objects of the whole cluster, so each test has its own API server.
+
+use k8s_openapi::api::batch::v1::Job;
+use kube::api::{Patch, PatchParams};
+use pyramid_e2e::cluster::ApiServer;
+use pyramid_e2e::process::{TestDir, wait_until};
+use serde_json::{Value, json};
+use tokio::process::Command;
+use tokio::task::JoinSet;
+
+use crate::program::OperatorProcess;
+use crate::test_env::{DEADLINE, connect};
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const NAMESPACE: &str = "default";
+/// The directories with each version of `helm`.
+const HELM_3: &str = ".tools/helm3";
+const HELM_4: &str = ".tools";
+const UPGRADE: &str = "helm upgrade --install pyramid helm/pyramid -f helm/pyramid/ci/minimal.yaml";
+/// Leaves a CRD as an earlier release would have installed it.
+const OUTDATE_CRD: &str = r#"kubectl patch crd streams.pyramid.dev --type=json \
+    -p '[{"op": "remove", "path": "/spec/versions/0/additionalPrinterColumns"}]'"#;
+
+struct Cloud {
+    server: ApiServer,
+    helm: &'static str,
+    home: tempfile::TempDir,
+    _job_controller: JoinSet<()>,
+}
+
+impl Cloud {
+    async fn start(helm: &'static str) -> Self {
+        let admission =
+            format!("--admission-control-config-file={ROOT}/operator/tests/clouds/admission.yaml");
+        let server = ApiServer::start(&[admission]).await.unwrap();
+        let mut job_controller = JoinSet::new();
+        job_controller.spawn(complete_release_checks(connect(&server).await));
+        Self { server, helm, home: tempfile::tempdir().unwrap(), _job_controller: job_controller }
+    }
+
+    /// Runs a shell command, and returns its output or its error message.
+    async fn try_run(&self, command: &str) -> Result<String, String> {
+        let output = Command::new("sh")
+            .args(["-ec", &format!("PATH=\"$PWD/{}:$PWD/.tools:$PATH\"; {command}", self.helm)])
+            .current_dir(ROOT)
+            .env("KUBECONFIG", self.server.kubeconfig())
+            .env("HOME", self.home.path())
+            .output()
+            .await
+            .unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    }
+
+    async fn run(&self, command: &str) -> String {
+        self.try_run(command).await.unwrap_or_else(|error| panic!("{command}: {error}"))
+    }
+
+    /// Repeats a command until the API server's caches let it succeed.
+    async fn retry(&self, command: &str) -> String {
+        let mut last = Err(String::new());
+        let succeeds = async || {
+            last = self.try_run(command).await;
+            Ok(last.is_ok())
+        };
+        let waited = wait_until(command, DEADLINE, succeeds).await;
+        last.unwrap_or_else(|error| panic!("{waited:?}: {error}"))
+    }
+
+    async fn get(&self, object: &str) -> Value {
+        serde_json::from_str(&self.retry(&format!("kubectl get {object} -o json")).await).unwrap()
+    }
+
+    /// Expects `command` to fail, runs the command that its error quotes, and tries again.
+    async fn follow_advice(&self, command: &str) {
+        let error = self.try_run(command).await.unwrap_err();
+        let advice = error.split('`').nth(1).unwrap_or_else(|| panic!("no advice in {error}"));
+        let advice = advice.replace("CHART", "helm/pyramid").replace("NAMESPACE", NAMESPACE);
+        self.run(&advice.replace("NAME", "default")).await;
+        self.run(command).await;
+    }
+
+    /// Returns the Pod templates of the operator, the hooks and the default Writer.
+    async fn pods(&self) -> Vec<Value> {
+        let settings = self.get("configmap/pyramid-operator").await;
+        let settings = settings["data"]["settings.yaml"].as_str().unwrap();
+        let directory = TestDir::new().unwrap();
+        let _operator = OperatorProcess {
+            namespace: NAMESPACE,
+            kubeconfig: &self.server.kubeconfig(),
+            // This lease is long enough for a busy machine.
+            settings: &settings.replace("waits:\n", "waits:\n  leaseSeconds: 140\n"),
+            ops_port: 0,
+        }
+        .start(&directory);
+        let mut writer = self.get("statefulset/default-writer").await["spec"]["template"].take();
+        writer["spec"]["volumes"].as_array_mut().unwrap().push(json!({"name": "data"}));
+        let operator = self.get("deployment/pyramid-operator").await["spec"]["template"].take();
+        let hooks = self.run("helm get hooks pyramid").await;
+        let hook = |kind: &str| -> Value {
+            let line = format!("\nkind: {kind}\n");
+            let document = hooks.split("---\n").find(|it| it.contains(&line));
+            serde_saphyr::from_str(document.unwrap()).unwrap()
+        };
+        vec![operator, hook("Job")["spec"]["template"].take(), hook("Pod"), writer]
+    }
+
+    /// Makes the edit that AKS makes to every webhook that has not opted out.
+    async fn enforce_admissions(&self) {
+        let webhook = "mutatingwebhookconfiguration/pyramid-sidecar-injector";
+        let object = self.get(webhook).await;
+        if object["metadata"]["annotations"]["admissions.enforcer/disabled"] != "true" {
+            let patch = json!([{
+                "op": "add", "path": "/webhooks/0/namespaceSelector/matchExpressions/-",
+                "value": {"key": "control-plane", "operator": "NotIn", "values": ["true"]},
+            }]);
+            let flags = "--field-manager=admissionsenforcer --type=json";
+            self.run(&format!("kubectl patch {webhook} {flags} -p '{patch}'")).await;
+        }
+    }
+}
+
+/// Reports each Job of the chart's hook as complete, because no Pod runs here.
+async fn complete_release_checks(client: kube::Client) {
+    let jobs = kube::Api::<Job>::namespaced(client, NAMESPACE);
+    let time = "2030-01-01T00:00:00Z";
+    let conditions =
+        ["SuccessCriteriaMet", "Complete"].map(|name| json!({"type": name, "status": "True"}));
+    let status = json!({"startTime": time, "completionTime": time, "conditions": conditions});
+    let patch = Patch::Merge(json!({"status": status}));
+    loop {
+        // Most of the time, there is no Job.
+        drop(jobs.patch_status("pyramid-release-check", &PatchParams::default(), &patch).await);
+        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+    }
+}
+
+#[tokio::test]
+async fn chart_works_on_aks_gke_and_openshift() {
+    let cloud = Cloud::start(HELM_4).await;
+    cloud.run("kubectl apply -f operator/tests/clouds/platforms.yaml").await;
+    cloud.run("kubectl create sa default; kubectl create sa pyramid-self-test").await;
+    cloud.retry("kubectl get securitycontextconstraints,allowlistedworkloads").await;
+    cloud.retry("kubectl run x --image=x --dry-run=server 2>&1 | grep platforms").await;
+    let upgrade = format!("{UPGRADE} --set operator.priorityClassName=system-cluster-critical");
+    cloud.retry(&upgrade).await;
+
+    for mut pod in cloud.pods().await {
+        let header = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "x"}});
+        json_patch::merge(&mut pod, &header);
+        cloud.retry(&format!("kubectl create --dry-run=server -f - <<'END'\n{pod}\nEND")).await;
+    }
+
+    for command in [upgrade.as_str(), "helm rollback pyramid"] {
+        cloud.enforce_admissions().await;
+        cloud.run(command).await;
+    }
+    assert!(cloud.run("helm get hooks pyramid --revision 2").await.contains("streams.pyramid.dev"));
+}
+
+#[tokio::test]
+async fn release_of_helm_3_can_be_upgraded_and_corrected() {
+    let mut cloud = Cloud::start(HELM_3).await;
+    assert!(cloud.run("helm version --short").await.starts_with("v3."), "run `make api-tools`");
+    cloud.retry(UPGRADE).await;
+    for (helm, correction) in [(HELM_3, "bucket=other"), (HELM_4, "endpoint=https://s3.example")] {
+        cloud.helm = helm;
+        let upgrade = format!("{UPGRADE} --set defaultWriter.spec.objectStore.{correction}");
+        cloud.follow_advice(&upgrade).await;
+        let (field, value) = correction.split_once('=').unwrap();
+        assert_eq!(cloud.get("pwr/default").await["spec"]["objectStore"][field], value);
+        cloud.run(OUTDATE_CRD).await;
+        cloud.follow_advice(&upgrade).await;
+    }
+}
