@@ -10,6 +10,10 @@ use crate::cluster::unit::{ProcessUnit, UnitProgram};
 /// The name of the unit.
 pub(super) const UNIT_NAME: &str = "control-plane";
 
+/// A real control plane has its own CPUs. Here, busy Pods would delay it until the operator loses
+/// its lease. The first command applies if the kernel schedules by session, and the second if not.
+const RAISE_PRIORITY: &str = "echo -15 >/proc/self/autogroup || true\nrenice -15 -p $$ || true\n";
+
 /// The port on which CoreDNS serves `/ready` once it has loaded all Services.
 pub(super) const DNS_READY_PORT: u16 = 8181;
 
@@ -37,7 +41,7 @@ pub(super) fn unit(layout: &ClusterLayout, tools: &ToolPaths) -> anyhow::Result<
     Ok(ProcessUnit {
         name: UNIT_NAME.to_owned(),
         network: layout.control_plane_namespace(),
-        setup: String::new(),
+        setup: RAISE_PRIORITY.to_owned(),
         programs: vec![
             part("etcd", etcd_args(&layout.path("etcd"), ETCD_PORTS)),
             part("kube-apiserver", api_server_args(layout)),
