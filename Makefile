@@ -165,7 +165,7 @@ test-cli:
 	$(TEST) --test command -- --test-threads=4
 
 test-processes:
-	$(TEST) --test process -- --test-threads=3 $(SKIP:%=--skip %)
+	$(TEST) --test process -- --test-threads=3
 
 # With SEEDS=1 the logs of all components are printed, and the long idle simulations are skipped.
 # Each seed runs with one replica and with several, unless REPLICAS is 1, 3 or 5.

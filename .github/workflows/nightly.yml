@@ -26,7 +26,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {id: ci, command: env SKIP= .ci/run, minutes: 120, tools: true, root: true}
+          - {id: ci, command: .ci/run, minutes: 120, tools: true, root: true}
           - {id: cluster, command: make cluster-test, minutes: 180, tools: true, root: true}
           - {id: upgrade, command: make upgrade-test, minutes: 120, tools: true, root: true}
           - {id: release, command: make release-test, minutes: 150, tools: true, root: true}
