@@ -39,7 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use futures::future::try_join_all;
+use futures::future::{select_all, try_join_all};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -179,15 +179,18 @@ impl Cluster {
     /// Watches all Pods, because an evicted one may be gone before [`Self::ensure_undisrupted`].
     #[expect(clippy::disallowed_methods, reason = "the task is aborted with the cluster")]
     fn with_pod_watch(mut self) -> Self {
-        let kubectl = self.watch_command(&["pods", "--all-namespaces", "-o=jsonpath={@}{'\\n'}"]);
-        let disruptions = Arc::clone(&self.disruptions);
-        let watch = watch_lines(kubectl, move |line| {
-            if let Some(pod) = line.ok().and_then(|line| serde_json::from_str(line).ok()) {
-                disruptions.lock().observe(&pod);
-            }
-            false
+        let watches = disruptions::SOURCES.map(|source| {
+            let kubectl = self.watch_command(&[source, &["-o=jsonpath={@}{'\\n'}"]].concat());
+            let disruptions = Arc::clone(&self.disruptions);
+            Box::pin(watch_lines(kubectl, move |line| {
+                if let Some(object) = line.ok().and_then(|line| serde_json::from_str(line).ok()) {
+                    disruptions.lock().observe(&object);
+                }
+                false
+            }))
         });
-        self.pod_watch = Some(AbortOnDropHandle::new(tokio::spawn(async { drop(watch.await) })));
+        let task = tokio::spawn(async { drop(select_all(watches).await) });
+        self.pod_watch = Some(AbortOnDropHandle::new(task));
         self
     }
 
@@ -205,10 +208,11 @@ impl Cluster {
         let is_watching = self.pod_watch.as_ref().is_some_and(|watch| !watch.is_finished());
         ensure!(is_watching, "the watch of the Pods is not running");
         // The watch may be behind.
-        let pods = self.kubectl_json(&["get", "pods", "--all-namespaces"]).await?;
-        let mut disruptions = self.disruptions.lock();
-        elements(&pods, "/items").for_each(|pod| disruptions.observe(pod));
-        let unexpected = disruptions.take_unreported();
+        for source in disruptions::SOURCES {
+            let list = self.kubectl_json(&[&["get"], source].concat()).await?;
+            elements(&list, "/items").for_each(|object| self.disruptions.lock().observe(object));
+        }
+        let unexpected = self.disruptions.lock().take_unreported();
         ensure!(unexpected.is_empty(), "no test caused this:\n{}", unexpected.join("\n"));
         Ok(())
     }

@@ -325,7 +325,8 @@ impl InstallChecker {
         let findings = disruptions::check(&self.cluster, namespace).await;
         findings.unwrap_or_else(|error| {
             vec![if matches!(&error, kube::Error::Api(status) if status.code == 403) {
-                let message = "only checked for those who may list the applications' Pods";
+                let message =
+                    "only checked for those who may list the applications' Pods and events";
                 CheckFinding::info(disruptions::CHECK_NAME, message)
             } else {
                 self.skipped_finding(disruptions::CHECK_NAME, &error)

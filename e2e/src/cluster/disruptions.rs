@@ -6,7 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use serde_json::Value;
+use serde_json::{Value, json};
+
+/// The arguments of `kubectl get` for the objects that show disruptions. If an evicted Pod exits
+/// with 0, it can end as `Succeeded`, and only an event shows the eviction.
+pub(super) const SOURCES: [&[&str]; 2] = [
+    &["pods", "--all-namespaces"],
+    &["events", "--all-namespaces", "--field-selector=reason=Evicted"],
+];
 
 /// The exit code of a container that the kubelet has tried to start in a dead sandbox.
 const START_ERROR: u64 = 128;
@@ -52,8 +59,18 @@ impl DisruptionLog {
         std::mem::take(&mut self.unreported)
     }
 
-    /// Records what this version of a Pod shows.
-    pub(super) fn observe(&mut self, pod: &Value) {
+    /// Records what this version of an object from [`SOURCES`] shows.
+    pub(super) fn observe(&mut self, object: &Value) {
+        match object.get("involvedObject") {
+            Some(reference) => {
+                let pod = json!({"metadata": reference});
+                self.record(&pod, "was evicted".to_owned(), text(object, "/message"));
+            }
+            None => self.observe_pod(object),
+        }
+    }
+
+    fn observe_pod(&mut self, pod: &Value) {
         if let Some(cause) = eviction(pod) {
             self.record(pod, "was evicted".to_owned(), cause);
         }
@@ -130,8 +147,6 @@ pub(super) fn elements<'a>(object: &'a Value, pointer: &str) -> std::slice::Iter
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     fn restarted(uid: &str, count: u64, exit: &Value) -> Value {

@@ -68,7 +68,7 @@ async fn limits_are_enforced_and_disruptions_are_noticed() {
     let shop = Shop::new(&cluster, "limits").await.unwrap();
     shop.apply(DISRUPTED_PODS).await.unwrap();
     for (pod, state) in [
-        ("disk", "{.status.reason}=Evicted"),
+        ("disk", "{.status.containerStatuses[0].state.terminated}"),
         ("memory", "{.status.containerStatuses[0].lastState.terminated.reason}=OOMKilled"),
         ("crash", "{.status.containerStatuses[0].state.waiting.reason}=CrashLoopBackOff"),
     ] {

@@ -15,10 +15,6 @@ rules:
   - apiGroups: ["pyramid.dev"]
     resources: ["writers/status", "streams/status", "subscriptions/status"]
     verbs: ["patch"]
-  # Needed to set a Writer as the owner of its child objects.
-  - apiGroups: ["pyramid.dev"]
-    resources: ["writers/finalizers"]
-    verbs: ["update"]
   - apiGroups: [""]
     resources: ["namespaces"]
     verbs: ["get", "list", "watch"]

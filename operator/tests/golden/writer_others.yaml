@@ -17,7 +17,6 @@
         name: billing
         uid: w1
         controller: true
-        blockOwnerDeletion: true
   automountServiceAccountToken: false
 - apiVersion: v1
   kind: Service
@@ -39,7 +38,6 @@
         name: billing
         uid: w1
         controller: true
-        blockOwnerDeletion: true
   spec:
     selector:
       app.kubernetes.io/name: pyramid-writer
@@ -65,7 +63,6 @@
         name: billing
         uid: w1
         controller: true
-        blockOwnerDeletion: true
   spec:
     clusterIP: None
     publishNotReadyAddresses: true
@@ -95,7 +92,6 @@
         name: billing
         uid: w1
         controller: true
-        blockOwnerDeletion: true
   spec:
     minAvailable: 2
     unhealthyPodEvictionPolicy: AlwaysAllow
@@ -119,7 +115,6 @@
         name: billing
         uid: w1
         controller: true
-        blockOwnerDeletion: true
   spec:
     podSelector: {matchLabels: {app.kubernetes.io/name: pyramid-writer, app.kubernetes.io/instance: billing}}
     policyTypes: [Ingress]

@@ -17,7 +17,6 @@ metadata:
       name: billing
       uid: w1
       controller: true
-      blockOwnerDeletion: true
 spec:
   replicas: 1
   serviceName: billing-writer-peers

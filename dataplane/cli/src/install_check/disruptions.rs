@@ -3,13 +3,16 @@
 //! Their replacements deliver for a while, so the Streams and Subscriptions look healthy.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::{ContainerStatus, Event, Pod, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::ListParams;
-use kube::{Api, ResourceExt as _};
+use kube::{Api, Resource, ResourceExt as _};
 use pyramid_crds::label::INJECTED;
 use pyramid_runtime::{Clock as _, SystemClock};
+use serde::de::DeserializeOwned;
 
 use super::{CheckFinding, CheckStatus, PUSHER_CONTAINER};
 use crate::cluster::Cluster;
@@ -18,7 +21,7 @@ pub(super) const CHECK_NAME: &str = "disruptions";
 
 /// How long a disruption fails the check: three times the longest backoff of a crash loop.
 const RECENT_MS: i64 = 15 * 60 * 1000;
-/// The number of Pods per request.
+/// The number of objects per request.
 const PAGE_LEN: u32 = 250;
 
 /// Checks the Pods of this namespace, or else those of all namespaces. In the second case, restarts
@@ -27,23 +30,57 @@ pub(super) async fn check(
     cluster: &Cluster,
     namespace: Option<&str>,
 ) -> kube::Result<Vec<CheckFinding>> {
-    let api: Api<Pod> = match namespace {
+    // An evicted Pod that exits with 0 can end as `Succeeded`, and a StatefulSet replaces its Pod
+    // under the same name. Only an event shows the eviction then.
+    let mut evictions = BTreeMap::new();
+    let evicted = ListParams::default().fields("involvedObject.kind=Pod,reason=Evicted");
+    for_each(cluster, namespace, evicted, |event: Event| {
+        let pod = (event.namespace(), event.involved_object.name.clone());
+        let latest: &mut Event = evictions.entry(pod).or_default();
+        if event.last_timestamp >= latest.last_timestamp {
+            *latest = event;
+        }
+    })
+    .await?;
+
+    let now_ms = i64::try_from(SystemClock.wall_ms()).unwrap_or(i64::MAX);
+    let mut found = Vec::new();
+    let injected = ListParams::default().labels(INJECTED);
+    for_each(cluster, namespace, injected, |pod: Pod| {
+        let event = evictions.get(&(pod.namespace(), pod.metadata.name.clone()));
+        found.extend(disruption(&pod, event, now_ms));
+    })
+    .await?;
+    found.retain(|it| namespace.is_some() || it.kind != DisruptionKind::ApplicationRestart);
+    Ok(findings(found))
+}
+
+/// Lists objects page by page, so that a large cluster needs little memory.
+async fn for_each<K>(
+    cluster: &Cluster,
+    namespace: Option<&str>,
+    params: ListParams,
+    mut visit: impl FnMut(K),
+) -> kube::Result<()>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
+        + Clone
+        + Debug
+        + DeserializeOwned,
+{
+    let api: Api<K> = match namespace {
         Some(namespace) => Api::namespaced(cluster.client.clone(), namespace),
         None => Api::all(cluster.client.clone()),
     };
-    let now_ms = i64::try_from(SystemClock.wall_ms()).unwrap_or(i64::MAX);
-    let mut params = ListParams::default().labels(INJECTED).limit(PAGE_LEN);
-    let mut found = Vec::new();
+    let mut params = params.limit(PAGE_LEN);
     loop {
         let page = api.list(&params).await?;
-        found.extend(page.iter().filter_map(|pod| disruption(pod, now_ms)));
+        page.items.into_iter().for_each(&mut visit);
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
-            break;
+            return Ok(());
         }
     }
-    found.retain(|it| namespace.is_some() || it.kind != DisruptionKind::ApplicationRestart);
-    Ok(findings(found))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,29 +99,36 @@ struct Disruption {
     cause: String,
 }
 
-fn disruption(pod: &Pod, now_ms: i64) -> Option<Disruption> {
+/// Returns the most severe disruption of a Pod. `event` is the latest eviction under its name.
+fn disruption(pod: &Pod, event: Option<&Event>, now_ms: i64) -> Option<Disruption> {
     let status = pod.status.as_ref()?;
-    let (kind, cause) = eviction(status, now_ms).or_else(|| {
-        let containers = status.init_container_statuses.iter().chain(&status.container_statuses);
-        let is_active = pod.metadata.deletion_timestamp.is_none()
-            && status.phase.as_deref() != Some("Succeeded");
-        containers.flatten().filter_map(|it| restart(it, now_ms)).min().filter(|_| is_active)
-    })?;
+    let has_ended = pod.metadata.deletion_timestamp.is_some()
+        || status.phase.as_deref() == Some("Succeeded")
+        || status.reason.as_deref() == Some("Evicted");
+    let containers = status.init_container_statuses.iter().chain(&status.container_statuses);
+    let restarts = containers.flatten().filter(|_| !has_ended).filter_map(|it| restart(it, now_ms));
+    let (kind, cause) = restarts.chain(eviction(status, event, now_ms)).min()?;
     Some(Disruption { kind, namespace: pod.namespace()?, pod: pod.name_any(), cause })
 }
 
-fn eviction(status: &PodStatus, now_ms: i64) -> Option<(DisruptionKind, String)> {
-    if status.reason.as_deref() != Some("Evicted") {
-        return None;
-    }
-    let conditions = status.conditions.iter().flatten();
-    let time = conditions.filter_map(|it| it.last_transition_time.as_ref()).max();
-    let kind = if is_recent(time.or(status.start_time.as_ref()), now_ms) {
+fn eviction(
+    status: &PodStatus,
+    event: Option<&Event>,
+    now_ms: i64,
+) -> Option<(DisruptionKind, String)> {
+    let (time, message) = if status.reason.as_deref() == Some("Evicted") {
+        let conditions = status.conditions.iter().flatten();
+        let time = conditions.filter_map(|it| it.last_transition_time.as_ref()).max();
+        (time.or(status.start_time.as_ref()), &status.message)
+    } else {
+        event.map(|event| (event.last_timestamp.as_ref(), &event.message))?
+    };
+    let kind = if is_recent(time, now_ms) {
         DisruptionKind::Eviction
     } else {
         DisruptionKind::OldEviction
     };
-    Some((kind, status.message.as_deref().unwrap_or("cause unknown").trim().to_owned()))
+    Some((kind, message.as_deref().unwrap_or("cause unknown").trim().to_owned()))
 }
 
 fn restart(container: &ContainerStatus, now_ms: i64) -> Option<(DisruptionKind, String)> {
@@ -140,7 +184,7 @@ mod tests {
     fn report(statuses: &[&Value], now_ms: i64) -> Vec<String> {
         let found = statuses.iter().filter_map(|status| {
             let pod = json!({"metadata": {"namespace": "shop", "name": "app"}, "status": status});
-            disruption(&serde_json::from_value(pod).unwrap(), now_ms)
+            disruption(&serde_json::from_value(pod).unwrap(), None, now_ms)
         });
         findings(found.collect())
             .iter()

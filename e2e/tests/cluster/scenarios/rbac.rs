@@ -12,16 +12,10 @@ use super::upgrade::scale_operator;
 use super::{REMOTE_NAMESPACE, SYSTEM_NAMESPACE};
 
 /// Grants that a run may leave unused, formatted like [`RbacGrant::text`], and why they are needed.
-const OPTIONAL_GRANTS: &[(&str, &str)] = &[
-    (
-        "pyramid-operator: update writers/finalizers.pyramid.dev",
-        "checked by owner reference admission where that is enabled, which is not an API call",
-    ),
-    (
-        "pyramid-operator: patch events.events.k8s.io",
-        "needed only when an event repeats within minutes",
-    ),
-];
+const OPTIONAL_GRANTS: &[(&str, &str)] = &[(
+    "pyramid-operator: patch events.events.k8s.io",
+    "needed only when an event repeats within minutes",
+)];
 
 /// The verbs and resources that allow privilege escalation.
 const FORBIDDEN_VERBS: [&str; 4] = ["*", "escalate", "bind", "impersonate"];

@@ -163,7 +163,9 @@ impl ParentWriter<'_> {
             name: self.name.to_owned(),
             uid: self.writer.metadata.uid.clone().unwrap_or_default(),
             controller: Some(true),
-            block_owner_deletion: Some(true),
+            // OpenShift's admission refuses this flag for up to 30 s after the CRD was created,
+            // which would fail the first `helm install --wait`.
+            block_owner_deletion: None,
         }
     }
 }

@@ -70,7 +70,7 @@ pub(crate) fn stateful_set() -> StatefulSet {
 pub(crate) fn owner(uid: &str) -> Value {
     json!({
         "apiVersion": "pyramid.dev/v1", "kind": "Writer", "name": "billing", "uid": uid,
-        "controller": true, "blockOwnerDeletion": true,
+        "controller": true,
     })
 }
 

@@ -4,7 +4,7 @@ use std::process::{Child, Stdio};
 
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::core::v1::{Event, Pod, Secret};
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use pyramid_crds::{Stream, Writer};
@@ -69,16 +69,23 @@ pub(super) async fn check(fixture: &DataPathFixture) {
     check_evicted_pod(cluster).await;
 }
 
-/// The Pod is found from its own namespace and from the operator's.
+/// The Pod is found from its own namespace and from the operator's, although its status does not
+/// show the eviction.
 async fn check_evicted_pod(mut cluster: TestCluster) {
     let pod = json!({
         "metadata": {"name": "app", "labels": {"pyramid.dev/injected": "true"}},
         "spec": {"containers": [{"name": "main", "image": "none"}]},
     });
     create::<Pod>(&cluster, cluster.namespace, pod).await;
-    let evicted = json!({"status": {"phase": "Failed", "reason": "Evicted", "message": "why"}});
-    let pods: Api<Pod> = Api::namespaced(cluster.client.clone(), cluster.namespace);
-    pods.patch_status("app", &PatchParams::default(), &Patch::Merge(evicted)).await.unwrap();
+    for name in ["app", "without-pusher"] {
+        let event = json!({
+            "metadata": {"name": name},
+            "involvedObject": {"kind": "Pod", "namespace": cluster.namespace, "name": name},
+            "reason": "Evicted",
+            "message": "why",
+        });
+        create::<Event>(&cluster, cluster.namespace, event).await;
+    }
     for namespace in [cluster.namespace, "pyramid-system"] {
         cluster.namespace = namespace;
         let output = cluster.run(&["install-check"]);
